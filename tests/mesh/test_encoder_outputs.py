@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,8 +20,20 @@ from tests.support.waiting import wait_until
 WIDTH = 8
 
 
-def medium(name: str = "image", rows: int = 100, end: int = 120) -> Medium:
-    return Medium(name, rows, WIDTH, end)
+def medium(name: str = "image", end: int = 120, **inputs) -> Medium:
+    inputs = inputs or {"pixels": torch.zeros(3)}
+    return Medium(name, 100, end, {argument: SimpleNamespace(data=data) for argument, data in inputs.items()})
+
+
+def test_a_name_covers_all_that_the_encoder_gets() -> None:
+    zeros = torch.zeros(2, 3)
+    values = [
+        zeros, zeros + 1, zeros.T, zeros.int(), zeros.bfloat16(), zeros.bool(), zeros[0, 0], zeros[:0], zeros[:1, 0],
+        [zeros], [[zeros], zeros], [[zeros, zeros]], 1, 1.0, "1", None,
+    ]  # fmt: skip
+    media = [*(medium(pixels=value) for value in values), medium(embeds=zeros), medium("other", pixels=zeros)]
+    assert len({one.digest() for one in media}) == len(media)
+    assert medium(pixels=zeros.T, fps=2).digest() == medium(fps=2, pixels=torch.zeros(3, 2)).digest()
 
 
 # --- through an agent ------------------------------------------------------------------------------------------------
@@ -35,21 +48,21 @@ def shared(agents: LocalAgents) -> Iterator[EncoderOutputs]:
 @pytest.mark.parametrize("rows", [1, 64, 65, 1024, 1500])
 def test_an_output_comes_back_as_it_was(shared: EncoderOutputs, rows: int) -> None:
     output = torch.rand(rows, WIDTH).bfloat16()
-    assert shared.load("r", medium(rows=rows), "") is None
+    assert shared.load("r", "image", rows, "") is None
     assert shared.save("r", "image", output, "")
-    found = shared.load("r", medium(rows=rows), "")
+    found = shared.load("r", "image", rows, "")
     assert found is not None
     assert torch.equal(found, output)
 
 
 def test_only_the_same_image_of_the_same_tenant_is_found(shared: EncoderOutputs) -> None:
     assert shared.save("r", "image", torch.rand(100, WIDTH).bfloat16(), "green")
-    assert shared.load("r", medium(), "green") is not None
-    assert shared.load("r", medium(), "") is None
-    assert shared.load("r", medium(), "blue") is None
-    assert shared.load("other weights", medium(), "green") is None
-    assert shared.load("r", medium("another"), "green") is None
-    assert shared.load("r", medium(rows=99), "green") is None
+    assert shared.load("r", "image", 100, "green") is not None
+    assert shared.load("r", "image", 100, "") is None
+    assert shared.load("r", "image", 100, "blue") is None
+    assert shared.load("other weights", "image", 100, "green") is None
+    assert shared.load("r", "another", 100, "green") is None
+    assert shared.load("r", "image", 99, "green") is None
 
 
 # --- the scheduler's side --------------------------------------------------------------------------------------------
@@ -62,10 +75,11 @@ class Mesh:
         self.answers.set()
         self.asked: list[str] = []
 
-    def load(self, one: Medium, salt: str) -> torch.Tensor | None:
-        self.asked.append(one.identifier)
+    def load(self, name: str, rows: int, salt: str) -> torch.Tensor | None:
+        identifier = next(one for one in "abc" if medium(one).digest() == name)
+        self.asked.append(identifier)
         self.answers.wait(10)
-        return self.outputs.get(one.identifier)
+        return self.outputs.get(identifier)
 
 
 @pytest.fixture
@@ -100,7 +114,7 @@ def test_what_is_promised_is_given(mesh: Mesh, lookups: OutputLookups) -> None:
     assert lookups.are_known(media, 0, ""), "both are in the engine's own cache"
     lookups.end_step(["a"])
     wait_known(lookups, media)
-    assert mesh.asked == ["a", "b", "a"]
+    assert sorted(mesh.asked) == ["a", "a", "b"]
 
 
 def test_an_output_that_comes_after_the_decision_is_not_given(mesh: Mesh, lookups: OutputLookups) -> None:
@@ -110,7 +124,7 @@ def test_an_output_that_comes_after_the_decision_is_not_given(mesh: Mesh, lookup
     lookups.are_known([medium("a")], 0, "")
     assert not lookups.promise("a")
     mesh.answers.set()
-    wait_until(lambda: lookups._asked["a"][0].done(), 10, "it comes")
+    wait_until(lambda: lookups._asked["a"].job.done(), 10, "it comes")
     assert lookups.take("a") is None
 
 
@@ -158,7 +172,21 @@ def test_outputs_that_wait_take_a_limited_memory(
     mesh: Mesh, lookups: OutputLookups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "HELD_BYTES_MAX", 100)
-    mesh.outputs["a"] = torch.ones(100, WIDTH)
-    wait_known(lookups, [medium("a")])
-    assert lookups.are_known([medium("b")], 0, ""), "it is encoded"
-    assert mesh.asked == ["a"]
+    mesh.outputs = dict.fromkeys("abc", torch.ones(100, WIDTH))
+    wait_known(lookups, [medium(name) for name in "abc"])
+    assert 1 <= sum(map(lookups.promise, "abc")) <= outputs.OUTPUT_THREADS, "the others are encoded"
+
+
+def test_lookups_that_nobody_waits_for_are_not_made(mesh: Mesh, lookups: OutputLookups) -> None:
+    mesh.answers.clear()
+    lookups.are_known([medium(name) for name in "abc"], 0, "")
+    lookups.forget(["c"])
+    mesh.answers.set()
+    lookups._threads.shutdown(wait=True)
+    assert sorted(mesh.asked) == ["a", "b"]
+
+
+def test_an_output_gets_no_name_from_other_pixels(lookups: OutputLookups) -> None:
+    wait_known(lookups, [first := medium("a")])
+    assert lookups.name_of(first) == first.digest()
+    assert lookups.name_of(medium("a", pixels=torch.ones(3))) is None

@@ -188,10 +188,9 @@ class Servers:
         extra: dict[str, Any] | None = None,
         wait: bool = True,
         port: int | None = None,
-        encoder: bool = False,
     ) -> Server:
         """Start a server on one core (or "0|1": a core for each worker), with the connector when there is an `agent`
-        (its socket). `encoder`: with the one for encoder outputs, too."""
+        (its socket)."""
         port = port or free_port()
         command = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--model", str(self._model), "--port", str(port)]
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
@@ -199,14 +198,6 @@ class Servers:
         command += ["--dtype", "float32", "--enforce-eager", *flags]
         if agent is not None:
             command += ["--kv-transfer-config", json.dumps(transfer_config({"socket": str(agent)} | (extra or {})))]
-        if agent is not None and encoder:
-            wanted = {
-                "ec_connector": "MeshEncoderConnector",
-                "ec_connector_module_path": "kvmesh.engines.vllm",
-                "ec_role": "ec_both",
-                "ec_connector_extra_config": {"socket": str(agent)},
-            }
-            command += ["--ec-transfer-config", json.dumps(wanted)]
         server = Server(name, command, port, _environment(core), self._folder / f"{name}.vllm.log")
         self._servers.append(server)
         if wait:

@@ -3,64 +3,17 @@ equal."""
 
 from __future__ import annotations
 
-import base64
-import json
-import struct
 import threading
 import time
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 
 from tests.support.plane import Plane
 from tests.support.waiting import wait_until
-from tests.vllm.servers import REQUEST_TIMEOUT_S, Server, Servers
-
-MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
-FLAGS = ("--max-model-len", "4096", "--mm-processor-kwargs", '{"size": {"longest_edge": 512}}')
-
-
-def picture(number: int) -> dict[str, Any]:
-    """A part of a message with an image of its own."""
-    image = np.full(
-        (512, 512, 3), ((255, 255, 255), (255, 255, 0), (160, 220, 255), (255, 190, 200))[number % 4], np.uint8
-    )
-    image[80 : 300 + 10 * number, 60 + 10 * number : 300] = ((255, 0, 0), (0, 0, 255), (0, 160, 0))[number % 3]
-    png = b"\x89PNG\r\n\x1a\n" + b"".join(
-        struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
-        for kind, data in (
-            (b"IHDR", struct.pack(">IIBBBBB", 512, 512, 8, 2, 0, 0, 0)),
-            (b"IDAT", zlib.compress(b"".join(b"\0" + row.tobytes() for row in image))),
-            (b"IEND", b""),
-        )
-    )
-    return {
-        "type": "image_url",
-        "image_url": {"url": f"data:image/png;base64,{base64.b64encode(png).decode()}"},
-    }
-
-
-def ask(server: Server, *numbers: int, timeout_s: float = REQUEST_TIMEOUT_S, **more: str) -> tuple[str, float]:
-    """(the answer, the time to its first token). `more`: fields beside each image."""
-    content = [*(picture(number) | more for number in numbers), {"type": "text", "text": "What is in this image?"}]
-    body = {"model": MODEL, "max_tokens": 12, "temperature": 0, "ignore_eos": True, "stream": True}
-    start, first_s, text = time.monotonic(), 0.0, ""
-    body["messages"] = [{"role": "user", "content": content}]
-    with server.post("/v1/chat/completions", body, timeout_s) as answer:
-        for line in answer:
-            choices = json.loads(line[6:])["choices"] if line.startswith(b"data: {") else ()
-            for said in (one["delta"].get("content") for one in choices):
-                first_s = first_s or (time.monotonic() - start if said else 0.0)
-                text += said or ""
-    return text, first_s
-
-
-def encoded(server: Server) -> int:
-    return int(server.metric("vllm:kvmesh_encoder_encoded_total"))
+from tests.vllm.images import MODEL, ask, encoded, encoder_flags
+from tests.vllm.servers import Server, Servers
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +22,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Plane, Serv
     with Plane(folder) as plane, Servers(folder, MODEL) as servers:
         a, b = plane.agents("ab", memory="512MiB")
         started = [
-            servers.start(name, node.process.socket, core=core, flags=FLAGS, wait=False, encoder=True)
+            servers.start(name, node.process.socket, core=core, flags=encoder_flags(node.process.socket), wait=False)
             for core, (name, node) in enumerate((("a", a), ("b", b)))
         ]
         for server in started:
@@ -102,6 +55,17 @@ def test_an_image_is_encoded_once(pair: tuple[Plane, Server, Server]) -> None:
     wait_until(a.idle, 60, "a is idle")
     ask(b, 8, uuid="logo")
     assert encoded(b) == 2
+
+
+def test_a_consumer_without_the_kv_connector_loads(pair: tuple[Plane, Server, Server], tmp_path: Path) -> None:
+    plane, a, _ = pair
+    with Servers(tmp_path, MODEL) as servers:
+        flags = encoder_flags(plane.nodes["b"].process.socket, "ec_consumer")
+        consumer = servers.start("c", None, core=1, flags=flags, wait=False)
+        first, _ = ask_first(plane, a, 4)
+        consumer.wait_ready()
+        assert ask(consumer, 4)[0] == first
+        assert (consumer.metric("vllm:kvmesh_encoder_loaded_total"), encoded(consumer)) == (1, 0)
 
 
 def test_an_agent_that_dies_costs_the_encoding_and_no_error(pair: tuple[Plane, Server, Server]) -> None:

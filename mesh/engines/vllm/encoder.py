@@ -22,8 +22,7 @@ from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.connector import safe
-from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
-from kvmesh.engines.vllm.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, OutputLookups, media_of
+from kvmesh.engines.vllm.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, OutputLookups, medium_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError
@@ -37,7 +36,7 @@ _COUNTERS = {
     "encoder_loaded": "Images, sounds and videos whose encoder output came from the mesh",
     "encoder_encoded": "Those that were encoded",
     "encoder_saved": "Encoder outputs that were stored in this node's agent",
-    "encoder_dropped": "Those that were not stored: the agent had no room or was not there",
+    "encoder_dropped": "Those that were not stored: the agent had no room, was not there, or was too slow",
 }
 
 
@@ -60,8 +59,8 @@ class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
     revision: str | None = None
     """None: the weights are still being read, and nothing is saved."""
     loads: dict[str, torch.Tensor] = field(default_factory=dict)
-    salts: dict[str, str] = field(default_factory=dict)
-    """Of the requests whose media are encoded in this step, by identifier."""
+    saves: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """By identifier: the name and the salt of each output that this step encodes, and that is to be stored."""
 
 
 class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
@@ -105,17 +104,17 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             )  # fmt: skip
             self._lookups = OutputLookups(self._load, deadline_s=deadline_s)
 
-    def _load(self, medium: Any, salt: str) -> torch.Tensor | None:
+    def _load(self, name: str, rows: int, salt: str) -> torch.Tensor | None:
         revision = self._revision.value
-        return None if revision is None or not medium.width else self._outputs.load(revision, medium, salt)
+        return None if revision is None or not self.is_consumer else self._outputs.load(revision, name, rows, salt)
 
     # --- the scheduler side ----------------------------------------------------------------------------------------
     @safe(lambda: True)
     def ensure_cache_available(self, request: Any, num_computed_tokens: int) -> bool:
         """Whether the request can go on. False: vLLM asks again soon, and others go on meanwhile."""
-        if self._lookups is None or not self.is_consumer:
+        if self._lookups is None:
             return True
-        media = media_of(request.mm_features, self._config.ec_transfer_config.mm_encoder_output_widths)
+        media = map(medium_of, request.mm_features)
         return self._lookups.are_known(media, num_computed_tokens, request.cache_salt or "")
 
     @safe(lambda: False)
@@ -128,12 +127,15 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         """An output gets its place in the engine's cache."""
         if self._lookups is None:
             return
-        identifier = str(request.mm_features[index].identifier)
-        output = self._lookups.take(identifier)
+        medium = medium_of(request.mm_features[index])
+        name = self._lookups.name_of(medium)
+        output = self._lookups.take(medium.identifier)
         if output is not None:
-            self._plan.loads[identifier] = output
-        elif NAMED_BY_CLIENT not in identifier:
-            self._plan.salts[identifier] = request.cache_salt or ""
+            self._plan.loads[medium.identifier] = output
+        elif name is not None:
+            self._plan.saves[medium.identifier] = name, request.cache_salt or ""
+        elif self.is_producer and medium.is_shared:
+            self.counts["encoder_dropped"] += 1
         self.counts["encoder_encoded" if output is None else "encoder_loaded"] += 1
 
     def build_connector_meta(self, scheduler_output: Any) -> EncoderPlan:
@@ -194,7 +196,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     def save_caches(self, encoder_cache: dict[str, torch.Tensor], mm_hash: str, **kwargs: Any) -> None:
         """Called for each output that was encoded."""
         plan, parallel = self._connector_metadata, self._config.parallel_config
-        if not isinstance(plan, EncoderPlan) or plan.revision is None or mm_hash not in plan.salts:
+        if not isinstance(plan, EncoderPlan) or plan.revision is None or mm_hash not in plan.saves:
             return
         if self._savers is None or not self.is_producer or parallel.rank % parallel.tensor_parallel_size:
             return  # the other workers have the same
@@ -204,13 +206,14 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._saving += 1
         output = encoder_cache[mm_hash].detach()
         written = torch.cuda.current_stream(output.device).record_event() if output.is_cuda else None
-        self._savers.submit(self._save, plan.revision, mm_hash, output, plan.salts[mm_hash], written)
+        name, salt = plan.saves[mm_hash]
+        self._savers.submit(self._save, plan.revision, name, output, salt, written)
 
-    def _save(self, revision: str, identifier: str, output: torch.Tensor, salt: str, written: Any) -> None:
+    def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, written: Any) -> None:
         try:
             if written is not None:
                 written.synchronize()
-            is_saved = self._outputs.save(revision, identifier, output.cpu(), salt)
+            is_saved = self._outputs.save(revision, name, output.cpu(), salt)
             self.counts["encoder_saved" if is_saved else "encoder_dropped"] += 1
         except KVMeshError as error:
             self.counts["encoder_dropped"] += 1
@@ -237,4 +240,8 @@ def _unsupported_reason(config: Any) -> str | None:
         return "its model has no encoder"
     if getattr(config, "lora_config", None) is not None:
         return "adapters may change the encoder, and vLLM knows them by name only"
+    if not media.mm_processor_cache_gb and not config.cache_config.enable_prefix_caching:
+        return "vLLM numbers its media: turn its prefix cache on, or set --mm-processor-cache-gb above 0"
+    if media.mm_processor_cache_type == "shm":
+        return "its scheduler does not see the media's content: start it with --mm-processor-cache-type lru"
     return None

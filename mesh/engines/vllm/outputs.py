@@ -2,17 +2,23 @@
 it.
 
 An output has the shape ``[rows, width]``. It is stored in pieces of a fixed number of rows, the last one padded. A part
-of an output is of no use, so all pieces are fetched or none.
+of an output is of no use, so all pieces are fetched or none. Its width is in a small chunk of its own, since vLLM does
+not tell it to an engine that only loads.
+
+An output is named by a digest of the encoder's input. vLLM's identifier alone is not enough: clients can choose it, and
+the scheduler cannot always tell that.
 
 vLLM ends an engine whose worker lacks an output that its scheduler has promised. So `OutputLookups` promises only what
 is in this process. It is asked between two steps of the engine, and never waits."""
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -42,14 +48,23 @@ class Medium(NamedTuple):
 
     identifier: str
     rows: int
-    width: int
     end: int
     """The first token behind it."""
+    inputs: Mapping[str, Any] | None
+    """The encoder's arguments: vLLM's `MultiModalKwargsItem`."""
 
     @property
     def is_shared(self) -> bool:
-        """Whether its identifier names its content. Else anybody could give his image the name of another one."""
-        return NAMED_BY_CLIENT not in self.identifier
+        """Whether its output is looked for, and stored."""
+        return bool(self.inputs) and NAMED_BY_CLIENT not in self.identifier
+
+    def digest(self) -> str:
+        """The name of its output. This reads all pixels, so it is for a thread."""
+        assert self.inputs is not None
+        digest = hashlib.sha256(repr(self.identifier).encode())
+        for part in _parts([(name, self.inputs[name].data) for name in sorted(self.inputs)]):
+            digest.update(part)
+        return digest.hexdigest()
 
 
 class EncoderOutputs:
@@ -62,36 +77,63 @@ class EncoderOutputs:
         self._dtype = dtype
         self._deadline_s = deadline_s
 
-    def load(self, revision: str, medium: Medium, salt: str) -> torch.Tensor | None:
+    def load(self, revision: str, name: str, rows: int, salt: str) -> torch.Tensor | None:
         """An output, or None if the mesh does not have all of it in time."""
-        space, chain = self._chain(revision, medium.identifier, medium.rows, medium.width, salt)
-        with self._link.use() as mesh:
-            if mesh.lookup(space, chain, deadline_s=self._deadline_s, decides=True).chunks < len(chain):
-                return None
-            with mesh.get(space, chain, deadline_s=self._deadline_s) as hit:
-                pieces = [piece for piece in hit if isinstance(piece, torch.Tensor)]
-                return torch.cat(pieces)[: medium.rows] if len(pieces) == len(chain) else None
+        ends_s = time.monotonic() + self._deadline_s
+        width = self._get(*self._width_chain(revision, name, salt), ends_s)
+        output = None if width is None else self._get(*self._chain(revision, name, rows, int(width), salt), ends_s)
+        return None if output is None else output[:rows]
 
-    def save(self, revision: str, identifier: str, output: torch.Tensor, salt: str) -> bool:
+    def save(self, revision: str, name: str, output: torch.Tensor, salt: str) -> bool:
         """Store an output. Returns whether the agent has taken all of it."""
         rows, width = output.shape
-        space, chain = self._chain(revision, identifier, rows, width, salt)
+        space, chain = self._chain(revision, name, rows, width, salt)
         size = space.chunk_tokens
         pieces = [output[first : first + size] for first in range(0, rows, size)]
         missing = size - len(pieces[-1])
         pieces[-1] = torch.cat([pieces[-1], output.new_zeros(missing, width)])
+        widths, [key] = self._width_chain(revision, name, salt)
         with self._link.use() as mesh:
-            return not mesh.put(space, dict(zip(chain, pieces, strict=True))).refused
+            if mesh.put(space, dict(zip(chain, pieces, strict=True))).refused:
+                return False
+            return not mesh.put(widths, {key: torch.tensor([width], dtype=torch.int32, device="cpu")}).refused
 
-    def _chain(self, revision: str, identifier: str, rows: int, width: int, salt: str) -> tuple[Namespace, list[bytes]]:
-        dtype = str(self._dtype).removeprefix("torch.")
+    def _get(self, space: Namespace, chain: Sequence[bytes], ends_s: float) -> torch.Tensor | None:
+        """All of these chunks as one tensor, or None."""
+        deadline_s = max(0.0, ends_s - time.monotonic())
+        with self._link.use() as mesh:
+            if mesh.lookup(space, chain, deadline_s=deadline_s, decides=True).chunks < len(chain):
+                return None
+            with mesh.get(space, chain, deadline_s=deadline_s) as hit:
+                pieces = [piece for piece in hit if isinstance(piece, torch.Tensor)]
+                return torch.cat(pieces) if len(pieces) == len(chain) else None
+
+    def _chain(self, revision: str, name: str, rows: int, width: int, salt: str) -> tuple[Namespace, list[bytes]]:
         size = next(size for most, size in PIECE_ROWS if rows <= most)
-        space = Namespace(
-            model=f"{self._model} encoder", revision=revision, tenant=salted(self._tenant, salt), dtype=dtype, layers=1,
-            kv_heads=1, head_dim=width, chunk_tokens=size, layout="vllm encoder",
-            tensors={"rows": TensorSpec(dtype, (size, width))},
+        space = self._space("encoder", revision, salt, str(self._dtype).removeprefix("torch."), (size, width))
+        return space, [space.key_of(f"{name} {rows} {first}".encode()) for first in range(0, rows, size)]
+
+    def _width_chain(self, revision: str, name: str, salt: str) -> tuple[Namespace, list[bytes]]:
+        space = self._space("encoder widths", revision, salt, "int32", (1,))
+        return space, [space.key_of(name.encode())]
+
+    def _space(self, kind: str, revision: str, salt: str, dtype: str, shape: tuple[int, ...]) -> Namespace:
+        return Namespace(
+            model=f"{self._model} {kind}", revision=revision, tenant=salted(self._tenant, salt), dtype=dtype, layers=1,
+            kv_heads=1, head_dim=shape[-1], chunk_tokens=shape[0], layout="vllm encoder",
+            tensors={"rows": TensorSpec(dtype, shape)},
         )  # fmt: skip
-        return space, [space.key_of(f"{identifier} {rows} {first}".encode()) for first in range(0, rows, size)]
+
+
+@dataclass(slots=True)
+class _Lookup:
+    """The search for one output. Its thread sets `name` and `output`."""
+
+    medium: Medium
+    began_s: float
+    name: str | None = None
+    output: torch.Tensor | None = None
+    job: Future[None] = field(init=False)
 
 
 class OutputLookups:
@@ -99,55 +141,59 @@ class OutputLookups:
 
     def __init__(
         self,
-        load: Callable[[Medium, str], torch.Tensor | None],
+        load: Callable[[str, int, str], torch.Tensor | None],
         *,
         deadline_s: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`load` gets a medium and a salt, in a thread."""
+        """`load` gets an output's name, its rows and a salt, in a thread."""
         self._load = load
         self._deadline_s = deadline_s
         self._clock = clock
         self._threads = ThreadPoolExecutor(OUTPUT_THREADS, "kvmesh-encoder")
-        self._asked: dict[str, tuple[Future[torch.Tensor | None], float]] = {}
+        self._asked: dict[str, _Lookup] = {}
         self._resident: set[str] = set()
         """In the engine's own encoder cache."""
         self._promised: dict[str, torch.Tensor] = {}
         """In this step."""
-        self._hangs: Future[torch.Tensor | None] | None = None
+        self._hangs: Future[None] | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
 
     def are_known(self, media: Iterable[Medium], computed: int, salt: str) -> bool:
         """Whether all media behind the first `computed` tokens were looked for. Begins to look for them."""
         known = True
         for medium in media:
-            name = medium.identifier
-            if medium.end <= computed or name in self._resident or not medium.is_shared:
+            if medium.end <= computed or medium.identifier in self._resident or not medium.is_shared:
                 continue
-            if name not in self._asked:
-                if self._held_bytes() > HELD_BYTES_MAX:
-                    continue
-                self._asked[name] = self._threads.submit(self._try, medium, salt), self._clock()
-            lookup, asked_at = self._asked[name]
+            lookup = self._asked.get(medium.identifier)
+            if lookup is None:
+                lookup = self._asked[medium.identifier] = _Lookup(medium, self._clock())
+                lookup.job = self._threads.submit(self._look, lookup, salt)
             hangs = self._hangs is not None and not self._hangs.done()
-            if not lookup.done() and not hangs:
-                if self._clock() < asked_at + self._deadline_s + OUTPUT_GRACE_S:
+            if not lookup.job.done() and not hangs:
+                if self._clock() < lookup.began_s + self._deadline_s + OUTPUT_GRACE_S:
                     known = False
                 else:
-                    self._hangs = lookup
+                    self._hangs = lookup.job
         return known
 
     def promise(self, identifier: str) -> bool:
         """Whether the workers get this output with the step that is being planned."""
-        lookup, _ = self._asked.get(identifier, (None, 0.0))
-        output = lookup.result() if lookup is not None and lookup.done() else None
+        lookup = self._asked.get(identifier)
+        output = None if lookup is None else lookup.output
         if output is not None:
             self._promised[identifier] = output
         return output is not None
 
+    def name_of(self, medium: Medium) -> str | None:
+        """The name under which its output is stored; ask before `take`. None if that is not known yet, or if the lookup
+        was that of another request, which may have other pixels under this identifier."""
+        lookup = self._asked.get(medium.identifier)
+        return lookup.name if lookup is not None and lookup.medium.inputs is medium.inputs else None
+
     def take(self, identifier: str) -> torch.Tensor | None:
         """The output gets its place in the engine's cache: this one, or None if it is encoded."""
-        self._asked.pop(identifier, None)
+        self.forget([identifier])
         self._resident.add(identifier)
         return self._promised.pop(identifier, None)
 
@@ -157,9 +203,11 @@ class OutputLookups:
         self._resident.difference_update(freed)
 
     def forget(self, identifiers: Iterable[str]) -> None:
-        """Their request has ended."""
+        """Nobody waits for these outputs any more."""
         for identifier in identifiers:
-            self._asked.pop(identifier, None)
+            lookup = self._asked.pop(identifier, None)
+            if lookup is not None and lookup.job is not self._hangs:
+                lookup.job.cancel()
 
     def reset(self) -> None:
         """The engine's own cache was emptied."""
@@ -171,27 +219,34 @@ class OutputLookups:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _held_bytes(self) -> int:
-        outputs = [lookup.result() for lookup, _ in self._asked.values() if lookup.done()]
-        return sum(output.nbytes for output in outputs if output is not None)
+        return sum(lookup.output.nbytes for lookup in list(self._asked.values()) if lookup.output is not None)
 
-    def _try(self, medium: Medium, salt: str) -> torch.Tensor | None:
+    def _look(self, lookup: _Lookup, salt: str) -> None:
         try:
-            return self._load(medium, salt)
+            lookup.name = lookup.medium.digest()
+            if self._held_bytes() <= HELD_BYTES_MAX:
+                lookup.output = self._load(lookup.name, lookup.medium.rows, salt)
         except KVMeshError as error:
             log.debug("an encoder output is computed: %s", error)
         except Exception:
             log.exception("an encoder output is computed, by an error of kvmesh")
-        return None
 
 
-def media_of(features: Sequence[Any], widths: dict[str, int]) -> list[Medium]:
-    """The media of one of vLLM's requests. `widths`: of outputs, by modality."""
-    return [
-        Medium(
-            str(one.identifier),
-            one.mm_position.get_num_embeds(),
-            widths.get(one.modality, 0),
-            one.mm_position.offset + one.mm_position.length,
-        )
-        for one in features
-    ]
+def medium_of(feature: Any) -> Medium:
+    """From one of the `mm_features` of vLLM's request."""
+    position = feature.mm_position
+    return Medium(str(feature.identifier), position.get_num_embeds(), position.offset + position.length, feature.data)
+
+
+def _parts(value: Any) -> Iterator[bytes | memoryview]:
+    """Nested tensors and plain values as bytes. Values that differ give other bytes."""
+    if isinstance(value, (list, tuple)):
+        yield f"list {len(value)}\n".encode()
+        for one in value:
+            yield from _parts(one)
+    elif value is None or isinstance(value, (int, float, str)):
+        yield f"{value!r}\n".encode()
+    else:
+        tensor = torch.as_tensor(value).detach().cpu()
+        yield f"{tensor.dtype} {list(tensor.shape)}\n".encode()
+        yield tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy().data

@@ -1,0 +1,131 @@
+"""The encoder connector with vLLM's own classes and a real agent, called in the order of a step. Identifiers are as a
+server makes them that has not imported kvmesh: ``--disable-log-stats``, or the class ``LLM``."""
+
+from __future__ import annotations
+
+import pickle
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from tests.mesh.conftest import agents
+from tests.support.waiting import wait_until
+
+pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
+
+if True:  # after the check
+    from vllm.config import ECTransferConfig, MultiModalConfig
+    from vllm.distributed.ec_transfer.ec_connector.base import ECConnectorRole
+    from vllm.multimodal import inputs
+
+    from kvmesh.engines.vllm import MeshEncoderConnector, identity
+
+__all__ = ["agents"]
+
+ROWS, WIDTH = 100, 8
+
+
+def request(identifier, color, salt=None):
+    """A request with one image. Its encoder output has `color` everywhere."""
+    pixels = inputs.MultiModalFieldElem(torch.full((3, 4, 4), float(color)), inputs.MultiModalBatchedField())
+    data = inputs.MultiModalKwargsItem({"pixel_values": pixels})
+    feature = inputs.MultiModalFeatureSpec(data, "image", identifier, inputs.PlaceholderRange(5, ROWS))
+    return SimpleNamespace(mm_features=[feature], cache_salt=salt, color=color)
+
+
+class Engine:
+    """A connector for the scheduler, and one for the worker."""
+
+    def __init__(self, socket, role="ec_both", *, prefix_caching=True, **media):
+        extra = {"socket": str(socket), "model": "m", "deadline_s": 10}
+        transfer = ECTransferConfig(ec_connector="MeshEncoderConnector", ec_role=role, ec_connector_extra_config=extra)
+        if transfer.is_ec_producer:  # vLLM measures it for no other role
+            transfer.mm_encoder_output_widths = {"image": WIDTH}
+        config = SimpleNamespace(
+            ec_transfer_config=transfer,
+            model_config=SimpleNamespace(dtype=torch.float32, multimodal_config=MultiModalConfig(**media)),
+            cache_config=SimpleNamespace(enable_prefix_caching=prefix_caching),
+            device_config=SimpleNamespace(device="cpu"),
+            parallel_config=SimpleNamespace(rank=0, tensor_parallel_size=1),
+        )
+        self.scheduler = MeshEncoderConnector(config, ECConnectorRole.SCHEDULER)
+        self.worker = MeshEncoderConnector(config, ECConnectorRole.WORKER)
+        wait_until(lambda: self.scheduler._lookups is None or self.scheduler._revision.value, 10, "it has a revision")
+
+    def wait_for_media(self, asked):
+        wait_until(lambda: self.scheduler.ensure_cache_available(asked, 0), 20, "the request may go on")
+
+    def run(self, asked, after_promise=lambda: None):
+        """Where the request's output came from. It must be that of its image."""
+        identifier, right = asked.mm_features[0].identifier, torch.full((ROWS, WIDTH), float(asked.color))
+        self.wait_for_media(asked)
+        is_promised = self.scheduler.has_cache_item(identifier)
+        after_promise()
+        self.scheduler.update_state_after_alloc(asked, 0)
+        plan = self.scheduler.build_connector_meta(SimpleNamespace(free_encoder_mm_hashes=[identifier]))
+        self.worker.bind_connector_metadata(pickle.loads(pickle.dumps(plan)))
+        cache = {}
+        self.worker.start_load_caches(cache)
+        if is_promised:
+            assert torch.equal(cache[identifier], right)
+            return "loaded"
+        self.worker.save_caches({identifier: right}, identifier)
+        wait_until(lambda: not self.worker._saving, 10, "the output is saved")
+        return "encoded"
+
+
+@pytest.fixture
+def start(agents, monkeypatch):
+    agents.start("a")
+    monkeypatch.setattr(identity, "model_revision", lambda *_: "weights")
+    started = []
+
+    def start(*role, **settings):
+        started.append(Engine(agents.directory / "a.sock", *role, **settings))
+        return started[-1]
+
+    yield start
+    for engine in started:
+        engine.scheduler.shutdown()
+        engine.worker.shutdown()
+
+
+@pytest.mark.parametrize("first", ["ec_both", "ec_producer", "ec_consumer"])
+@pytest.mark.parametrize("second", ["ec_both", "ec_producer", "ec_consumer"])
+def test_producers_store_and_consumers_load(start, first, second):
+    assert start(first).run(request("hash", 1)) == "encoded"
+    is_shared = first != "ec_consumer" and second != "ec_producer"
+    assert start(second).run(request("hash", 1)) == ("loaded" if is_shared else "encoded")
+
+
+def test_another_image_with_the_same_identifier_is_encoded(start):
+    assert start().run(request("logo", 1)) == "encoded"
+    assert start().run(request("logo", 2)) == "encoded"
+
+
+def test_an_output_is_not_stored_for_the_image_of_a_request_that_waits(start):
+    engine = start()
+    engine.wait_for_media(request("logo", 1))
+    assert engine.run(request("logo", 2)) == "encoded"
+    assert start().run(request("logo", 1)) == "encoded"
+
+
+def test_a_salt_separates_users(start):
+    assert start().run(request("hash", 1, "green")) == "encoded"
+    found = [start().run(request("hash", 1, salt)) for salt in (None, "blue", "green")]
+    assert found == ["encoded", "encoded", "loaded"]
+
+
+@pytest.mark.parametrize(
+    "settings", [{"prefix_caching": False, "mm_processor_cache_gb": 0}, {"mm_processor_cache_type": "shm"}]
+)
+def test_nothing_is_shared_where_numbers_stand_for_images(start, settings):
+    assert [start(**settings).run(request("renderer0-mm-1-image-0", 1)) for _ in range(2)] == ["encoded"] * 2
+
+
+def test_a_promised_output_comes_although_the_agent_has_ended(start, agents):
+    assert start().run(request("hash", 1)) == "encoded"
+    engine = start()
+    assert engine.run(request("hash", 1), after_promise=lambda: agents.stop("a")) == "loaded"
+    assert engine.run(request("hash", 1)) == "encoded"
