@@ -24,7 +24,20 @@ DOCUMENT = {"machine": machine(), "rounds": 7, "figures": [{"benchmark": "wire",
 
 
 def test_every_subject_is_found() -> None:
-    names = ["crossover", "disk", "engines", "keys", "local", "map", "router", "state", "watching", "wide", "wire"]
+    names = [
+        "crossover",
+        "disk",
+        "encoder",
+        "engines",
+        "keys",
+        "local",
+        "map",
+        "router",
+        "state",
+        "watching",
+        "wide",
+        "wire",
+    ]
     assert subjects() == names
 
 

@@ -11,6 +11,7 @@ import pytest
 from benchmarks import (
     crossover,
     disk,
+    encoder,
     gpu,
     keys,
     local,
@@ -54,6 +55,7 @@ def test_keys() -> None:
         (lambda rounds: wide.ceiling(rounds, total=64 * MIB), 1),
         (lambda rounds: disk.memory(rounds, total=32 * MIB), 1),
         (lambda rounds: disk.start(rounds, count=300), 1),
+        (lambda rounds: encoder.hooks(rounds, images=2), 3),
         (lambda rounds: wire_many.two_holders(rounds, total=4 * MIB, link_bytes_per_s=40e6), 1),
         (lambda rounds: wire_many.readers(rounds, total=2 * MIB, nodes=2, gets=2, chunk_bytes=64 << 10), 2),
     ],
@@ -68,6 +70,7 @@ def test_keys() -> None:
         "ceiling",
         "disk-memory",
         "disk-start",
+        "encoder-hooks",
         "two-holders",
         "readers",
     ],
