@@ -53,6 +53,11 @@ MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TUNED = "-Instruct"
 """The end of a model's name that its base model does not have."""
 SERVED_TEXTS, SERVED_ASKED, SERVED_REQUESTS = 12, 4, 16
+GOALS: dict[str, dict[str, float]] = {
+    "composed": {"equal": 96, "kl": 0.035, "lost": 1, "time": 12},
+    "a fact changed": {"equal": 97, "lost": 0},
+    "a text cut out": {"equal": 97},
+}
 
 
 def order(rounds: int, requests: int = REQUESTS) -> list[Figure]:
@@ -211,12 +216,13 @@ def _changed(fact: str) -> str:
     return "".join(str((int(one) + 3) % 10) if one.isdigit() else one for one in fact)
 
 
-def _rows(what: str, found: Comparison, name: str, equal: float | None = None) -> list[Figure]:
-    verdict = found.verdict()
-    about = f"{what}: {verdict.lost} of {verdict.answers} answers lost, KL {verdict.kl:.4f}, {name.split('/')[-1]}"
+def _rows(what: str, found: Comparison, name: str) -> list[Figure]:
+    verdict, goal, about = found.verdict(), GOALS.get(what, {}).get, f"{what}, {name.split('/')[-1]}"
     return [
-        Figure(f"next tokens that stay the same, {about}", 100 * verdict.equal, "%", goal=equal),
-        Figure(f"time to the state of a prompt, {what}", 100 * found.time_share, "% of computing it"),
+        Figure(f"equal next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
+        Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),
+        Figure(f"of {verdict.answers} right answers, {about}", verdict.lost, "lost", goal=goal("lost")),
+        Figure(f"time to a prompt's state, {about}", 100 * found.time_share, "% of computing it", goal=goal("time")),
     ]
 
 
@@ -246,8 +252,8 @@ def splice(_: int, name: str = MODEL, questions: int = len(QUESTIONS)) -> list[F
         edited.add(new, from_old, changed)
         shorter = prompts.prompt([one for one in chosen if one != others[0]], question)
         cut.add(shorter, from_old, fact)
-    ways = (("composed", composed, 96), ("a fact changed", edited, 97), ("a text cut out", cut, 97))
-    return [row for what, found, equal in ways for row in _rows(what, found, name, equal)]
+    ways = {"composed": composed, "a fact changed": edited, "a text cut out": cut}
+    return [row for what, found in ways.items() for row in _rows(what, found, name)]
 
 
 SECTIONS: dict[str, Section] = {"order": order, "served": served, "splice": splice, "borrow": borrow, "errata": errata}
