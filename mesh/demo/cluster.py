@@ -17,6 +17,8 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 CHUNK_TOKENS = 128
 """Half of the default. So less of the document's end is computed again, which matters for so short a document."""
 MEMORY = "512MiB"
+DEADLINE_S = 5.0
+"""Of each load. By default an engine computes if that is faster, and a step would not show what it says."""
 READY_S = 60.0
 LOAD_SILENCE_S = 300.0
 ANSWER_SILENCE_S = 300.0
@@ -41,7 +43,8 @@ class Cluster:
         Keyring([generate_key()]).save(self.key_file)
         controller = self._start("controller", "--name", "controller")
         for node in ("A", "B"):
-            command = ("-m", "kvmesh.demo.engine", str(model), name, str(self.socket(node)), str(CHUNK_TOKENS))
+            arguments = (model, name, self.socket(node), CHUNK_TOKENS, DEADLINE_S)
+            command = ("-m", "kvmesh.demo.engine", *map(str, arguments))
             self.engines[node] = self._children.start(f"engine {node}", *command)
         ready = controller.expect(READY_S)
         self.controller_address = str(ready["mesh_address"])

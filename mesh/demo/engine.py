@@ -1,6 +1,6 @@
 """The demo's engine: a process with a model. It answers questions about a document, and reports what the mesh saved.
 
-    python -m kvmesh.demo.engine MODEL_FOLDER NAME AGENT_SOCKET CHUNK_TOKENS
+    python -m kvmesh.demo.engine MODEL_FOLDER NAME AGENT_SOCKET CHUNK_TOKENS [DEADLINE_S]
 
 It reads commands as JSON lines from stdin and writes events as JSON lines to stdout, until stdin ends:
 
@@ -40,7 +40,9 @@ class Events:
 class DemoEngine:
     """A model with its tokenizer, connected to the mesh."""
 
-    def __init__(self, folder: str, name: str, socket: str, chunk_tokens: int, events: Events) -> None:
+    def __init__(
+        self, folder: str, name: str, socket: str, chunk_tokens: int, events: Events, deadline_s: float | None = None
+    ) -> None:
         self._events = events
         self._loading(0)
         import torch
@@ -54,7 +56,7 @@ class DemoEngine:
         self._tokenizer: Any = AutoTokenizer.from_pretrained(folder)
         model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
         self._loading(2)
-        self._model = MeshModel(model.eval(), socket, name=name, chunk_tokens=chunk_tokens)
+        self._model = MeshModel(model.eval(), socket, name=name, chunk_tokens=chunk_tokens, deadline_s=deadline_s)
         self._prefilling = False
         self._follow_layers(model)
 
@@ -145,8 +147,8 @@ def main() -> None:
     out = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)
     events = Events(out)
-    folder, name, socket, chunk_tokens = sys.argv[1:]
-    engine = DemoEngine(folder, name, socket, int(chunk_tokens), events)
+    folder, name, socket, chunk_tokens, *deadline_s = sys.argv[1:]
+    engine = DemoEngine(folder, name, socket, int(chunk_tokens), events, *map(float, deadline_s))
     commands: dict[str, Callable[..., None]] = {"ask": engine.ask, "prefetch": engine.prefetch}
     events.emit("ready")
     for line in sys.stdin:
