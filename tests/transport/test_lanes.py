@@ -110,11 +110,15 @@ def test_a_node_gets_one_share_over_however_many_connections() -> None:
         for name in (*lanes, b"alone"):
             node = b"wide" if name in lanes else b"narrow"
             assert ask(scheduler, name, 1, wants(range(16), MIB), 16 * MIB, node=node) is None
-        narrow = 0
-        while narrow < 12 * MIB:
+        while sent_bytes(wire, b"alone") < 12 * MIB:
             await asyncio.sleep(0)
             wire.kept.clear()
-            narrow, wide = sent_bytes(wire, b"alone"), sum(sent_bytes(wire, name) for name in lanes)
+        # Message by message: one turn of the loop may go on after the narrow node has used up its credit.
+        sent, narrow, wide = iter(wire.sent), 0, 0
+        while narrow < 12 * MIB:
+            name, message = next(sent)
+            size = sum(item.bytes for item in message.items)
+            narrow, wide = (narrow, wide + size) if name in lanes else (narrow + size, wide)
             assert abs(wide - narrow) <= 2 * TURN_BYTES
 
     run(test)
