@@ -191,7 +191,7 @@ static uint64_t finish(const HashedBuffer *self)
 }
 
 /* --- the type ----------------------------------------------------------------------------------------------------- */
-static int filling_init(HashedBuffer *self, PyObject *args, PyObject *kwargs)
+static int hashed_buffer_init(HashedBuffer *self, PyObject *args, PyObject *kwargs)
 {
     PyObject *view;
     if (kwargs && PyDict_GET_SIZE(kwargs)) {
@@ -210,7 +210,7 @@ static int filling_init(HashedBuffer *self, PyObject *args, PyObject *kwargs)
     return 0;
 }
 
-static void filling_dealloc(HashedBuffer *self)
+static void hashed_buffer_dealloc(HashedBuffer *self)
 {
     PyTypeObject *type = Py_TYPE(self);
     PyBuffer_Release(&self->view);
@@ -235,7 +235,7 @@ static int64_t now_ns(void)
     return now.tv_sec * 1000000000LL + now.tv_nsec;
 }
 
-static PyObject *filling_receive(HashedBuffer *self, PyObject *args)
+static PyObject *hashed_buffer_receive(HashedBuffer *self, PyObject *args)
 {
     int fd, error = 0, wake_fd = -1, wait_ms = 0, low = 1;
     Py_ssize_t most;
@@ -286,7 +286,7 @@ static PyObject *filling_receive(HashedBuffer *self, PyObject *args)
     return PyLong_FromSize_t(self->filled - before);
 }
 
-static PyObject *filling_copy(HashedBuffer *self, PyObject *args)
+static PyObject *hashed_buffer_copy(HashedBuffer *self, PyObject *args)
 {
     Py_buffer from;
     int past_cache = 0;
@@ -304,7 +304,7 @@ static PyObject *filling_copy(HashedBuffer *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *filling_written(HashedBuffer *self, PyObject *args)
+static PyObject *hashed_buffer_written(HashedBuffer *self, PyObject *args)
 {
     Py_ssize_t size;
     if (!PyArg_ParseTuple(args, "n", &size) || !begin(self, size))
@@ -317,7 +317,7 @@ static PyObject *filling_written(HashedBuffer *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *filling_digest(HashedBuffer *self, PyObject *Py_UNUSED(none))
+static PyObject *hashed_buffer_digest(HashedBuffer *self, PyObject *Py_UNUSED(none))
 {
     if (self->busy || !self->view.obj || self->filled < (size_t)self->view.len) {
         PyErr_SetString(PyExc_ValueError, "not all of it is there");
@@ -328,7 +328,7 @@ static PyObject *filling_digest(HashedBuffer *self, PyObject *Py_UNUSED(none))
     return PyLong_FromUnsignedLongLong(finish(self));
 }
 
-static PyObject *filling_close(HashedBuffer *self, PyObject *Py_UNUSED(none))
+static PyObject *hashed_buffer_close(HashedBuffer *self, PyObject *Py_UNUSED(none))
 {
     if (self->busy) {
         PyErr_SetString(PyExc_ValueError, "it is being filled");
@@ -338,29 +338,29 @@ static PyObject *filling_close(HashedBuffer *self, PyObject *Py_UNUSED(none))
     Py_RETURN_NONE;
 }
 
-static PyMethodDef filling_methods[] = {
-    {"receive", (PyCFunction)filling_receive, METH_VARARGS, NULL},
-    {"copy", (PyCFunction)filling_copy, METH_VARARGS, NULL},
-    {"written", (PyCFunction)filling_written, METH_VARARGS, NULL},
-    {"digest", (PyCFunction)filling_digest, METH_NOARGS, NULL},
-    {"close", (PyCFunction)filling_close, METH_NOARGS, NULL},
+static PyMethodDef hashed_buffer_methods[] = {
+    {"receive", (PyCFunction)hashed_buffer_receive, METH_VARARGS, NULL},
+    {"copy", (PyCFunction)hashed_buffer_copy, METH_VARARGS, NULL},
+    {"written", (PyCFunction)hashed_buffer_written, METH_VARARGS, NULL},
+    {"digest", (PyCFunction)hashed_buffer_digest, METH_NOARGS, NULL},
+    {"close", (PyCFunction)hashed_buffer_close, METH_NOARGS, NULL},
     {NULL},
 };
 
-static PyType_Slot filling_slots[] = {
+static PyType_Slot hashed_buffer_slots[] = {
     {Py_tp_doc, "See kvmesh.transport.hashed_buffer.HashedBuffer."},
     {Py_tp_new, PyType_GenericNew},
-    {Py_tp_init, filling_init},
-    {Py_tp_dealloc, filling_dealloc},
-    {Py_tp_methods, filling_methods},
+    {Py_tp_init, hashed_buffer_init},
+    {Py_tp_dealloc, hashed_buffer_dealloc},
+    {Py_tp_methods, hashed_buffer_methods},
     {0, NULL},
 };
 
-static PyType_Spec filling_spec = {
+static PyType_Spec hashed_buffer_spec = {
     .name = "kvmesh.transport._hashed_buffer.HashedBuffer",
     .basicsize = sizeof(HashedBuffer),
     .flags = Py_TPFLAGS_DEFAULT,
-    .slots = filling_slots,
+    .slots = hashed_buffer_slots,
 };
 
 static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_hashed_buffer", .m_size = -1};
@@ -378,7 +378,7 @@ PyMODINIT_FUNC PyInit__hashed_buffer(void)
 #endif
     PyObject *xxhash = PyImport_ImportModule("xxhash"), *made = NULL, *type = NULL;
     if (xxhash && (short_digest = PyObject_GetAttrString(xxhash, "xxh3_64_intdigest")) && (made = PyModule_Create(&module)))
-        type = PyType_FromSpec(&filling_spec);
+        type = PyType_FromSpec(&hashed_buffer_spec);
     Py_XDECREF(xxhash);
     if (!type || PyModule_AddObject(made, "HashedBuffer", type) < 0) {
         Py_XDECREF(type);
