@@ -17,6 +17,7 @@ import typer
 from kvmesh.cli import bench_wire
 from kvmesh.cli.options import AsJson, open_cluster_client
 from kvmesh.cli.output import Column, print_json, print_line, print_table
+from kvmesh.cli.peers import find_peer
 from kvmesh.demo.children import Children, DemoError, wait_for
 from kvmesh.fetch.price import crossover_tokens
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
@@ -217,10 +218,7 @@ def _positive(flag: str, values: list[float]) -> list[float]:
 def _measured_bytes_per_s(peer: str) -> float:
     """The rate of the local agent's reads from `peer`."""
     with open_cluster_client(None, None) as client:
-        nodes = {node["name"]: node for node in client.nodes()["nodes"]}
-    if peer not in nodes:
-        raise SettingsError(f"--peer {peer}: this host's agent knows {', '.join(sorted(nodes))}")
-    rate: float | None = nodes[peer].get("bytes_per_s")
+        rate: float | None = find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s")
     if rate is None:
         raise SettingsError(f"--peer {peer}: nothing was read from it yet; run `kvmesh bench wire` on both hosts")
     return rate

@@ -15,6 +15,7 @@ import typer
 from kvmesh.cli import options
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import print_json, print_line, print_note
+from kvmesh.cli.peers import find_peer
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, SettingsError
 from kvmesh.transport.limits import MIB
@@ -35,7 +36,7 @@ BUSY = 0.8
 
 
 def wire(
-    peer: Annotated[str, typer.Option(metavar="NODE", help="The other host's agent: its name, or its address.")],
+    peer: Annotated[str, typer.Option(metavar="NODE", help="The other host's agent: its name, HOST or HOST:PORT.")],
     size: Annotated[str, typer.Option(metavar="SIZE", help="How much each host sends at once.")] = "2GiB",
     wait: Annotated[float, typer.Option(min=1, metavar="SECONDS", help="How long to wait for the other host.")] = 300.0,
     agent: AgentSocket = None,
@@ -49,7 +50,7 @@ def wire(
     if not chunks:
         raise SettingsError(f"--size {size}: give {CHUNK_BYTES // MIB}MiB or more")
     with options.open_mesh(agent) as mesh:
-        name = _name_of(peer, mesh.nodes()["nodes"])
+        name = find_peer(peer, mesh.nodes()["nodes"])["name"]
         if 2 * chunks * CHUNK_BYTES > mesh.arena_bytes:
             raise SettingsError(f"--size {size}: the agent's memory must hold twice as much; give less")
         document = _measure(mesh, name, chunks, wait)
@@ -58,16 +59,6 @@ def wire(
     else:
         _print(document)
     return 0
-
-
-def _name_of(peer: str, nodes: Sequence[dict[str, Any]]) -> str:
-    """The name of the agent that is meant."""
-    others = [node for node in nodes[1:] if node["role"] == "agent" and node["state"] == "alive"]
-    for node in others:
-        if peer in (node["name"], node["address"], node.get("gossip_address")):
-            return str(node["name"])
-    known = ", ".join(f"{node['name']} ({node['address']})" for node in others)
-    raise SettingsError(f"--peer {peer}: this agent knows {known or 'no other agent'}")
 
 
 def _space(node: str, use: str, chunk_bytes: int = CHUNK_BYTES) -> Namespace:

@@ -14,6 +14,7 @@ from kvmesh.cli.bench import GBIT_BYTES, MODELS, MODELS_DEFAULT
 from kvmesh.cli.node_flags import GossipPort, KeyFile, Label, MeshPort
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import Column, counted, print_json, print_line, print_table
+from kvmesh.cli.peers import find_peer
 from kvmesh.cli.processes import MEMORY_DEFAULT, Memory
 from kvmesh.settings import (
     GOSSIP_PORT_DEFAULT,
@@ -51,7 +52,7 @@ def doctor(
     The flags are the agent's: what is checked is whether an agent that is given the same would work.
     """
     if peer is not None:
-        findings = _probe(peer, key_file, label)
+        findings = [*_probe(peer, key_file, label), *_speed(peer, agent)]
     else:
         from kvmesh.cli.doctor.checks import examine
 
@@ -76,23 +77,20 @@ def doctor(
 def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:
     from kvmesh.cli.doctor.probe import probe
     from kvmesh.discovery.gossip.wire.keyring import Keyring
-    from kvmesh.node.addresses import join_host_port
 
     host, port = parse_address(peer, flag="--peer", port=GOSSIP_PORT_DEFAULT)
-    findings = probe(host, port, None if key_file is None else Keyring.load(key_file), label)
-    return [*findings, *_speed(join_host_port(host, port))]
+    return probe(host, port, None if key_file is None else Keyring.load(key_file), label)
 
 
-def _speed(peer: str) -> list[Finding]:
+def _speed(peer: str, agent: Path | None) -> list[Finding]:
     """The rate that this host's agent has measured from the peer, if it has."""
     from kvmesh.cli.doctor.checks import Finding
 
-    with contextlib.suppress(KVMeshError), options.open_cluster_client(None, None) as client:
-        for node in client.nodes()["nodes"][1:]:
-            if node.get("gossip_address") == peer and (rate := node.get("bytes_per_s")):
-                tokens = rate / MODELS[MODELS_DEFAULT[0]].kv_bytes_per_token
-                what = f"{rate / GBIT_BYTES:.1f} Gbit/s measured: {tokens:,.0f} tokens/s of {MODELS_DEFAULT[0]}"
-                return [Finding("speed", "ok", what)]
+    with contextlib.suppress(KVMeshError), options.open_cluster_client(agent, None) as client:
+        if rate := find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s"):
+            tokens = rate / MODELS[MODELS_DEFAULT[0]].kv_bytes_per_token
+            what = f"{rate / GBIT_BYTES:.1f} Gbit/s measured: {tokens:,.0f} tokens/s of {MODELS_DEFAULT[0]}"
+            return [Finding("speed", "ok", what)]
     return []
 
 

@@ -30,7 +30,7 @@ def test_each_host_says_what_it_gets_and_nothing_large_is_left(tmp_path: Path) -
         with ThreadPoolExecutor() as threads:
             both = [
                 threads.submit(measure, "a", "b", "--json"),
-                threads.submit(measure, "b", a.gossip_address, "--json"),
+                threads.submit(measure, "b", a.gossip_address.replace("127.0.0.1", "localhost"), "--json"),
             ]
             for (code, said, _), node, peer in zip((one.result() for one in both), "ab", "ba", strict=True):
                 found = json.loads(said)
@@ -39,10 +39,10 @@ def test_each_host_says_what_it_gets_and_nothing_large_is_left(tmp_path: Path) -
                 assert found["limit"] in ("the network", "the processor", "Python's lock", "the number of its threads")
         wait_until(lambda: sum(node["bytes"] for node in nodes(a).values()) <= 2 * 4096, 10, "the chunks are deleted")
 
-        doctor = cluster.command("doctor", "--peer", b.gossip_address, "--json")
-        speed = [one["what"] for one in json.loads(doctor.stdout)["findings"] if one["name"] == "speed"]
-        assert not speed or "tokens/s of Llama-3.1-8B" in speed[0]
-        for peer in ("c", "127.0.0.9:1"):
+        doctor = cluster.command("doctor", "--peer", b.gossip_address, "--agent", str(a.socket), "--json")
+        [speed] = [one["what"] for one in json.loads(doctor.stdout)["findings"] if one["name"] == "speed"]
+        assert "tokens/s of Llama-3.1-8B" in speed
+        for peer in ("127.0.0.9", "127.0.0.9:1"):
             code, _, error = measure("a", peer)
             assert (code, f"--peer {peer}: this agent knows b (127." in error) == (2, True)
         code, _, error = measure("a", "b", "--wait", "1")
