@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
@@ -142,6 +144,14 @@ def test_without_arguments_an_example_says_how_it_is_used(name: str) -> None:
     assert "Traceback" not in done.stderr
 
 
+def tuned_copy(folder: Path, to: Path) -> Path:
+    """The model in `folder`, with slightly other weights."""
+    shutil.copytree(folder, to)
+    weights = {name: 1.01 * weight for name, weight in load_file(to / "model.safetensors").items()}
+    save_file(weights, to / "model.safetensors", {"format": "pt"})
+    return to
+
+
 @pytest.fixture
 def texts(tmp_path: Path) -> list[str]:
     """Three documents of the tiny model's words, none of which begins like another."""
@@ -165,17 +175,19 @@ def test_order_finds_what_is_cached(tmp_path: Path, texts: list[str]) -> None:
 
 
 @pytest.mark.model
+@pytest.mark.parametrize("borrows", [False, True], ids=["own state", "a sibling's"])
 def test_splice_takes_documents_over_once_the_model_is_checked(
-    tmp_path: Path, texts: list[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, texts: list[str], borrows: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     folder = save_tiny_model(tmp_path / "model", WORDS)
-    check = [sys.executable, "-m", "kvmesh.cli", "check", str(folder), *texts, "--equal", "0"]
+    sibling = ["--sibling", str(tuned_copy(folder, tmp_path / "sibling"))] if borrows else []
+    check = [sys.executable, "-m", "kvmesh.cli", "check", str(folder), *texts, "--equal", "0", *sibling]
     said = subprocess.run(check, check=True, capture_output=True, text=True).stdout
     assert "passed: near= is allowed for this model" in said
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
-        said = run(agent.socket, "splice.py", str(folder), "the mill", *texts)
+        said = run(agent.socket, "splice.py", str(folder), "the mill", *texts, *sibling)
     found = re.findall(r"computed (\d+) of (\d+) tokens, took over (\d+)", said)
     assert len(found) == 2
     assert all(int(spliced) > 250 for _, _, spliced in found)

@@ -32,11 +32,11 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "kvmesh"
 
 
-def engine_of(mesh: Any, *, passed: bool = True) -> MeshModel:
+def engine_of(mesh: Any, model: Any = None, revision: str = "test", *, passed: bool = True) -> MeshModel:
     def tokenizer(text: str, **_: Any) -> dict[str, list[int]]:
         return {"input_ids": prompt(40, seed=99)[0].tolist()}
 
-    engine = MeshModel(llama(), mesh, revision="test", chunk_tokens=CHUNK, tokenizer=tokenizer)
+    engine = MeshModel(model or llama(), mesh, revision=revision, chunk_tokens=CHUNK, tokenizer=tokenizer)
     if passed:
         save_verdict(engine.space, PASSED)
     return engine
@@ -250,6 +250,29 @@ def test_the_state_of_a_sibling_has_a_check_of_its_own() -> None:
     save_verdict(engine.space, PASSED, smaller)
     with pytest.raises(kvmesh.CallerError, match="another shape"):
         engine.generate(ids, near=[tokens], sibling=smaller, max_new_tokens=1)
+
+
+@pytest.mark.parametrize("front", [text(20, 8), []], ids=["a front", "no front"])
+@pytest.mark.parametrize("warmer", ["another process", "a sibling"])
+@pytest.mark.parametrize("earlier", [False, True], ids=["documents", "and an earlier prompt that is gone"])
+def test_documents_that_another_engine_has_warmed_are_found(front: list[int], warmer: str, earlier: bool) -> None:
+    mesh, documents = MeshStandIn(), [text(70, 1), text(90, 2)]
+    engine = engine_of(mesh)
+    other = engine_of(mesh) if warmer == "another process" else engine_of(mesh, make_llama(seed=5), "other")
+    assert other.warm(documents, front=front)
+    sibling = other.space if warmer == "a sibling" else None
+    save_verdict(engine.space, PASSED, sibling)
+    ids = [*front, *documents[1], *documents[0], *text(9, 3)]
+    texts = [*documents, *[ids[:-5]] * earlier]
+    result = engine.generate(torch.tensor([ids]), near=texts, sibling=sibling, max_new_tokens=1)
+    assert result.tokens_spliced == 70 + 90 - 2 * PIECE_SEAM_TOKENS
+
+
+def test_documents_behind_another_front_are_computed() -> None:
+    mesh, document = MeshStandIn(), text(70, 1)
+    assert engine_of(mesh).warm([document], front=text(20, 8))
+    ids = torch.tensor([[*text(20, 9), *document, 7]])
+    assert engine_of(mesh).generate(ids, near=[document], max_new_tokens=1).tokens_spliced == 0
 
 
 def test_several_prompts_at_once_are_refused() -> None:

@@ -48,7 +48,7 @@ from kvmesh.engines.transformers.compat import (
 )
 from kvmesh.engines.transformers.identity import ModelIdentity
 from kvmesh.engines.transformers.media import EncoderOutputs, takes_media
-from kvmesh.engines.transformers.near import PIECE_TOKENS, NearTexts, load_state, pieces, spliced
+from kvmesh.engines.transformers.near import PIECE_TOKENS, NearTexts, load_state, load_text, pieces, spliced
 from kvmesh.engines.transformers.prefill import forward_pass
 from kvmesh.engines.transformers.splice import Splicer, texts_with_runs
 from kvmesh.engines.transformers.states import StateLoader
@@ -145,8 +145,8 @@ class MeshModel:
         documents in every prompt, such as the system prompt. Returns how many tokens were computed: what the mesh has
         is not.
 
-        Each process that uses `near` calls it, and the first one computes. Raises `UnsupportedModelError` if the
-        model's present state cannot be shared.
+        Other processes and siblings find them in prompts that have one of them right behind `front`. Raises
+        `UnsupportedModelError` if the model's present state cannot be shared.
         """
         computed, reason = 0, self._identity.unsupported_reason()
         if reason is None and torch.is_autocast_enabled(self.model.device.type):
@@ -241,12 +241,13 @@ class MeshModel:
         space, geometry = self.space, self._identity.geometry
         if self._splicer is None or self._splicer.geometry is not geometry:
             self._splicer = Splicer(self.model, geometry)
-        until_s = time.monotonic() + self.deadline_s(len(tokens))
-        prefix = load_state(self._link, space, geometry, tokens, until_s)
         if sibling is not None and sibling.tensors != space.tensors:
             raise CallerError(f"the state of {sibling.model!r} has another shape than that of {space.model!r}")
-        shared = texts_with_runs(tokens, near)
-        known = self._near.load(self._link, sibling or space, geometry, shared, until_s)
+        texts = self._near.find(tokens, texts_with_runs(tokens, near))
+        until_s = time.monotonic() + self.deadline_s(len(tokens))
+        prefix = load_state(self._link, space, geometry, tokens, until_s)
+        loaded = (load_text(self._link, sibling or space, geometry, text, until_s) for text in texts)
+        known = [text for text in loaded if text.tokens]
         state, computed = self._splicer.splice([int(token) for token in tokens], known, prefix)
         return state, computed, prefix.shape[3]
 

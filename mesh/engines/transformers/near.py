@@ -10,7 +10,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cached_property
 from hashlib import blake2b
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
@@ -62,50 +64,75 @@ class Piece(NamedTuple):
         return self.begin // PIECE_TOKENS * PIECE_TOKENS
 
 
+class NearText(NamedTuple):
+    """A text that a prompt has parts of: an earlier prompt, or a document."""
+
+    tokens: list[int]
+    pieces: list[Piece]
+    """The prompts with which it may have been warmed."""
+
+
 class NearTexts:
-    """Knows the documents that were warmed, and loads the state of texts."""
+    """Knows how documents were warmed. Those of another process or model are found by the front of the prompt."""
 
     def __init__(self, model: Any, tokenizer: Any = None) -> None:
         self._model = model
         self._tokenizer = tokenizer
-        self._neutral: list[int] | None = None
         self._pieces: dict[bytes, Piece] = {}
 
     def add_document(self, document: Tokens, front: Tokens) -> torch.Tensor:
         """The prompt with which a document is computed."""
-        piece = self._pieces[_name(document)] = Piece.of(document, front, self._neutral_ids())
+        if self._neutral is None:
+            raise CallerError(
+                "warm() needs the model's tokenizer, which is not in its folder: MeshModel(model, tokenizer=…)"
+            )
+        piece = self._pieces[_name(document)] = Piece.of(document, front, self._neutral)
         return torch.tensor(piece.tokens)
 
-    def load(
-        self, link: AgentLink, space: Namespace, geometry: CacheGeometry, texts: Sequence[Tokens], until_s: float
-    ) -> list[KnownText]:
-        """The texts whose state the mesh has, as far as it has it by `until_s`."""
-        known = []
+    def find(self, prompt: Tokens, texts: Sequence[Tokens]) -> list[NearText]:
+        """Where to look for the state of each text. A wrong guess finds nothing, since keys cover the front."""
+        found = []
+        fronts = _fronts(_ids(prompt), texts)
         for text in texts:
-            piece = self._pieces.get(_name(text))
-            if piece is not None:
-                state = load_state(link, pieces(space), geometry, piece.tokens, until_s, first=piece.first)
-                tokens = piece.tokens[piece.first : piece.first + state.shape[3]]
-                known.append(KnownText(tokens, state, piece.first, PIECE_SEAM_TOKENS))
-                continue
-            states = [load_state(link, one, geometry, _ids(text), until_s) for one in (space, spliced(space))]
-            best = max(states, key=lambda state: state.shape[3])
-            known.append(KnownText(_ids(text)[: best.shape[3]], best))
-        return [text for text in known if text.tokens]
+            if (own := self._pieces.get(_name(text))) is not None:
+                candidates = [own]
+            else:
+                candidates = [Piece.of(text, front, self._neutral) for front in fronts if self._neutral is not None]
+            found.append(NearText(_ids(text), candidates))
+        return found
 
-    def _neutral_ids(self) -> list[int]:
-        if self._neutral is None:
-            if self._tokenizer is None:
-                from transformers import AutoTokenizer
+    @cached_property
+    def _neutral(self) -> list[int] | None:
+        """The tokens of `NEUTRAL`. None if the model has no tokenizer."""
+        tokenizer = self._tokenizer
+        if tokenizer is None:
+            from transformers import AutoTokenizer
 
-                try:
-                    self._tokenizer = AutoTokenizer.from_pretrained(self._model.name_or_path)
-                except (OSError, ValueError):
-                    raise CallerError(
-                        "warm() needs the model's tokenizer, which is not in its folder: MeshModel(model, tokenizer=…)"
-                    ) from None
-            self._neutral = list(self._tokenizer(NEUTRAL, add_special_tokens=False)["input_ids"])
-        return self._neutral
+            try:
+                tokenizer = AutoTokenizer.from_pretrained(self._model.name_or_path)
+            except (OSError, ValueError):
+                return None
+        return list(tokenizer(NEUTRAL, add_special_tokens=False)["input_ids"])
+
+
+def load_text(link: AgentLink, space: Namespace, geometry: CacheGeometry, text: NearText, until_s: float) -> KnownText:
+    """The state of a text, as far as the mesh has it by `until_s`. It has no tokens if there is none."""
+    for piece in text.pieces:
+        state = load_state(link, pieces(space), geometry, piece.tokens, until_s, first=piece.first)
+        if tokens := piece.tokens[piece.first : piece.first + state.shape[3]]:
+            return KnownText(tokens, state, piece.first, PIECE_SEAM_TOKENS)
+    states = [load_state(link, one, geometry, text.tokens, until_s) for one in (space, spliced(space))]
+    best = max(states, key=lambda state: state.shape[3])
+    return KnownText(text.tokens[: best.shape[3]], best)
+
+
+def _fronts(prompt: list[int], texts: Sequence[Tokens]) -> list[list[int]]:
+    """What may stand before all documents of a prompt. A text at its very beginning is an earlier prompt, or there is
+    no front."""
+    beginnings = {tuple(_ids(text[:PIECE_TOKENS])) for text in texts}
+    starts = (start for start in range(len(prompt)) if tuple(prompt[start : start + PIECE_TOKENS]) in beginnings)
+    first = list(islice(starts, 2))
+    return [prompt[:start] for start in (first if first[:1] == [0] else first[:1])]
 
 
 def pieces(space: Namespace) -> Namespace:
