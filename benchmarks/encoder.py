@@ -23,7 +23,7 @@ from benchmarks.agents import Agent, agents
 from benchmarks.figures import Figure, Skip, main
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, Medium, OutputLookups
-from tests.vllm.images import MODEL, ask, encoded, encoder_flags
+from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import PYTHON, Servers
 
 TITLE = "encoder: images that another engine has seen"
@@ -47,8 +47,8 @@ def served(rounds: int) -> list[Figure]:
             servers.start(node.name, None, core=core, flags=encoder_flags(node.mesh.socket), wait=False)
             for core, node in enumerate(nodes)
         )
-        first.wait_ready()
-        second.wait_ready()
+        wait_sharing(first)
+        wait_sharing(second)
         times = []
         for number in range(1 + min(rounds, ROUNDS_MAX)):
             answer, encoding_s = ask(first, number)

@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import threading
+import time
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -57,8 +58,10 @@ class RevisionReader(Generic[T]):
             self.value = read
 
     def _run(self, read: Callable[[], T]) -> None:
+        began_s = time.monotonic()
         try:
             self.value = read()
+            self._log.info("kvmesh has read the weights in %.1f s, and shares from here on", time.monotonic() - began_s)
         except UnsupportedModelError as error:
             self._log.warning("kvmesh does not share this engine's cache: %s", error)
         except Exception as error:  # noqa: BLE001 - the kind depends on what the engine can load

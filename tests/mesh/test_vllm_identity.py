@@ -463,7 +463,8 @@ def test_a_draft_model_is_not_told() -> None:
     assert identity.served_names(config) == []
 
 
-def test_until_the_weights_are_read_nothing_has_a_name() -> None:
+def test_until_the_weights_are_read_nothing_has_a_name(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "vllm.kvmesh")
     read = threading.Event()
 
     def revision() -> str:
@@ -475,8 +476,9 @@ def test_until_the_weights_are_read_nothing_has_a_name() -> None:
     with pytest.raises(UnsupportedModelError, match="being read"):
         find()
     assert spaces.served(["chat"]) == {}
+    assert "has read the weights" not in caplog.text
     read.set()
-    wait_until(lambda: spaces._revision.value, 10, "the weights are read")
+    wait_until(lambda: "has read the weights" in caplog.text, 10, "the weights are read")
     assert find()[CACHE.id].revision == "found"
 
 

@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from tests.vllm.servers import REQUEST_TIMEOUT_S, Server
+from tests.support.waiting import wait_until
+from tests.vllm.servers import REQUEST_TIMEOUT_S, START_TIMEOUT_S, Server
 
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 FLAGS = ("--max-model-len", "4096", "--mm-processor-kwargs", '{"size": {"longest_edge": 512}}')
@@ -51,6 +52,12 @@ def ask(server: Server, *numbers: int, timeout_s: float = REQUEST_TIMEOUT_S, **m
                 first_s = first_s or (time.monotonic() - start if said else 0.0)
                 text += said or ""
     return text, first_s
+
+
+def wait_sharing(server: Server) -> None:
+    """Wait until it answers, and until it has read its weights: before that it shares nothing."""
+    server.wait_ready()
+    wait_until(lambda: "has read the weights" in server.log, START_TIMEOUT_S, "the weights are read")
 
 
 def encoded(server: Server) -> int:

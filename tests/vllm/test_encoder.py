@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.plane import Plane
 from tests.support.waiting import wait_until
-from tests.vllm.images import MODEL, ask, encoded, encoder_flags
+from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import Server, Servers
 
 
@@ -26,7 +26,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Plane, Serv
             for core, (name, node) in enumerate((("a", a), ("b", b)))
         ]
         for server in started:
-            server.wait_ready()
+            wait_sharing(server)
         yield plane, *started
 
 
@@ -63,7 +63,7 @@ def test_a_consumer_without_the_kv_connector_loads(pair: tuple[Plane, Server, Se
         flags = encoder_flags(plane.nodes["b"].process.socket, "ec_consumer")
         consumer = servers.start("c", None, core=1, flags=flags, wait=False)
         first, _ = ask_first(plane, a, 4)
-        consumer.wait_ready()
+        wait_sharing(consumer)
         assert ask(consumer, 4)[0] == first
         assert (consumer.metric("vllm:kvmesh_encoder_loaded_total"), encoded(consumer)) == (1, 0)
 
