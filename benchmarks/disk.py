@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil  # type: ignore[import-untyped]
@@ -26,12 +26,14 @@ import kvmesh
 from benchmarks.agents import Agent, agents, chunks, range_of, space
 from benchmarks.figures import Figure, Prepared, Skip, in_turns, main
 from benchmarks.wire_bulk import MIB, size_words
+from kvmesh.disk.disk import DISK_READ_THREADS
 from kvmesh.disk.record import HEAD, Record, pack
 
 TITLE = "disk: chunks that memory has no room for"
 TOTAL = 256 * MIB
 PROMPTS = (0, 10_000_000, 20_000_000)
 """The first tokens of those that are on disk."""
+GETS = 200
 CPU_S_A_GB = 0.35
 START_CPU_S = 2.0
 WAIT_S = 60.0
@@ -98,22 +100,26 @@ def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float)
 
 def _fio(folder: Path, total: int, size: int, in_flight: int) -> float:
     """GB a second."""
-    if shutil.which("fio") is None:
-        raise Skip("fio is not installed")
-    command = [
-        "fio", "--name=x", f"--filename={folder}/fio", f"--size={total}", f"--io_size={total // in_flight}",
-        "--rw=randread", f"--bs={size}", "--direct=1", "--ioengine=psync", "--thread", f"--numjobs={in_flight}",
-        "--group_reporting", "--output-format=json",
-    ]  # fmt: skip
+    command = [*_fio_command(folder, total, size, in_flight), f"--io_size={total // in_flight}"]
     ran = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     return float(json.loads(ran[ran.index("{") :])["jobs"][0]["read"]["bw_bytes"]) / 1e9
 
 
+def _fio_command(folder: Path, total: int, size: int, in_flight: int) -> list[str]:
+    if shutil.which("fio") is None:
+        raise Skip("fio is not installed")
+    return [
+        "fio", "--name=x", f"--filename={folder}/fio", f"--size={total}", "--rw=randread", f"--bs={size}", "--direct=1",
+        "--ioengine=psync", "--thread", f"--numjobs={in_flight}", "--group_reporting", "--output-format=json",
+    ]  # fmt: skip
+
+
 def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
-    """Gets of chunks in memory, while the disk is read and written."""
+    """Gets of chunks in memory, while the disk is read and written. On few cores any reader of the device slows them
+    down: a second row has fio read it, while the agent does nothing with it."""
     of, hot_of = space(4 * MIB), space(4096)
     count = total // (4 * MIB)
-    with with_disk(total * 5 // 4, 8 * total) as (agent, _):
+    with with_disk(total * 5 // 4, 8 * total) as (agent, folder):
         hot = chunks(hot_of, 64)
         assert agent.mesh.put(hot_of, hot, pin=True).stored == 64
         for first in PROMPTS:
@@ -121,27 +127,30 @@ def memory(rounds: int, total: int = TOTAL) -> list[Figure]:
         keys = list(hot)
 
         def get() -> None:
-            for _ in range(200):
+            for _ in range(GETS):
                 with agent.mesh.get(hot_of, keys) as hit:
                     assert hit.count == len(keys)
 
-        busy = _Busy(agent, count)
-        with busy:
-            value, base = in_turns(Prepared(get, busy.start), Prepared(get, busy.pause), rounds=rounds)
-    return [
-        Figure(
-            "get of 64 chunks in memory while the disk is busy", value / 200 * 1e6, "µs", "the same while it is idle",
-            base / 200 * 1e6, goal_ratio=0.95,
-        )
-    ]  # fmt: skip
+        def beside(command: list[str], what: str, goal: float | None = None) -> Figure:
+            with _Busy(command) as busy:
+                times = in_turns(Prepared(get, busy.start), Prepared(get, busy.pause), rounds=rounds)
+            value, base = (seconds / GETS * 1e6 for seconds in times)
+            name = f"get of 64 chunks in memory while {what}"
+            return Figure(name, value, "µs", "the same while it is idle", base, goal_ratio=goal)
+
+        run = "import sys; from benchmarks.disk import keep_busy; keep_busy(sys.argv[1], int(sys.argv[2]))"
+        rows = [beside([sys.executable, "-c", run, str(agent.mesh.socket), str(count)], "the disk is busy", 0.95)]
+        with suppress(Skip):
+            fio = [*_fio_command(folder, total, 4 * MIB, DISK_READ_THREADS), "--time_based", "--runtime=1h"]
+            rows.append(beside(fio, "fio reads the disk"))
+    return rows
 
 
 class _Busy:
-    """A process that has the disk read, and write what it has not seen."""
+    """A process that uses the disk, and can be paused."""
 
-    def __init__(self, agent: Agent, count: int) -> None:
-        run = "import sys; from benchmarks.disk import keep_busy; keep_busy(sys.argv[1], int(sys.argv[2]))"
-        self._command = [sys.executable, "-c", run, str(agent.mesh.socket), str(count)]
+    def __init__(self, command: list[str]) -> None:
+        self._command = command
         self._process: subprocess.Popen[bytes]
 
     def start(self) -> None:
@@ -152,9 +161,10 @@ class _Busy:
         self._process.send_signal(signal.SIGSTOP)
         time.sleep(0.5)
 
-    def __enter__(self) -> None:
-        self._process = subprocess.Popen(self._command)
-        time.sleep(3)  # it imports torch
+    def __enter__(self) -> _Busy:
+        self._process = subprocess.Popen(self._command, stdout=subprocess.DEVNULL)
+        time.sleep(3)  # it imports torch, or writes its file
+        return self
 
     def __exit__(self, *_: object) -> None:
         self._process.kill()

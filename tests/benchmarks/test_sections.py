@@ -53,7 +53,7 @@ def test_keys() -> None:
         (lambda rounds: wide.lanes(rounds, total=32 * MIB), 2),
         (lambda rounds: wide.lock(rounds, total=32 * MIB), 2),
         (lambda rounds: wide.ceiling(rounds, total=64 * MIB), 1),
-        (lambda rounds: disk.memory(rounds, total=32 * MIB), 1),
+        (lambda rounds: disk.memory(rounds, total=32 * MIB), 2 if shutil.which("fio") else 1),
         (lambda rounds: disk.start(rounds, count=300), 1),
         (lambda rounds: encoder.hooks(rounds, images=2), 3),
         (lambda rounds: wire_many.two_holders(rounds, total=4 * MIB, link_bytes_per_s=40e6), 1),
