@@ -106,7 +106,7 @@ class Splicer:
         """The state of `prompt`, and how many of its tokens were computed. `prefix`: the state of its beginning."""
         geometry, tokens = self.geometry, torch.tensor(prompt)
         shape = (geometry.layers, 2, geometry.kv_heads, len(prompt), geometry.head_dim)
-        state = torch.zeros(shape, dtype=geometry.dtype, device=geometry.device)
+        state = torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
         is_missing = torch.ones(len(prompt), dtype=torch.bool)
         begin = 0 if prefix is None else prefix.shape[3]
         if prefix is not None:
@@ -115,35 +115,43 @@ class Splicer:
         for at, number, start, length in shared_runs(prompt, known, begin):
             text = known[number]
             part = text.state[..., start : start + length, :].to(geometry.device)
-            state[..., at : at + length, :] = self.moved(part, at - text.first - start)
+            self._move(part, at - text.first - start, state[..., at : at + length, :])
             seam = 0 if at == start == text.first == 0 else text.seam  # there is nothing else before a true beginning
             is_missing[at + seam : at + length] = False
-        places, taken = is_missing.nonzero()[:, 0], (~is_missing).nonzero()[:, 0]
+        places = is_missing.nonzero()[:, 0]
         if len(places):
-            cache = new_cache(self._model)
-            if len(taken):
-                set_keys_and_values(cache, state[:, :, None, :, taken.to(geometry.device)])
-            columns = torch.cat([taken, places])
-            self._compute(cache, tokens[places], places, columns)
-            into = places.to(geometry.device)
-            for layer, part in zip(attention_layers(cache), state, strict=True):
-                part[0][:, into] = layer.keys[0, :, len(taken) :]
-                part[1][:, into] = layer.values[0, :, len(taken) :]
+            self._compute_missing(state, tokens, places)
         return state, len(places)
 
-    def moved(self, state: torch.Tensor, by: int) -> torch.Tensor:
-        """The same state `by` places further on."""
+    # --- inside ----------------------------------------------------------------------------------------------------
+    def _move(self, state: torch.Tensor, by: int, into: torch.Tensor) -> None:
+        """Write the same state `by` places further on to `into`. It is as large as a prompt's cache, so there is no
+        copy between."""
+        into.copy_(state)
         if not by:
-            return state
+            return
         assert self._rotary is not None
         place = torch.tensor([[by]], device=state.device)
         cos, sin = (part[0].to(state.dtype) for part in self._rotary(state[:1, 0, :1].float(), place))
-        turning = cos.shape[-1]  # some models turn a part of each key
-        keys, rest, half = state[:, 0, ..., :turning], state[:, 0, ..., turning:], turning // 2
-        turned = torch.cat([-keys[..., half:], keys[..., :half]], -1)
-        return torch.stack([torch.cat([keys * cos + turned * sin, rest], -1), state[:, 1]], 1)
+        half = cos.shape[-1] // 2  # some models turn a part of each key
+        low, high = slice(half), slice(half, 2 * half)
+        into[:, 0, ..., low].mul_(cos[..., low]).addcmul_(state[:, 0, ..., high], sin[..., low], value=-1)
+        into[:, 0, ..., high].mul_(cos[..., high]).addcmul_(state[:, 0, ..., low], sin[..., high])
 
-    # --- inside ----------------------------------------------------------------------------------------------------
+    def _compute_missing(self, state: torch.Tensor, tokens: torch.Tensor, places: torch.Tensor) -> None:
+        """Compute the tokens at `places` in one pass, and write them to `state`. That is the cache as it is: its
+        columns at these places are hidden."""
+        cache, into = new_cache(self._model), places.to(state.device)
+        columns = torch.arange(len(tokens) if len(places) < len(tokens) else 0)
+        if len(columns):
+            state[..., into, :] = 0  # a mask does not hide NaN
+            set_keys_and_values(cache, state[:, :, None])
+            columns[places] = len(tokens)
+        self._compute(cache, tokens[places], places, torch.cat([columns, places]))
+        for layer, part in zip(attention_layers(cache), state, strict=True):
+            part[0][:, into] = layer.keys[0, :, len(columns) :]
+            part[1][:, into] = layer.values[0, :, len(columns) :]
+
     def _compute(self, cache: Any, tokens: torch.Tensor, places: torch.Tensor, columns: torch.Tensor) -> None:
         """Compute `tokens`, which stand at `places`. `columns`: the places of all columns that the cache has then."""
         hidden = columns[None] > places[:, None]
@@ -176,7 +184,8 @@ class Splicer:
             self._compute(cache, tokens, places, places)
             layer = attention_layers(cache)[0]
             states.append(torch.stack([layer.keys[0], layer.values[0]])[None])
-        moved, right = self.moved(states[0], _MOVED_BY).float(), states[1].float()
+        moved, right = torch.empty_like(states[0]), states[1].float()
+        self._move(states[0], _MOVED_BY, moved)
         return bool((moved - right).norm() <= _ROUNDING.get(self.geometry.dtype, _ROUNDING_16_BIT) * right.norm())
 
 
