@@ -3,12 +3,7 @@
 - *order*: prompts of retrieved documents, which people ask for by Zipf's law. How many of their tokens need no
   computing, as the retriever returned them and in the order that `Mesh.order` finds? No model: only what is cached.
 - *served*: the same for real vLLM servers behind the router: the time to the first token.
-- *splice*: state that is taken over from other places, beside computing it, with ``--model`` (by default SmolLM2-360M).
-  24 questions about prompts of four documents: each prompt is composed of documents that were computed ahead of time;
-  then a fact changes in it; then a document is cut out.
-- *borrow*: the prompts are composed of documents that the base model has computed, from which the model was tuned.
-- *errata*: a fact in a cached document has changed, and a correction follows behind the documents. Does the model
-  follow it?
+- *splice*: state that is taken over from other places, beside computing it, with ``--model`` (state_splice.py).
 """
 
 from __future__ import annotations
@@ -16,48 +11,32 @@ from __future__ import annotations
 import argparse
 import json
 import random
-import re
 import statistics
 import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-import torch
 
 import kvmesh
 from benchmarks.agents import agents
 from benchmarks.crossover import model_folder
 from benchmarks.figures import Figure, Section, Skip, main
+from benchmarks.state_splice import MODEL, splice
 from benchmarks.state_texts import DOCUMENTS as TEXTS
-from benchmarks.state_texts import QUESTIONS
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Server, Servers
-
-if TYPE_CHECKING:
-    from kvmesh.engines.transformers.check import Comparison
 
 TITLE = "state: documents in any order, and texts at other places"
 DOCUMENTS, DOCUMENT_TOKENS = 300, (300, 700)
 REQUESTS, ASKED = 400, 5
 FRONT = [7] * 120
 CHUNKS = (256, 64)
-MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
-TUNED = "-Instruct"
-"""The end of a model's name that its base model does not have."""
 SERVED_TEXTS, SERVED_ASKED, SERVED_REQUESTS = 12, 4, 16
-GOALS: dict[str, dict[str, float]] = {
-    "composed": {"equal": 96, "kl": 0.035, "lost": 1, "time": 12},
-    "a fact changed": {"equal": 97, "lost": 0},
-    "a text cut out": {"equal": 97},
-}
 
 
 def order(rounds: int, requests: int = REQUESTS) -> list[Figure]:
@@ -170,98 +149,11 @@ def _first_s(url: str, number: int, is_ordered: bool) -> float:
     raise RuntimeError("the engine has given no token")
 
 
-# --- splice ----------------------------------------------------------------------------------------------------------
-def _load(name: str) -> tuple[Any, Any]:
-    """A model and its tokenizer."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
-    model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
-    return model.eval(), AutoTokenizer.from_pretrained(name)  # type: ignore[no-untyped-call]
-
-
-def borrow(_: int, name: str = MODEL) -> list[Figure]:
-    """All questions on the state of the base model."""
-    from kvmesh.engines.transformers.check import Question, check
-
-    (model, tokenizer), (base, _tokenizer) = _load(name), _load(name.removesuffix(TUNED))
-    asked = [Question(question, fact, document) for document, question, fact in QUESTIONS]
-    return _rows("composed of the base model's state", check(model, tokenizer, TEXTS, asked, base), name)
-
-
-def errata(_: int, name: str = MODEL) -> list[Figure]:
-    """Of the changed facts that the model gives when it reads the changed document, how many does it give when it reads
-    the old one and a correction?"""
-    from kvmesh.engines.transformers.check import Comparison, Prompts
-
-    comparison = Comparison(*_load(name))
-    read = followed = 0
-    for number, (document, question, fact) in enumerate(QUESTIONS):
-        changed, prompts = _changed(fact), Prompts(comparison, TEXTS)
-        names = [*TEXTS][number % len(TEXTS) :][:3]
-        sentence = next(part for part in re.split(r"(?<=\.) ", TEXTS[document]) if fact in part)
-        correction = f"Correction: {sentence.replace(fact, changed, 1)} It was {fact} before."
-        prompts.documents["correction"] = comparison.ids(f"{correction}\n\n")
-        old = prompts.prompt([document, *(one for one in names if one != document), "correction"], question)
-        prompts.documents["changed"] = comparison.ids(TEXTS[document].replace(fact, changed, 1) + "\n\n")
-        new = prompts.prompt(["changed", *(one for one in names if one != document)], question)
-        if changed in comparison.answer(new):
-            read += 1
-            followed += changed in comparison.answer(old)
-    name = f"changed facts that are given, with a correction behind the documents, {name.split('/')[-1]}"
-    return [Figure(name, followed, "facts", "with the changed document", read)]
-
-
-def _changed(fact: str) -> str:
-    """Another number of the same length."""
-    return "".join(str((int(one) + 3) % 10) if one.isdigit() else one for one in fact)
-
-
-def _rows(what: str, found: Comparison, name: str) -> list[Figure]:
-    verdict, goal, about = found.verdict(), GOALS.get(what, {}).get, f"{what}, {name.split('/')[-1]}"
-    return [
-        Figure(f"equal next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
-        Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),
-        Figure(f"of {verdict.answers} right answers, {about}", verdict.lost, "lost", goal=goal("lost")),
-        Figure(f"time to a prompt's state, {about}", 100 * found.time_share, "% of computing it", goal=goal("time")),
-    ]
-
-
-def splice(_: int, name: str = MODEL, questions: int = len(QUESTIONS)) -> list[Figure]:
-    """The three ways, each with all questions."""
-    from kvmesh.engines.transformers.check import Comparison, Prompts
-    from kvmesh.engines.transformers.splice import KnownText, Splicer
-
-    model, tokenizer = _load(name)
-    composed, edited, cut = (Comparison(model, tokenizer) for _ in range(3))
-    prompts, splicer = Prompts(composed, TEXTS), Splicer(model, composed.geometry)
-    known, front, names = prompts.known(composed.compute), composed.compute(prompts.front), list(TEXTS)
-    for number, (document, question, fact) in enumerate(QUESTIONS[:questions]):
-        others = [one for place in range(len(names)) if (one := names[(3 * number + place) % len(names)]) != document]
-        chosen = others[:3]
-        chosen.insert(number % 4, document)
-        old = prompts.prompt(chosen, question)
-        composed.add(old, lambda tokens: splicer.splice(tokens, known, front)[0], fact)
-        before = [KnownText(old[:-1], composed.last_state)]
-
-        def from_old(tokens: Sequence[int], before: list[KnownText] = before) -> torch.Tensor:
-            return splicer.splice(tokens, before)[0]
-
-        changed = _changed(fact)
-        prompts.documents["changed"] = composed.ids(TEXTS[document].replace(fact, changed, 1) + "\n\n")
-        new = prompts.prompt(["changed" if one == document else one for one in chosen], question)
-        edited.add(new, from_old, changed)
-        shorter = prompts.prompt([one for one in chosen if one != others[0]], question)
-        cut.add(shorter, from_old, fact)
-    ways = {"composed": composed, "a fact changed": edited, "a text cut out": cut}
-    return [row for what, found in ways.items() for row in _rows(what, found, name)]
-
-
-SECTIONS: dict[str, Section] = {"order": order, "served": served, "splice": splice, "borrow": borrow, "errata": errata}
+SECTIONS: dict[str, Section] = {"order": order, "served": served, "splice": splice}
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--model", default=MODEL)
     told, sys.argv[1:] = parser.parse_known_args()
-    for section in (splice, borrow, errata):
-        SECTIONS[section.__name__] = partial(section, name=told.model)
+    SECTIONS["splice"] = partial(splice, name=told.model)
     main(SECTIONS, TITLE)

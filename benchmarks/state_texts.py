@@ -1,5 +1,5 @@
-"""Eight notes about places of a town that does not exist, and three questions about each, with the fact of the
-answer."""
+"""Eight notes about places of a town that does not exist, and three questions about each. A question has the fact of
+its answer, and another number to which that fact changes."""
 
 from __future__ import annotations
 
@@ -62,28 +62,28 @@ DOCUMENTS = {
     ),
 }
 QUESTIONS = (
-    ("tent", "How much is the deposit for the tent?", "120"),
-    ("pool", "What does a single ticket for the pool cost?", "5.20"),
-    ("library", "What is the code of the wireless network in the library?", "48213"),
-    ("clinic", "Which number do I call when my dog is ill at night?", "7706"),
-    ("bus", "When does the first bus to the airport leave?", "4:50"),
-    ("museum", "How many pieces does the museum of glass show?", "830"),
-    ("waste", "What is the fine for waste beside the bins?", "150"),
-    ("hall", "How many seats does the concert hall have?", "1240"),
-    ("tent", "What does the tent cost for a weekend?", "38"),
-    ("pool", "For how many days are found things kept at the pool?", "21"),
-    ("library", "How many books may I borrow at a time?", "14"),
-    ("clinic", "What does a vaccination cost?", "31"),
-    ("bus", "How long does the bus ride to the airport take?", "41"),
-    ("museum", "How long does the guided tour of the museum last?", "75"),
-    ("waste", "How soon does a new bin arrive?", "8"),
-    ("hall", "In which row of the concert hall is the best sound?", "11"),
-    ("tent", "How much does the tent weigh?", "7.4"),
-    ("pool", "When does the pool open on Sundays?", "9:30"),
-    ("library", "When does the reading room close?", "21:15"),
-    ("clinic", "For how many days is a certificate of travel valid?", "90"),
-    ("bus", "What does a ticket for the bus to the airport cost?", "6.80"),
-    ("museum", "What do tickets for the museum cost?", "9.50"),
-    ("waste", "How often is the green bin emptied?", "14"),
-    ("hall", "How long before a concert do the doors open?", "40"),
+    ("tent", "How much is the deposit for the tent?", "120", "145"),
+    ("pool", "What does a single ticket for the pool cost?", "5.20", "6.40"),
+    ("library", "What is the code of the wireless network in the library?", "48213", "71546"),
+    ("clinic", "Which number do I call when my dog is ill at night?", "7706", "7439"),
+    ("bus", "When does the first bus to the airport leave?", "4:50", "5:25"),
+    ("museum", "How many pieces does the museum of glass show?", "830", "960"),
+    ("waste", "What is the fine for waste beside the bins?", "150", "275"),
+    ("hall", "How many seats does the concert hall have?", "1240", "1385"),
+    ("tent", "What does the tent cost for a weekend?", "38", "47"),
+    ("pool", "For how many days are found things kept at the pool?", "21", "35"),
+    ("library", "How many books may I borrow at a time?", "14", "17"),
+    ("clinic", "What does a vaccination cost?", "31", "44"),
+    ("bus", "How long does the bus ride to the airport take?", "41", "56"),
+    ("museum", "How long does the guided tour of the museum last?", "75", "85"),
+    ("waste", "How soon does a new bin arrive?", "8", "6"),
+    ("hall", "In which row of the concert hall is the best sound?", "11", "16"),
+    ("tent", "How much does the tent weigh?", "7.4", "8.1"),
+    ("pool", "When does the pool open on Sundays?", "9:30", "8:45"),
+    ("library", "When does the reading room close?", "21:15", "20:30"),
+    ("clinic", "For how many days is a certificate of travel valid?", "90", "60"),
+    ("bus", "What does a ticket for the bus to the airport cost?", "6.80", "7.30"),
+    ("museum", "What do tickets for the museum cost?", "9.50", "8.20"),
+    ("waste", "How often is the green bin emptied?", "14", "10"),
+    ("hall", "How long before a concert do the doors open?", "40", "55"),
 )

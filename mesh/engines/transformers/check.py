@@ -2,17 +2,19 @@
 
 For each question the model computes a prompt of some documents and answers it, as always. Then the same prompt is
 spliced from documents that were computed ahead of time, and both states are asked for each token of the answer: are the
-first choices equal, and how far are the distributions apart? An answer is lost if a token of its fact is another one.
+first choices equal, and how far are the distributions apart? If a choice differs, the model also answers on the spliced
+state. A right answer is lost if that reply lacks its fact. Other words for the same fact lose nothing.
 
 Needs no agent.
 """
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from statistics import median
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import torch
@@ -43,6 +45,27 @@ class Question(msgspec.Struct):
     """The name of the file that has it. Empty: any."""
 
 
+class Reference(NamedTuple):
+    """A prompt that was computed as always, and the model's reply."""
+
+    prompt: Sequence[int]
+    state: torch.Tensor
+    """Of all tokens but the last."""
+    computed_s: float
+    reply: list[int]
+    logits: torch.Tensor
+    """The logarithms of the distribution for each token of the reply."""
+    fact: str
+    """What makes the reply right. Empty if the reply is wrong, or if nobody has said what is right."""
+
+
+def has_fact(reply: str, fact: str) -> bool:
+    """Whether a reply has a fact, in any case of letters. A part of a longer number is another number."""
+    before = r"(?<!\d)(?<!\d[.,:])" if fact[:1].isdigit() else ""
+    after = r"(?![.,:]?\d)" if fact[-1:].isdigit() else ""
+    return re.search(before + re.escape(fact) + after, reply, re.IGNORECASE) is not None
+
+
 class Comparison:
     """Compares one model's answers on given states with those on computed state."""
 
@@ -54,8 +77,6 @@ class Comparison:
         self.kl = 0.0
         self.computed_s: list[float] = []
         self.spliced_s: list[float] = []
-        self.last_state: torch.Tensor
-        """The computed one of the last prompt."""
 
     def ids(self, text: str) -> list[int]:
         """The tokens of a part of a prompt."""
@@ -68,28 +89,35 @@ class Comparison:
         prefill_buffer(self.model, state, torch.tensor(tokens), 0)
         return state
 
-    def add(self, prompt: Sequence[int], splice: Callable[[Sequence[int]], torch.Tensor], answer: str) -> None:
-        """Ask one prompt. `splice` makes the other state of the tokens that it gets."""
+    def reference(self, prompt: Sequence[int], fact: str = "") -> Reference:
+        """Ask one prompt on computed state. `fact`: what a right answer has in it."""
         start = time.perf_counter()
-        right = self.last_state = self.compute(prompt[:-1])
-        middle = time.perf_counter()
-        other = splice(prompt[:-1])
-        self.computed_s.append(middle - start)
-        self.spliced_s.append(time.perf_counter() - middle)
-        reply = self._reply(prompt, right)
-        ours, theirs = (self._logits([prompt[-1], *reply[:-1]], state) for state in (right, other))
+        state = self.compute(prompt[:-1])
+        computed_s = time.perf_counter() - start
+        reply = self._reply(prompt, state)
+        logits = self._logits([prompt[-1], *reply[:-1]], state)
+        is_right = has_fact(self.tokenizer.decode(reply), fact)
+        return Reference(prompt, state, computed_s, reply, logits, fact if is_right else "")
+
+    def add(self, reference: Reference, splice: Callable[[Sequence[int]], torch.Tensor]) -> None:
+        """Ask the same prompt on another state, which `splice` makes of the tokens that it gets."""
+        prompt, ours = reference.prompt, reference.logits
+        start = time.perf_counter()
+        state = splice(prompt[:-1])
+        self.spliced_s.append(time.perf_counter() - start)
+        self.computed_s.append(reference.computed_s)
+        theirs = self._logits([prompt[-1], *reference.reply[:-1]], state)
         is_equal = ours.argmax(-1) == theirs.argmax(-1)
-        self.positions += len(reply)
+        self.positions += len(is_equal)
         self.equal += int(is_equal.sum())
         self.kl += float((ours.exp() * (ours - theirs)).sum())
-        if answer and answer in self.tokenizer.decode(reply):
-            fact = self._span(reply, answer)
+        if reference.fact:
             self.answers += 1
-            self.lost += not bool(is_equal[fact].all())
+            self.lost += not (is_equal.all() or has_fact(self.answer(prompt, state), reference.fact))
 
-    def answer(self, prompt: Sequence[int]) -> str:
-        """What the model says to a prompt."""
-        text: str = self.tokenizer.decode(self._reply(prompt, self.compute(prompt[:-1])))
+    def answer(self, prompt: Sequence[int], state: torch.Tensor) -> str:
+        """What the model says to a prompt, on a state of all its tokens but the last."""
+        text: str = self.tokenizer.decode(self._reply(prompt, state))
         return text
 
     def verdict(self, equal_min: float = EQUAL_MIN, lost_max: float = LOST_MAX) -> Verdict:
@@ -123,12 +151,6 @@ class Comparison:
             logits = self.model(input_ids=torch.tensor([tokens], device=self.geometry.device), **more).logits
         found: torch.Tensor = logits[0].float().log_softmax(-1)
         return found
-
-    def _span(self, reply: Sequence[int], answer: str) -> slice:
-        """The tokens of `reply` that have the answer."""
-        decode = self.tokenizer.decode
-        end = next(end for end in range(1, len(reply) + 1) if answer in decode(reply[:end]))
-        return slice(next(first for first in range(end - 1, -1, -1) if answer in decode(reply[first:end])), end)
 
 
 class Prompts:
@@ -175,7 +197,6 @@ def check(
         chosen = [name for name in turned if name != one.document][: PROMPT_DOCUMENTS - bool(one.document)]
         if one.document:
             chosen.insert(number % (len(chosen) + 1), one.document)
-        comparison.add(
-            prompts.prompt(chosen, one.question), lambda tokens: splicer.splice(tokens, known, front)[0], one.answer
-        )
+        reference = comparison.reference(prompts.prompt(chosen, one.question), one.answer)
+        comparison.add(reference, lambda tokens: splicer.splice(tokens, known, front)[0])
     return comparison
