@@ -50,25 +50,27 @@ def lock(rounds: int, total: int = TOTAL) -> list[Figure]:
     """How long Python's lock is held for a GB: the processor time in user mode without that of the checksum."""
     with pair(4, total) as (holder, reader):
         get = fetched(holder, reader, CHUNKS[0], total // CHUNKS[0])
-        used = [0.0, 0.0]
+        used, checksum = [0.0, 0.0], 0.0
         for _ in range(4 * rounds):  # the kernel counts this time in ticks of 10 ms
+            checksum += checksum_s(total)  # in turns, since the speed of a shared processor changes
             get.prepare()
             before = [psutil.Process(agent.pid).cpu_times().user for agent in (reader, holder)]
             get.action()
             after = [psutil.Process(agent.pid).cpu_times().user for agent in (reader, holder)]
             used = [sum_s + end - start for sum_s, end, start in zip(used, after, before, strict=True)]
-    read_s, held_s = (seconds * 1e9 / (4 * rounds * total) for seconds in used)
+    read_ms, held_ms, checksum_ms = (seconds * 1e12 / (4 * rounds * total) for seconds in (*used, checksum))
     return [
-        Figure("Python's lock at the reader, a GB", 1000 * max(0.0, read_s - checksum_s()), "ms", goal=40),
-        Figure("the same at the holder", 1000 * held_s, "ms", goal=28),
+        Figure("Python's lock at the reader, a GB", max(0.0, read_ms - checksum_ms), "ms", goal=40),
+        Figure("the same at the holder", held_ms, "ms", goal=28),
+        Figure("the checksum of a GB, which shows the processor's speed", checksum_ms, "ms"),
     ]
 
 
-def checksum_s() -> float:
-    """The processor time that the checksum of a GB takes while the bytes are in the cache."""
+def checksum_s(size_bytes: int) -> float:
+    """The processor time that the checksum of so many bytes takes while they are in the cache."""
     piece = memoryview(bytearray(256 << 10))
     start = time.thread_time()
-    for _ in range(10**9 // len(piece)):
+    for _ in range(size_bytes // len(piece)):
         hashed_buffer(piece).written(len(piece))
     return time.thread_time() - start
 

@@ -28,6 +28,8 @@
 #define SHORT 240       /* up to this size XXH3 is another function: xxhash itself does it */
 #define STEP (256 << 10) /* received at a time: still in the cache when it is hashed */
 #define PATIENCE_NS 20000 /* more is waited for so long without sleep, once some has come: to be woken takes longer */
+#define LOOK (2 << 20) /* while bytes keep coming, the reasons to return are looked at after so many */
+#define FEW (16 << 10) /* copied with the lock held: to take it again takes longer */
 #define GATHER (512 << 10) /* a wait ends when so much is there: each one costs the sender as much time */
 
 static const uint64_t PRIME32_1 = 0x9E3779B1, PRIME32_2 = 0x85EBCA77, PRIME32_3 = 0xC2B2AE3D;
@@ -243,7 +245,7 @@ static PyObject *hashed_buffer_receive(HashedBuffer *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "in|ii", &fd, &most, &wake_fd, &wait_ms) || !begin(self, most))
         return NULL;
     Py_BEGIN_ALLOW_THREADS;
-    size_t ends = before + (size_t)most;
+    size_t ends = before + (size_t)most, looked = before;
     int64_t empty_ns = 0; /* since when nothing has come */
     int64_t until_ns = wait_ms ? now_ns() + wait_ms * 1000000LL : 0;
     while (self->filled < ends) {
@@ -253,6 +255,11 @@ static PyObject *hashed_buffer_receive(HashedBuffer *self, PyObject *args)
             self->filled += (size_t)count;
             hash_filled(self);
             empty_ns = 0;
+            if (wait_ms && self->filled - looked >= LOOK && self->filled < ends) {
+                looked = self->filled;
+                if (now_ns() >= until_ns || poll(&(struct pollfd){wake_fd, POLLIN, 0}, 1, 0) > 0)
+                    break;
+            }
             continue;
         }
         error = count ? errno : ECONNRESET;
@@ -296,9 +303,10 @@ static PyObject *hashed_buffer_copy(HashedBuffer *self, PyObject *args)
         PyBuffer_Release(&from);
         return NULL;
     }
-    Py_BEGIN_ALLOW_THREADS;
+    PyThreadState *released = from.len > FEW ? PyEval_SaveThread() : NULL;
     copy_in(self, from.buf, (size_t)from.len, past_cache);
-    Py_END_ALLOW_THREADS;
+    if (released)
+        PyEval_RestoreThread(released);
     self->busy = 0;
     PyBuffer_Release(&from);
     Py_RETURN_NONE;

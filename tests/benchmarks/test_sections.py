@@ -51,7 +51,7 @@ def test_keys() -> None:
         (lambda rounds: wire_cost.memory(rounds, totals=(8 * MIB,)), 1),
         (lambda rounds: wire_sealed.beside_strangers(rounds, blocks=1), 3),
         (lambda rounds: wide.lanes(rounds, total=32 * MIB), 2),
-        (lambda rounds: wide.lock(rounds, total=32 * MIB), 2),
+        (lambda rounds: wide.lock(rounds, total=32 * MIB), 3),
         (lambda rounds: wide.ceiling(rounds, total=64 * MIB), 1),
         (lambda rounds: disk.memory(rounds, total=32 * MIB), 2 if shutil.which("fio") else 1),
         (lambda rounds: disk.start(rounds, count=300), 1),

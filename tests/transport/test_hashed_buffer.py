@@ -19,6 +19,7 @@ from kvmesh.transport.limits import MIB
 from tests.transport.ends import pattern
 
 Make = Callable[[memoryview], HashedBuffer]
+SO_SNDBUFFORCE = 32
 # Where XXH3 changes its ways (240 bytes), and around stripes (64) and blocks (1024).
 SIZES = [1, 63, 240, 241, 256, 1023, 1024, 1025, 1088, 1089, 2048, 2049, 5000, 65_536, MIB + 7]
 
@@ -97,6 +98,24 @@ def test_no_byte_beyond_what_is_asked_for_is_taken(make: Make, pair: tuple[socke
     one = make(memoryview(bytearray(5)))
     assert one.receive(ours.fileno(), 4) == 4
     assert ours.recv(10) == b"ef"
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+def test_a_command_ends_a_long_frame_whose_bytes_keep_coming(
+    pair: tuple[socket.socket, socket.socket], is_woken: bool
+) -> None:
+    ours, theirs = pair
+    if COMPILED is None:
+        pytest.skip("the C one was not compiled here")
+    try:
+        theirs.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, 16 * MIB)
+    except PermissionError:
+        pytest.skip("only root can make a socket hold 8 MiB")
+    theirs.sendall(bytes(8 * MIB))
+    wake_fd = os.eventfd(is_woken)
+    count = COMPILED(memoryview(bytearray(8 * MIB))).receive(ours.fileno(), 8 * MIB, wake_fd, 60_000)
+    os.close(wake_fd)
+    assert count // MIB == (2 if is_woken else 8)
 
 
 def test_the_end_of_a_connection_is_told_when_nothing_came_before_it(

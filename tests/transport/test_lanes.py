@@ -148,3 +148,26 @@ def test_frames_and_credit_follow_the_speed_of_a_connection() -> None:
         assert largest() == MIB
 
     run(test)
+
+
+@pytest.mark.parametrize(("lanes", "frame_mib"), [(1, 2), (4, 8)])
+def test_frames_follow_the_speed_of_all_lanes_of_a_node(lanes: int, frame_mib: int) -> None:
+    """Each lane brings 2 MiB in `FRAME_S`."""
+
+    async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: object) -> None:
+        source.fill(5, 16 * MIB)
+        wanted = wants(range(5), 16 * MIB)
+        for name in (b"lost", *(b"lane %d" % number for number in range(lanes))):
+            assert ask(scheduler, name, 1, wanted, READ_WINDOW_BYTES, node=b"wide") is None
+        assert ask(scheduler, b"other", 1, wanted, READ_WINDOW_BYTES, node=b"narrow") is None
+        scheduler.forget(b"lost")
+        await settled(500)
+        read = scheduler._reads[b"lane 0", 1]
+        read.began_s, read.sent_bytes = asyncio.get_running_loop().time() - 32, 1000 * READ_WINDOW_BYTES
+        assert scheduler.grant(b"lane 0", 1, 48 * MIB)
+        assert read.packer.frame_bytes == pytest.approx(frame_mib * MIB, rel=0.1)
+        await settled(500)
+        assert scheduler.grant(b"lane 0", 1, 1)
+        assert read.packer.frame_bytes > 0.9 * frame_mib * MIB, "a small grant does not make the window smaller"
+
+    run(test)

@@ -389,6 +389,7 @@ def test_what_has_left_the_socket_is_taken_in_the_next_turn(monkeypatch: pytest.
 
 
 def test_a_connection_gets_no_more_than_its_share_of_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While another one has a read. A connection that is alone gets whole frames."""
     monkeypatch.setattr(zmq_reads, "TURN_BYTES", 10 * KIB)
     turns: list[int] = []
     receive = zmq_reads.ReadReceiver.receive
@@ -404,8 +405,13 @@ def test_a_connection_gets_no_more_than_its_share_of_a_turn(monkeypatch: pytest.
     async def main() -> None:
         source = Chunks()
         source.fill(40, 4 * KIB)
-        async with transport(source) as holder, transport() as reader:
+        async with transport(source) as holder, plain_peer(say_nothing) as silent, transport() as reader:
+            cancel = reader.start(silent, wants([0], MIB), lease_s=LONG_S, landed=lambda _: None, ended=lambda: None)
             assert len(await collect(reader.read(holder.address, wants(range(40), 4 * KIB), deadline_s=LONG_S))) == 40
+            cancel()
+
+    async def say_nothing(_: asyncio.StreamWriter) -> None:
+        pass
 
     asyncio.run(main())
     assert sum(turns) == 160 * KIB

@@ -47,7 +47,8 @@ asked for their front twice, instead of 2 in 10."""
 FRAMES_PER_WINDOW_ALONE: Final = 4
 """The same for a read of one chunk: nothing of its read waits behind it, and each frame takes both ends time."""
 FRAME_S: Final = 0.004
-"""The frames of a fast read grow to what it brings in this time: each of them takes Python's lock at both ends."""
+"""The frames of a fast read grow to what it brings in this time, over all its lanes: each frame takes Python's lock at
+both ends."""
 GROWN_FRAME_BYTES_MAX: Final = FRAME_BYTES_MAX - ITEM_COST_BYTES * ITEMS_PER_MESSAGE_MAX
 WANTS_SERVED_MAX: Final = 1 << 20
 """Wants of all the reads that one holder serves: 40 MiB of keys and sizes."""
@@ -74,6 +75,8 @@ class _Served:
     id: int
     packer: Packer
     credit_bytes: int
+    window_bytes: int
+    """The most credit that it has had."""
     lease_s: float
     ends_s: float
     """When its time is over."""
@@ -95,6 +98,8 @@ class _Reader:
 
     name: bytes
     reads: int = 0
+    lanes: set[bytes] = field(default_factory=set)
+    """The connections of these reads, and of those that have ended meanwhile: their bytes may still be under way."""
     line: deque[_Served] = field(default_factory=deque)
     """Its reads that can send, in order."""
     turn_bytes: int = TURN_BYTES
@@ -126,7 +131,7 @@ class ReadScheduler:
         """By the name of their connection, and their number there."""
         self._wants = 0
         self._speeds: dict[bytes, float] = {}
-        """Bytes a second of the last read on each connection."""
+        """Bytes a second of the last read on each connection, with its parts on other lanes."""
         self._line: deque[_Reader] = deque()
         self._pumping = False
         self.loans = LoansOut()
@@ -168,6 +173,7 @@ class ReadScheduler:
             message.id,
             packer,
             message.window_bytes,
+            message.window_bytes,
             message.lease_s,
             now + message.lease_s,
             now,
@@ -176,6 +182,7 @@ class ReadScheduler:
         )
         self._readers[reader.name] = reader
         reader.reads += 1
+        reader.lanes.add(connection)
         self._reads[connection, read.id] = read
         self._wants += packer.count
         if self._pumping:
@@ -191,8 +198,10 @@ class ReadScheduler:
         if read is None:
             return True  # the last pieces are under way, and the reader does not know yet that it needs no credit
         read.credit_bytes += credit_bytes
-        self._speeds[connection] = read.sent_bytes / max(self._loop.time() - read.began_s, FRAME_S)
-        read.packer.frame_bytes = max(read.frame_bytes_min, self._fast_frame_bytes(connection, read.credit_bytes))
+        read.window_bytes = max(read.window_bytes, read.credit_bytes)
+        elapsed_s = max(self._loop.time() - read.began_s, FRAME_S)
+        self._speeds[connection] = len(read.reader.lanes) * read.sent_bytes / elapsed_s
+        read.packer.frame_bytes = max(read.frame_bytes_min, self._fast_frame_bytes(connection, read.window_bytes))
         if read.credit_bytes > READ_WINDOW_BYTES_MAX:
             self._end(read)
             return False
@@ -209,6 +218,8 @@ class ReadScheduler:
     def forget(self, connection: bytes) -> None:
         """The connection is lost: end its reads."""
         self._speeds.pop(connection, None)
+        for reader in self._readers.values():
+            reader.lanes.discard(connection)
         for read in [read for (one, _), read in self._reads.items() if one == connection]:
             self._end(read)
 

@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = FRAME_BYTES_DEFAULT + 64 * KIB
 """Bytes that one connection may bring before the next one: a large frame and its header, which take about a
-millisecond."""
+millisecond. A connection that is alone may finish its frame."""
 WAIT_MS: Final = 100
 """The longest wait for the bytes of a frame, if no other connection has a read. Commands end it."""
 WAIT_MS_UNREPORTED: Final = 4
@@ -250,7 +250,7 @@ class ReadReceiver:
         return self._busy == 1 and connection.wake_fd >= 0
 
     def _fill(self, connection: PeerConnection[ActiveRead], most: int) -> int:
-        """Receive up to `most` bytes of a part. Returns their number."""
+        """Receive up to `most` bytes of a part, or all of it if no other connection waits. Returns their number."""
         zmtp, active = connection.zmtp, connection.receiving
         staged = zmtp.take(most)
         if active is None:
@@ -264,6 +264,7 @@ class ReadReceiver:
         else:
             if self._is_alone(connection):  # nothing else needs this thread, so it may wait where it holds no lock
                 connection.wait_ms = WAIT_MS_UNREPORTED if self._unreported else WAIT_MS
+                most = zmtp.left
             count, landings = active.assembly.receive(connection.fill, min(most, zmtp.left))
             connection.wait_ms = 0
             zmtp.passed(count)
