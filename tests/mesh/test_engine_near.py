@@ -12,6 +12,7 @@ from transformers import AutoModelForCausalLM
 
 import kvmesh
 from kvmesh.engines.transformers import near
+from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.model import MeshModel
 from kvmesh.engines.transformers.near import PIECE_SEAM_TOKENS
@@ -66,11 +67,22 @@ def test_runs_are_found_wherever_they_stand() -> None:
 
 
 # --- the state -------------------------------------------------------------------------------------------------------
-def test_without_known_texts_all_is_computed_and_exact() -> None:
-    tokens = text(90, 1)
+@pytest.mark.parametrize("length", [1, 28, 90])
+def test_without_known_texts_all_is_computed_and_exact(length: int) -> None:
+    tokens = text(length, 1)
     state, count = Splicer(llama(), inspect_model(llama())).splice(tokens, [])
-    assert count == 90
+    assert count == length
     torch.testing.assert_close(state, computed(tokens), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("bias", [False, True])
+@pytest.mark.parametrize("shape", [(1, 28, 16), (28, 16), (16,), (0, 16)])
+def test_linear_layers_give_the_same_for_few_tokens(shape: tuple[int, ...], bias: bool) -> None:
+    layer, rows = torch.nn.Linear(16, 24, bias=bias), torch.randn(shape)
+    with torch.no_grad(), few_tokens(28, rows.dtype, rows.device):
+        found = layer(rows)
+    assert found.is_contiguous()
+    torch.testing.assert_close(found, layer(rows))
 
 
 def test_what_stands_behind_its_own_beginning_stays_exact() -> None:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import torch
 
 from kvmesh.engines.transformers.compat import attention_layers, new_cache, set_keys_and_values
+from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import CacheGeometry
 from kvmesh.engines.transformers.prefill import forward_pass
 from kvmesh.transport.errors import UnsupportedModelError
@@ -157,7 +158,8 @@ class Splicer:
         hidden = columns[None] > places[:, None]
         dtype, device = self.geometry.dtype, self.geometry.device
         mask = torch.zeros(hidden.shape, dtype=dtype).masked_fill(hidden, torch.finfo(dtype).min)[None, None].to(device)
-        forward_pass(self._model, cache, tokens[None], position_ids=places[None].to(device), attention_mask=mask)
+        with few_tokens(len(tokens), dtype, device):
+            forward_pass(self._model, cache, tokens[None], position_ids=places[None].to(device), attention_mask=mask)
 
     def _unsupported_reason(self) -> str | None:
         config = self._model.config.get_text_config(decoder=True)
