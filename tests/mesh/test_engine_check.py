@@ -41,7 +41,8 @@ def compared(computed: str, other: str, fact: str, *, state_of: list[int] = OTHE
         ("It is 38.", "38"),
         ("$38, and no more", "38"),
         ("at 9:30am", "9:30"),
-        ("Wednesdays", "wednesday"),
+        ("On Wednesday.", "wednesday"),
+        ("No, it is not.", "no"),
         ("押金是38欧元", "38欧元"),
         ("see (a+b)", "(a+b)"),
     ],
@@ -53,6 +54,11 @@ def test_a_fact_is_found_among_other_words(reply: str, fact: str) -> None:
 @pytest.mark.parametrize("reply", ["138", "380", "38.50", "38,000", "0.38", "9:38", "1,38", "3.8", ""])
 def test_a_part_of_another_number_is_not_the_fact(reply: str) -> None:
     assert not has_fact(reply, "38")
+
+
+@pytest.mark.parametrize(("reply", "fact"), [("I do not know.", "no"), ("unsafe", "safe"), ("Sixteen", "six")])
+def test_a_part_of_another_word_is_not_the_fact(reply: str, fact: str) -> None:
+    assert not has_fact(reply, fact)
 
 
 def test_the_same_state_passes() -> None:

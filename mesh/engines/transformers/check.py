@@ -60,9 +60,9 @@ class Reference(NamedTuple):
 
 
 def has_fact(reply: str, fact: str) -> bool:
-    """Whether a reply has a fact, in any case of letters. A part of a longer number is another number."""
-    before = r"(?<!\d)(?<!\d[.,:])" if fact[:1].isdigit() else ""
-    after = r"(?![.,:]?\d)" if fact[-1:].isdigit() else ""
+    """Whether a reply has a fact, in any case of letters. A part of a longer number or Latin word does not count."""
+    before = r"(?<!\d)(?<!\d[.,:])" if fact[:1].isdigit() else r"(?<![a-z](?=[a-z]))"
+    after = r"(?![.,:]?\d)" if fact[-1:].isdigit() else r"(?!(?<=[a-z])[a-z])"
     return re.search(before + re.escape(fact) + after, reply, re.IGNORECASE) is not None
 
 
