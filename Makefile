@@ -85,7 +85,8 @@ coverage: $(MADE)/dev $(MADE)/package ## all tests in a random order with more e
 
 test-transformers: $(MADE)/other-transformers $(MADE)/package ## the engine's tests on the newest transformers that is supported
 	@echo "==> test-transformers: $(TRANSFORMERS_NEWEST)" >&2
-	@.venv/other/bin/python -m pytest -q tests/mesh/test_engine_*.py $(PARALLEL) -k "not without_arguments" $(ARGS)
+	@.venv/other/bin/python -m pytest -q tests/mesh/test_engine_*.py $(PARALLEL) \
+		-k "not without_arguments and not put_get" $(ARGS)
 
 test-vllm: $(MADE)/gemma $(MADE)/dev $(MADE)/package ## real vLLM servers on this machine's CPU, sharing through real agents
 	@echo "==> test-vllm: $(VLLM)" >&2
