@@ -6,7 +6,6 @@ there. What it costs shows on any machine: the time that Python's lock is held, 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -15,7 +14,7 @@ import psutil  # type: ignore[import-untyped]
 from benchmarks.agents import ZMQ_ONLY, Agent, agents
 from benchmarks.figures import Figure, Prepared, in_turns, main
 from benchmarks.wire_bulk import MIB, fetched, size_words
-from kvmesh.transport.hashed_buffer import hashed_buffer
+from kvmesh.cli.bench_wire import checksum_s
 
 TITLE = "wide: bulk over several threads"
 TOTAL = 256 * MIB
@@ -64,15 +63,6 @@ def lock(rounds: int, total: int = TOTAL) -> list[Figure]:
         Figure("the same at the holder", held_ms, "ms", goal=28),
         Figure("the checksum of a GB, which shows the processor's speed", checksum_ms, "ms"),
     ]
-
-
-def checksum_s(size_bytes: int) -> float:
-    """The processor time that the checksum of so many bytes takes while they are in the cache."""
-    piece = memoryview(bytearray(256 << 10))
-    start = time.thread_time()
-    for _ in range(size_bytes // len(piece)):
-        hashed_buffer(piece).written(len(piece))
-    return time.thread_time() - start
 
 
 def ceiling(rounds: int, total: int = 4 * TOTAL) -> list[Figure]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from statistics import median
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -125,7 +126,8 @@ def _result(
     moved_gb = len(seconds) * size_bytes / 1e9
     user_s, system_s = ((after[name] - before[name]) / moved_gb for name in ("user_s", "system_s"))
     rate = size_bytes / sorted(seconds)[len(seconds) // 2] / 1e9
-    lock_s = max(0.0, user_s - _checksum_s())
+    checksum_gb_s = median(checksum_s(CHECKED_BYTES) for _ in range(ROUNDS)) * 1e9 / CHECKED_BYTES
+    lock_s = max(0.0, user_s - checksum_gb_s)
     busy = {
         "Python's lock": lock_s * rate,
         "the processor": after["busy"],
@@ -145,15 +147,15 @@ def _result(
     }
 
 
-def _checksum_s() -> float:
-    """The processor time for the checksum of a GB."""
+def checksum_s(size_bytes: int) -> float:
+    """The processor time that the checksum of so many bytes takes while they are in the cache."""
     from kvmesh.transport.hashed_buffer import hashed_buffer
 
     piece = memoryview(bytearray(MIB // 4))
     start = time.thread_time()
-    for _ in range(CHECKED_BYTES // len(piece)):
+    for _ in range(size_bytes // len(piece)):
         hashed_buffer(piece).written(len(piece))
-    return (time.thread_time() - start) * 1e9 / CHECKED_BYTES
+    return time.thread_time() - start
 
 
 def _print(found: dict[str, Any]) -> None:
