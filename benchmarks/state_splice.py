@@ -5,6 +5,7 @@ Each question has a prompt of four documents. It is computed as always, and comp
 - *composed* of documents that were computed ahead of time;
 - *borrowed*: the same, but the base model has computed them, from which the model was tuned;
 - *a fact changed* and *a text cut out*: the new prompt is spliced from the old one;
+- *in reverse order*, all computed. Nothing is approximate here: it shows how firm the model's answers are;
 - *errata*: the old documents stay, and a correction follows behind them. Does the model follow it?
 
 The ways share the computed prompts, which take most of the time. A model that gives short answers is asked again, with
@@ -23,15 +24,17 @@ import torch
 
 from benchmarks.figures import Figure
 from benchmarks.state_texts import DOCUMENTS, QUESTIONS
-from kvmesh.engines.transformers.check import PROMPT_DOCUMENTS, Comparison, Prompts, has_fact
+from kvmesh.engines.transformers.check import Comparison, Prompts, has_fact, prompt_documents
 from kvmesh.engines.transformers.splice import KnownText, Splicer
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TUNED = "-Instruct"
 """The end of a model's name that its base model does not have."""
 POSITIONS_MIN = 200
+REVERSED = "in reverse order, all computed"
 GOALS: dict[str, dict[str, float]] = {
     "composed": {"equal": 96, "kl": 0.035, "lost": 1, "time": 12},
+    REVERSED: {},
     "borrowed": {},
     "a fact changed": {"equal": 97, "lost": 0},
     "a text cut out": {"equal": 97},
@@ -56,15 +59,19 @@ def splice(_: int, name: str = MODEL) -> list[Figure]:
     def spliced(tokens: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None) -> torch.Tensor:
         return splicer.splice(tokens, known, prefix)[0]
 
+    def computed(_: Sequence[int], prompt: Sequence[int]) -> torch.Tensor:
+        return exact.compute(prompt[:-1])
+
     followed = 0
     for number in count():
         if number >= len(QUESTIONS) and all(way.positions >= POSITIONS_MIN for way in ways.values()):
             break
         document, question, fact, changed = QUESTIONS[number % len(QUESTIONS)]
-        names = _documents(document, number + number // len(QUESTIONS))
+        names = prompt_documents(list(DOCUMENTS), document, number + number // len(QUESTIONS))
         old = exact.reference(prompts.prompt(names, question), fact)
         for what, texts in known.items():
             ways[what].add(old, partial(spliced, known=texts, prefix=front))
+        ways[REVERSED].add(old, partial(computed, prompt=prompts.prompt(names[::-1], question)))
         from_old = partial(spliced, known=[KnownText(old.prompt[:-1], old.state)])
 
         cut = next(one for one in names if one != document)
@@ -96,15 +103,6 @@ def _load(name: str) -> Any:
     return AutoModelForCausalLM.from_pretrained(name, dtype="float32").eval()  # type: ignore[no-untyped-call]
 
 
-def _documents(document: str, turn: int) -> list[str]:
-    """The names in a prompt about `document`. The others and its place among them change with `turn`."""
-    names = list(DOCUMENTS)
-    turned = [names[(3 * turn + place) % len(names)] for place in range(len(names))]
-    chosen = [one for one in turned if one != document][: PROMPT_DOCUMENTS - 1]
-    chosen.insert(turn % PROMPT_DOCUMENTS, document)
-    return chosen
-
-
 def _changed(text: str, fact: str, changed: str) -> str:
     return text.replace(f" {fact}", f" {changed}", 1)
 
@@ -120,5 +118,5 @@ def _rows(found: Comparison, about: str, goals: dict[str, float]) -> list[Figure
         Figure(f"equal next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
         Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),
         Figure(f"of {verdict.answers} right answers, {about}", verdict.lost, "lost", goal=goal("lost")),
-        Figure(f"splicing beside computing, {about}", 100 * found.time_share, "% time", goal=goal("time")),
+        Figure(f"making the state beside computing it, {about}", 100 * found.time_share, "% time", goal=goal("time")),
     ]

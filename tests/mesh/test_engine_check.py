@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvmesh.engines.transformers.check import Comparison, has_fact
+from kvmesh.engines.transformers.check import PROMPT_DOCUMENTS, Comparison, has_fact, prompt_documents
 from tests.mesh.engine_support import llama, prompt
 
 pytestmark = pytest.mark.model
@@ -85,3 +85,11 @@ def test_a_reply_without_the_fact_is_lost(other: str) -> None:
 def test_only_a_right_answer_can_be_lost(computed: str, fact: str) -> None:
     verdict = compared(computed, "nothing", fact).verdict(equal_min=0)
     assert (verdict.answers, verdict.lost) == (0, 0)
+
+
+@pytest.mark.parametrize("names", ["a", "ab", "abcd", "abcdefgh"])
+def test_a_prompt_has_the_document_that_is_asked_about_at_each_place_in_turn(names: str) -> None:
+    size = min(len(names), PROMPT_DOCUMENTS)
+    prompts = [prompt_documents(names, "a", turn) for turn in range(size)]
+    assert [chosen.index("a") for chosen in prompts] == list(range(size))
+    assert {len(set(chosen)) for chosen in prompts} == {size}

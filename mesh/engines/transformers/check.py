@@ -181,6 +181,16 @@ class Prompts:
         return found
 
 
+def prompt_documents(names: Sequence[str], about: str, turn: int) -> list[str]:
+    """The names of a prompt's documents, among them `about` unless it is empty. The others and its place among them
+    change with `turn`."""
+    turned = [names[(3 * turn + place) % len(names)] for place in range(len(names))]
+    chosen = [name for name in turned if name != about][: PROMPT_DOCUMENTS - bool(about)]
+    if about:
+        chosen.insert(turn % (len(chosen) + 1), about)
+    return chosen
+
+
 def check(
     model: Any, tokenizer: Any, documents: Mapping[str, str], questions: Sequence[Question], sibling: Any = None
 ) -> Comparison:
@@ -193,10 +203,7 @@ def check(
     front = comparison.compute(prompts.front)
     names = list(documents)
     for number, one in enumerate(questions or [Question(SUMMARY)] * len(names)):
-        turned = [names[(number * 3 + place) % len(names)] for place in range(len(names))]
-        chosen = [name for name in turned if name != one.document][: PROMPT_DOCUMENTS - bool(one.document)]
-        if one.document:
-            chosen.insert(number % (len(chosen) + 1), one.document)
+        chosen = prompt_documents(names, one.document, number)
         reference = comparison.reference(prompts.prompt(chosen, one.question), one.answer)
         comparison.add(reference, lambda tokens: splicer.splice(tokens, known, front)[0])
     return comparison
