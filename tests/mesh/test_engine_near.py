@@ -12,6 +12,7 @@ from transformers import AutoModelForCausalLM
 
 import kvmesh
 from kvmesh.engines.transformers import near
+from kvmesh.engines.transformers.check import Comparison
 from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.model import MeshModel
@@ -103,10 +104,19 @@ def test_a_moved_text_has_the_right_keys_in_the_layer_that_sees_no_other() -> No
     assert not torch.allclose(state[1], right[1], atol=1e-3), "the second one saw another text before it"
 
 
-@pytest.mark.parametrize("kind", ["qwen2", "qwen3", "mistral"])
-def test_other_models_of_this_form_work(kind: str) -> None:
+@pytest.mark.parametrize("autocast", [False, True])
+@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+@pytest.mark.parametrize("kind", ["llama", "qwen2", "qwen3", "mistral"])
+def test_a_gap_in_a_prompt_is_computed_as_the_model_does(kind: str, attention: str, autocast: bool) -> None:
     model = build(kind, sliding_window=None)
-    Splicer(model, inspect_model(model))
+    model.set_attn_implementation(attention)
+    splicer, tokens = Splicer(model, inspect_model(model)), [3 + index * index % 59 for index in range(100)]
+    right = Comparison(model, None).compute(tokens)
+    end = KnownText(tokens[60:], right[..., 60:, :], first=60, seam=0)
+    with torch.autocast("cpu", enabled=autocast):
+        state, count = splicer.splice(tokens, [end], right[..., :30, :])
+    assert count == 30
+    assert (state - right).norm() <= (0.02 if autocast else 1e-5) * right.norm()
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -103,6 +104,31 @@ def set_keys_and_values(cache: Any, buffer: torch.Tensor) -> None:
     for layer, (keys, values) in zip(attention_layers(cache), buffer, strict=True):
         layer.lazy_initialization(keys, values)
         layer.keys, layer.values = keys, values
+
+
+def cache_in_place(model: Any, buffer: torch.Tensor, columns: torch.Tensor) -> Any:
+    """A cache for one pass, which writes that pass's keys and values to these `columns` of `buffer`.
+
+    `buffer` is as in `set_keys_and_values`. The pass needs a mask and positions of its own.
+    """
+    cache = new_cache(model)
+    set_keys_and_values(cache, buffer)
+    for layer in attention_layers(cache):
+        layer.update = partial(_write_columns, (layer.keys, layer.values), columns)
+    return cache
+
+
+def _write_columns(
+    held: tuple[torch.Tensor, torch.Tensor],
+    columns: torch.Tensor,
+    keys: torch.Tensor,
+    values: torch.Tensor,
+    *_: Any,
+    **__: Any,
+) -> tuple[torch.Tensor, torch.Tensor]:
+    for into, new in zip(held, (keys, values), strict=True):
+        into[:, :, columns] = new.to(into.dtype)  # under autocast the pass has another one
+    return held
 
 
 def _generate_cache() -> str:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
-from kvmesh.engines.transformers.compat import attention_layers, new_cache, set_keys_and_values
+from kvmesh.engines.transformers.compat import cache_in_place
 from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import CacheGeometry
 from kvmesh.engines.transformers.prefill import forward_pass
@@ -105,9 +105,7 @@ class Splicer:
         self, prompt: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None
     ) -> tuple[torch.Tensor, int]:
         """The state of `prompt`, and how many of its tokens were computed. `prefix`: the state of its beginning."""
-        geometry, tokens = self.geometry, torch.tensor(prompt)
-        shape = (geometry.layers, 2, geometry.kv_heads, len(prompt), geometry.head_dim)
-        state = torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
+        state = self._empty(len(prompt))
         is_missing = torch.ones(len(prompt), dtype=torch.bool)
         begin = 0 if prefix is None else prefix.shape[3]
         if prefix is not None:
@@ -115,16 +113,21 @@ class Splicer:
             is_missing[:begin] = False
         for at, number, start, length in shared_runs(prompt, known, begin):
             text = known[number]
-            part = text.state[..., start : start + length, :].to(geometry.device)
+            part = text.state[..., start : start + length, :].to(state.device)
             self._move(part, at - text.first - start, state[..., at : at + length, :])
             seam = 0 if at == start == text.first == 0 else text.seam  # there is nothing else before a true beginning
             is_missing[at + seam : at + length] = False
         places = is_missing.nonzero()[:, 0]
         if len(places):
-            self._compute_missing(state, tokens, places)
+            self._compute(state, torch.tensor(prompt)[places], places)
         return state, len(places)
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    def _empty(self, tokens: int) -> torch.Tensor:
+        geometry = self.geometry
+        shape = (geometry.layers, 2, geometry.kv_heads, tokens, geometry.head_dim)
+        return torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
+
     def _move(self, state: torch.Tensor, by: int, into: torch.Tensor) -> None:
         """Write the same state `by` places further on to `into`. It is as large as a prompt's cache, so there is no
         copy between."""
@@ -139,27 +142,15 @@ class Splicer:
         into[:, 0, ..., low].mul_(cos[..., low]).addcmul_(state[:, 0, ..., high], sin[..., low], value=-1)
         into[:, 0, ..., high].mul_(cos[..., high]).addcmul_(state[:, 0, ..., low], sin[..., high])
 
-    def _compute_missing(self, state: torch.Tensor, tokens: torch.Tensor, places: torch.Tensor) -> None:
-        """Compute the tokens at `places` in one pass, and write them to `state`. That is the cache as it is: its
-        columns at these places are hidden."""
-        cache, into = new_cache(self._model), places.to(state.device)
-        columns = torch.arange(len(tokens) if len(places) < len(tokens) else 0)
-        if len(columns):
-            state[..., into, :] = 0  # a mask does not hide NaN
-            set_keys_and_values(cache, state[:, :, None])
-            columns[places] = len(tokens)
-        self._compute(cache, tokens[places], places, torch.cat([columns, places]))
-        for layer, part in zip(attention_layers(cache), state, strict=True):
-            part[0][:, into] = layer.keys[0, :, len(columns) :]
-            part[1][:, into] = layer.values[0, :, len(columns) :]
-
-    def _compute(self, cache: Any, tokens: torch.Tensor, places: torch.Tensor, columns: torch.Tensor) -> None:
-        """Compute `tokens`, which stand at `places`. `columns`: the places of all columns that the cache has then."""
-        hidden = columns[None] > places[:, None]
+    def _compute(self, state: torch.Tensor, tokens: torch.Tensor, columns: torch.Tensor, first: int = 0) -> None:
+        """Compute `tokens` in one pass, into these `columns` of `state`. `first`: the position of its first column."""
         dtype, device = self.geometry.dtype, self.geometry.device
+        hidden = torch.arange(state.shape[3])[None] > columns[:, None]
         mask = torch.zeros(hidden.shape, dtype=dtype).masked_fill(hidden, torch.finfo(dtype).min)[None, None].to(device)
+        columns = columns.to(device)
+        cache = cache_in_place(self._model, state[:, :, None], columns)
         with few_tokens(len(tokens), dtype, device):
-            forward_pass(self._model, cache, tokens[None], position_ids=places[None].to(device), attention_mask=mask)
+            forward_pass(self._model, cache, tokens[None], position_ids=first + columns[None], attention_mask=mask)
 
     def _unsupported_reason(self) -> str | None:
         config = self._model.config.get_text_config(decoder=True)
@@ -180,14 +171,11 @@ class Splicer:
         """Whether tokens that are computed further on have the keys that `moved` gives them. In the first layer: later
         ones add up rounding errors."""
         tokens = torch.arange(3, 11)
-        states = []
-        for by in (0, _MOVED_BY):
-            cache, places = new_cache(self._model), torch.arange(len(tokens)) + by
-            self._compute(cache, tokens, places, places)
-            layer = attention_layers(cache)[0]
-            states.append(torch.stack([layer.keys[0], layer.values[0]])[None])
-        moved, right = torch.empty_like(states[0]), states[1].float()
-        self._move(states[0], _MOVED_BY, moved)
+        here, there = self._empty(len(tokens)), self._empty(len(tokens))
+        for state, first in ((here, 0), (there, _MOVED_BY)):
+            self._compute(state, tokens, torch.arange(len(tokens)), first)
+        moved, right = torch.empty_like(here[:1]), there[:1].float()
+        self._move(here[:1], _MOVED_BY, moved)
         return bool((moved - right).norm() <= _ROUNDING.get(self.geometry.dtype, _ROUNDING_16_BIT) * right.norm())
 
 
