@@ -10,30 +10,41 @@ Each question has a prompt of four documents. It is computed as always, and comp
 
 The ways share the computed prompts, which take most of the time. A model that gives short answers is asked again, with
 the documents in another order, until each way has `POSITIONS_MIN` tokens to compare.
+
+The first token is timed as users get it: by `MeshModel.generate`, with documents that an agent holds.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from functools import partial
 from itertools import count
+from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
+from benchmarks.agents import agents
 from benchmarks.figures import Figure
 from benchmarks.state_texts import DOCUMENTS, QUESTIONS
-from kvmesh.engines.transformers.check import Comparison, Prompts, has_fact, prompt_documents
+from kvmesh.engines.transformers import MeshModel
+from kvmesh.engines.transformers.check import PROMPT_DOCUMENTS, Comparison, Prompts, has_fact, prompt_documents
 from kvmesh.engines.transformers.splice import KnownText, Splicer
+from kvmesh.engines.transformers.verdicts import Verdict, save_verdict
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TUNED = "-Instruct"
 """The end of a model's name that its base model does not have."""
 POSITIONS_MIN = 200
+TIME_GOAL = 12
+TIMED_ROUNDS_MAX = 7
 REVERSED = "in reverse order, all computed"
 GOALS: dict[str, dict[str, float]] = {
-    "composed": {"equal": 96, "kl": 0.035, "lost": 1, "time": 12},
+    "composed": {"equal": 96, "kl": 0.035, "lost": 1},
     REVERSED: {},
     "borrowed": {},
     "a fact changed": {"equal": 97, "lost": 0},
@@ -41,7 +52,7 @@ GOALS: dict[str, dict[str, float]] = {
 }
 
 
-def splice(_: int, name: str = MODEL) -> list[Figure]:
+def splice(rounds: int, name: str = MODEL) -> list[Figure]:
     """All ways. A model that is not tuned borrows nothing."""
     from transformers import AutoTokenizer
 
@@ -50,7 +61,9 @@ def splice(_: int, name: str = MODEL) -> list[Figure]:
     ways = {what: Comparison(model, tokenizer) for what in GOALS}
     exact = ways["composed"]
     prompts, splicer = Prompts(exact, DOCUMENTS), Splicer(model, exact.geometry)
-    known, front = {"composed": prompts.known(exact.compute)}, exact.compute(prompts.front)
+    short = name.split("/")[-1]
+    times = _first_tokens(model, prompts, min(rounds, TIMED_ROUNDS_MAX), short)
+    known = {"composed": prompts.known(exact.compute)}
     if name.endswith(TUNED):
         known["borrowed"] = prompts.known(Comparison(_load(name.removesuffix(TUNED)), tokenizer).compute)
     else:
@@ -60,7 +73,7 @@ def splice(_: int, name: str = MODEL) -> list[Figure]:
         return splicer.splice(tokens, known, prefix)[0]
 
     def computed(_: Sequence[int], prompt: Sequence[int]) -> torch.Tensor:
-        return exact.compute(prompt[:-1])
+        return exact.compute(prompt)
 
     followed = 0
     for number in count():
@@ -70,7 +83,8 @@ def splice(_: int, name: str = MODEL) -> list[Figure]:
         names = prompt_documents(list(DOCUMENTS), document, number + number // len(QUESTIONS))
         old = exact.reference(prompts.prompt(names, question), fact)
         for what, texts in known.items():
-            ways[what].add(old, partial(spliced, known=texts, prefix=front))
+            prefix = prompts.prefix(names, old) if what == "composed" else None
+            ways[what].add(old, partial(spliced, known=texts, prefix=prefix))
         ways[REVERSED].add(old, partial(computed, prompt=prompts.prompt(names[::-1], question)))
         from_old = partial(spliced, known=[KnownText(old.prompt[:-1], old.state)])
 
@@ -89,12 +103,39 @@ def splice(_: int, name: str = MODEL) -> list[Figure]:
             cached = len(prompts.front) + sum(len(prompts.documents[one]) for one in names)
             state = spliced(corrected[:-1], [], old.state[..., :cached, :])  # exact: all the rest is computed
             followed += has_fact(exact.answer(corrected, state), changed)
-    short = name.split("/")[-1]
     errata = f"changed facts that are given, with a correction behind the documents, {short}"
     return [
+        *times,
         *(row for what, way in ways.items() for row in _rows(way, f"{what}, {short}", GOALS[what])),
         Figure(errata, followed, "facts", "with the changed document", ways["a fact changed"].answers),
     ]
+
+
+def _first_tokens(model: Any, prompts: Prompts, rounds: int, short: str) -> list[Figure]:
+    """The time to the first token of composed prompts. An engine without a `revision` also reads all weights, to see
+    whether they have changed."""
+    names = list(prompts.documents)[:PROMPT_DOCUMENTS]
+    documents = [prompts.documents[one] for one in names]
+    with (
+        agents(["a"], memory="2GiB") as (agent,),
+        TemporaryDirectory(prefix="kvmesh-bench-") as folder,
+        patch.dict(os.environ, XDG_STATE_HOME=folder),  # the user's verdicts stay as they are
+    ):
+        plain = MeshModel(model, agent.mesh)
+        engines = {"with a revision": MeshModel(model, agent.mesh, revision="1"), "without a revision": plain}
+        for engine in engines.values():
+            save_verdict(engine.space, Verdict(passed=True, equal=0, kl=0, positions=0, answers=0, lost=0))
+            engine.warm(documents, front=prompts.front)
+        shares: dict[str, list[float]] = {what: [] for what in engines}
+        for turn in range(rounds + 1):
+            document, question, _, _ = QUESTIONS[turn % len(names)]
+            ids = torch.tensor([prompts.prompt(prompt_documents(names, document, turn), question)])
+            asked: dict[str, Any] = {"attention_mask": torch.ones_like(ids), "max_new_tokens": 1}
+            computed_s = plain.generate(ids, use_mesh=False, **asked).ttft_s
+            for what, engine in engines.items():
+                shares[what].append(100 * engine.generate(ids, near=documents, **asked).ttft_s / computed_s)
+    name = "first token of MeshModel {}, beside computing all, composed, " + short
+    return [Figure(name.format(what), median(found[1:]), "% time", goal=TIME_GOAL) for what, found in shares.items()]
 
 
 def _load(name: str) -> Any:
@@ -118,5 +159,5 @@ def _rows(found: Comparison, about: str, goals: dict[str, float]) -> list[Figure
         Figure(f"equal next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
         Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),
         Figure(f"of {verdict.answers} right answers, {about}", verdict.lost, "lost", goal=goal("lost")),
-        Figure(f"making the state beside computing it, {about}", 100 * found.time_share, "% time", goal=goal("time")),
+        Figure(f"first token without loading, beside computing all, {about}", 100 * found.time_share, "% time"),
     ]

@@ -42,5 +42,5 @@ with MeshModel(model) as engine:
         texts = [token for document in turned for token in document]
         prompt = torch.tensor([[*front, *texts, *ids(f"Question: {arguments.question}\nAnswer:")]])
         result = engine.generate(prompt, near=documents, sibling=sibling, max_new_tokens=24, do_sample=False)
-        print(f"computed {result.tokens_computed} of {result.prompt_tokens} tokens, took over {result.tokens_spliced}")
+        print(f"computed {result.tokens_computed} of {result.prompt_tokens} tokens, spliced {result.tokens_spliced}")
         print(" ", " ".join(tokenizer.decode(result.answers[0], skip_special_tokens=True).split()))

@@ -108,7 +108,7 @@ def check(
             ["next tokens that are the same", f"{verdict.equal:.1%} of {verdict.positions:,}"],
             ["difference of distributions (KL)", f"{verdict.kl:.4f}"],
             ["right answers that are lost", f"{verdict.lost} of {verdict.answers}"],
-            ["time to the state of a prompt", f"{found.time_share:.0%} of computing it"],
+            ["time to the first token, without loading", f"{found.time_share:.0%} of computing all"],
         ]
         print_table((Column("figure"), Column("value", number=True)), rows)
         print_line("")

@@ -15,6 +15,7 @@ from benchmarks import (
     gpu,
     keys,
     local,
+    state_splice,
     wide,
     wire,
     wire_baselines,
@@ -136,6 +137,23 @@ def test_a_crossing_of_a_tiny_model(tmp_path: Path) -> None:
     rows = crossover.measured(1, lengths=(16, 32), links_mbit=(1,), folder=tmp_path, chunk_tokens=16)
     assert [row.unit for row in rows] == ["ms", "ms", "tokens"] * 2
     assert rows[2].value is None, "a link of 1 Mbit/s won against a model of two tiny layers"
+
+
+@pytest.mark.slow  # two models and an agent
+@pytest.mark.cluster
+@pytest.mark.model
+def test_the_splices_of_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tests.mesh.engine_support import save_tiny_model
+
+    for name in ("tiny", "tiny-Instruct"):
+        save_tiny_model(tmp_path / name, " ".join(state_splice.DOCUMENTS.values()))
+    monkeypatch.setattr(state_splice, "QUESTIONS", state_splice.QUESTIONS[:2])
+    monkeypatch.setattr(state_splice, "POSITIONS_MIN", 1)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    rows = state_splice.splice(1, str(tmp_path / "tiny-Instruct"))
+    assert len(rows) == 2 + 4 * len(state_splice.GOALS) + 1
+    assert all(row.value is not None and row.value >= 0 for row in rows)
+    assert not (tmp_path / "state").exists(), "a benchmark allows near= to nobody else"
 
 
 def test_a_baseline_that_is_not_installed_is_a_row_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:

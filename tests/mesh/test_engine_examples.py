@@ -188,6 +188,6 @@ def test_splice_takes_documents_over_once_the_model_is_checked(
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
         said = run(agent.socket, "splice.py", str(folder), "the mill", *texts, *sibling)
-    found = re.findall(r"computed (\d+) of (\d+) tokens, took over (\d+)", said)
+    found = re.findall(r"computed (\d+) of (\d+) tokens, spliced (\d+)", said)
     assert len(found) == 2
-    assert all(int(spliced) > 250 for _, _, spliced in found)
+    assert all(int(tokens) - int(computed) > 250 and int(spliced) > 100 for computed, tokens, spliced in found), found

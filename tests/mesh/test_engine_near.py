@@ -3,6 +3,7 @@ state."""
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 import kvmesh
 from kvmesh.engines.transformers import near
-from kvmesh.engines.transformers.check import Comparison
+from kvmesh.engines.transformers.check import Comparison, Prompts, Question, check
 from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.model import MeshModel
@@ -25,6 +26,7 @@ from tests.mesh.engine_support import MeshStandIn, build, llama, make_llama, pro
 
 pytestmark = pytest.mark.model
 CHUNK = 32
+LOGITS = {"max_new_tokens": 4, "do_sample": False, "return_dict_in_generate": True, "output_logits": True}
 PASSED = Verdict(passed=True, equal=1.0, kl=0.0, positions=9, answers=1, lost=0)
 
 
@@ -100,7 +102,7 @@ def test_a_moved_text_has_the_right_keys_in_the_layer_that_sees_no_other() -> No
     state, count = Splicer(llama(), inspect_model(llama())).splice([*b, *a], [known])
     right = computed([*b, *a])
     torch.testing.assert_close(state[0], right[0], rtol=1e-4, atol=1e-4)
-    assert count == 2 * known.seam, "none of them is at the beginning in both prompts"
+    assert count == 2 * known.seam + 1, "none of them is at the beginning in both prompts; and the last token"
     assert not torch.allclose(state[1], right[1], atol=1e-3), "the second one saw another text before it"
 
 
@@ -115,7 +117,7 @@ def test_a_gap_in_a_prompt_is_computed_as_the_model_does(kind: str, attention: s
     end = KnownText(tokens[60:], right[..., 60:, :], first=60, seam=0)
     with torch.autocast("cpu", enabled=autocast):
         state, count = splicer.splice(tokens, [end], right[..., :30, :])
-    assert count == 30
+    assert count == 30 + 1, "the last token is always computed"
     assert (state - right).norm() <= (0.02 if autocast else 1e-5) * right.norm()
 
 
@@ -143,8 +145,111 @@ def test_warmed_documents_are_taken_over_in_any_order() -> None:
     ids = torch.tensor([[*front, *b, *a, *question]])
     result = engine.generate(ids, near=[a, b], max_new_tokens=4, do_sample=False)
     assert result.sequences.shape[1] == ids.shape[1] + 4
-    assert result.tokens_spliced == len(a) + len(b) - 2 * PIECE_SEAM_TOKENS, "their ends, too"
+    assert result.tokens_spliced == len(a) - PIECE_SEAM_TOKENS, "its end, too; the first document is exact"
+    assert result.tokens_computed == PIECE_SEAM_TOKENS + len(question)
     assert result.tokens_computed + result.tokens_reused == ids.shape[1]
+
+
+@pytest.mark.parametrize("front", [0, 16, 21, 80])
+@pytest.mark.parametrize("earlier", [False, True], ids=["", "an earlier prompt has the front"])
+@pytest.mark.parametrize("kept", [70, 40], ids=["whole", "its end has changed"])
+def test_the_front_and_the_first_document_are_exact(front: int, earlier: bool, kept: int) -> None:
+    engine, before, document = engine_of(MeshStandIn()), text(front, 1), text(70, 2)
+    engine.warm([document], front=before)
+    if earlier:
+        engine.generate(torch.tensor([[*before, *text(40, 5)]]), max_new_tokens=1)
+    ids = torch.tensor([[*before, *document[:kept], *text(9, 3)]])
+    result = engine.generate(ids, near=[document], **LOGITS)
+    assert (result.tokens_reused, result.tokens_spliced) == (front + kept, 0)
+    torch.testing.assert_close(result.output.logits, llama().generate(ids, **LOGITS).logits, rtol=1e-3, atol=1e-3)
+
+
+def test_an_earlier_prompt_has_no_seam_behind_its_own_beginning() -> None:
+    tokens = text(90, 1)
+    known = KnownText(tokens[:80], computed(tokens[:80]))
+    assert Splicer(llama(), inspect_model(llama())).splice(tokens, [known], known.state[..., :32, :])[1] == 10
+
+
+def composed(engine: MeshModel) -> tuple[torch.Tensor, list[list[int]]]:
+    """A prompt with gaps in it, and its documents, which are warmed."""
+    front, documents = text(20, 1), [text(60, seed) for seed in (2, 3, 4)]
+    engine.warm(documents, front=front)
+    return torch.tensor([[*front, *documents[2], *documents[0], *documents[1], *text(9, 5)]]), documents
+
+
+def test_the_first_token_takes_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = engine_of(MeshStandIn(), make_llama())
+    ids, documents = composed(engine)
+    engine.generate(ids, near=documents, max_new_tokens=1)  # the first call tries whether keys can be moved
+    passes, embed = [], torch.embedding
+    monkeypatch.setattr(torch, "embedding", lambda *given: (passes.append(given[1].shape[1]), embed(*given))[1])
+    engine.generate(ids, near=documents, max_new_tokens=3)
+    assert passes == [2 * PIECE_SEAM_TOKENS + 9, 1, 1]
+
+
+@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+@pytest.mark.parametrize("borrows", [False, True], ids=["own state", "a sibling's"])
+def test_a_check_measures_the_state_that_an_engine_answers_on(attention: str, borrows: bool) -> None:
+    def tokenizer(words: str, **_: Any) -> dict[str, list[int]]:
+        return {"input_ids": [3 + byte for byte in words.encode()]}
+
+    tokenizer.decode = str
+    mesh, model, other = MeshStandIn(), make_llama(), make_llama(seed=5) if borrows else None
+    model.set_attn_implementation(attention)
+    texts = {name: bytes(97 + token % 26 for token in text(60, seed)).decode() for seed, name in enumerate("abc")}
+    measured = check(model, tokenizer, texts, [Question("why?")], other)
+
+    engine, prompts = MeshModel(model, mesh, tokenizer=tokenizer), Prompts(measured, texts)
+    warmer = MeshModel(other, mesh, tokenizer=tokenizer) if borrows else engine
+    documents, sibling = list(prompts.documents.values()), warmer.space if borrows else None
+    warmer.warm(documents, front=prompts.front)
+    save_verdict(engine.space, PASSED, sibling)
+    reference = measured.reference(prompts.prompt(list(texts), "why?"))
+    ids = torch.tensor([reference.prompt])
+    same_reply = {"prefix_allowed_tokens_fn": lambda _, so_far: [reference.reply[len(so_far) - ids.shape[1]]]}
+    asked = LOGITS | same_reply | {"max_new_tokens": len(reference.reply)}
+    logits = torch.cat(engine.generate(ids, near=documents, sibling=sibling, **asked).output.logits).log_softmax(-1)
+    assert measured.kl > 0.01
+    assert float((reference.logits.exp() * (reference.logits - logits)).sum()) == pytest.approx(measured.kl, rel=0.01)
+    if not borrows:
+        assert check(model, tokenizer, {"a": texts["a"]}, []).kl > 0.01, "a single document is spliced, too"
+
+
+def test_other_calls_stay_exact_while_one_splices() -> None:
+    engine = engine_of(MeshStandIn(), make_llama())
+    ids, documents = composed(engine)
+    alone, exact = engine.generate(ids, near=documents, **LOGITS), llama().generate(ids[:, :CHUNK], **LOGITS)
+    others = []
+
+    class Streamer:
+        """Gets the prompt before the first pass, and each token after its pass."""
+
+        def put(self, _: Any) -> None:
+            with ThreadPoolExecutor(1) as thread:
+                others.append(thread.submit(engine.generate, ids[:, :CHUNK], **LOGITS).result())
+
+        def end(self) -> None:
+            pass
+
+    beside = engine.generate(ids, near=documents, streamer=Streamer(), **LOGITS)
+    assert len(others) == 1 + LOGITS["max_new_tokens"]
+    for other in others:
+        assert other.bypass_reason is None
+        torch.testing.assert_close(other.output.logits, exact.logits)
+    torch.testing.assert_close(beside.output.logits, alone.output.logits)
+
+
+@pytest.mark.parametrize("where", ["embedding", "multinomial"], ids=["in the first pass", "after it"])
+def test_a_call_that_fails_leaves_the_model_as_it_was(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = engine_of(MeshStandIn(), make_llama())
+    ids, documents = composed(engine)
+    engine.generate(ids, near=documents, max_new_tokens=1)
+    monkeypatch.setattr(torch, where, lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        engine.generate(ids, near=documents, max_new_tokens=1, do_sample=True)
+    assert not engine.model._forward_pre_hooks
+    assert not engine.model._forward_hooks
+    assert not torch.overrides._get_current_function_mode_stack()
 
 
 def test_what_is_not_shared_is_not_warmed() -> None:
@@ -164,11 +269,12 @@ def test_what_is_not_shared_is_not_warmed() -> None:
 def test_texts_that_the_prompt_does_not_have_are_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     mesh = MeshStandIn()
     engine, texts = engine_of(mesh), [text(60, seed) for seed in range(1, 9)]
-    engine.warm(texts)
+    engine.warm(texts, front=[5])
     loads, load = [], near.load_state
     monkeypatch.setattr(near, "load_state", lambda *given, **more: (loads.append(given), load(*given, **more))[1])
-    result = engine.generate(torch.tensor([[*texts[4], 7]]), near=texts, max_new_tokens=1)
-    assert (len(loads), result.tokens_spliced) == (1, 60 - PIECE_SEAM_TOKENS)
+    result = engine.generate(torch.tensor([[5, *texts[4], *texts[1], 7]]), near=texts, max_new_tokens=1)
+    assert len(loads) == 3, "an earlier prompt that begins alike, and each document once"
+    assert result.tokens_reused == 1 + 2 * 60 - PIECE_SEAM_TOKENS
 
 
 def test_a_model_may_get_another_dtype() -> None:
@@ -287,7 +393,8 @@ def test_documents_that_another_engine_has_warmed_are_found(front: list[int], wa
     ids = [*front, *documents[1], *documents[0], *text(9, 3)]
     texts = [*documents, *[ids[:-5]] * earlier]
     result = engine.generate(torch.tensor([ids]), near=texts, sibling=sibling, max_new_tokens=1)
-    assert result.tokens_spliced == 70 + 90 - 2 * PIECE_SEAM_TOKENS
+    assert result.tokens_spliced == 70 - PIECE_SEAM_TOKENS + (90 - PIECE_SEAM_TOKENS if sibling else 0)
+    assert result.tokens_reused - result.tokens_spliced == (0 if sibling else len(front) + 90), "exact is only our own"
 
 
 def test_documents_behind_another_front_are_computed() -> None:

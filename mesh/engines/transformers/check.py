@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from statistics import median
 from typing import Any, Final, NamedTuple
 
@@ -52,6 +53,7 @@ class Reference(NamedTuple):
     state: torch.Tensor
     """Of all tokens but the last."""
     computed_s: float
+    """The time of the pass that gives the first token."""
     reply: list[int]
     logits: torch.Tensor
     """The logarithms of the distribution for each token of the reply."""
@@ -84,15 +86,14 @@ class Comparison:
 
     def compute(self, tokens: Sequence[int]) -> torch.Tensor:
         """The exact state of a prompt."""
-        shape = (self.geometry.layers, 2, self.geometry.kv_heads, len(tokens), self.geometry.head_dim)
-        state = torch.empty(shape, dtype=self.geometry.dtype, device=self.geometry.device)
+        state = self.geometry.empty(len(tokens))
         prefill_buffer(self.model, state, torch.tensor(tokens), 0)
         return state
 
     def reference(self, prompt: Sequence[int], fact: str = "") -> Reference:
         """Ask one prompt on computed state. `fact`: what a right answer has in it."""
         start = time.perf_counter()
-        state = self.compute(prompt[:-1])
+        state = self.compute(prompt)[..., :-1, :]
         computed_s = time.perf_counter() - start
         reply = self._reply(prompt, state)
         logits = self._logits([prompt[-1], *reply[:-1]], state)
@@ -103,7 +104,7 @@ class Comparison:
         """Ask the same prompt on another state, which `splice` makes of the tokens that it gets."""
         prompt, ours = reference.prompt, reference.logits
         start = time.perf_counter()
-        state = splice(prompt[:-1])
+        state = splice(prompt)[..., :-1, :]
         self.spliced_s.append(time.perf_counter() - start)
         self.computed_s.append(reference.computed_s)
         theirs = self._logits([prompt[-1], *reference.reply[:-1]], state)
@@ -129,7 +130,7 @@ class Comparison:
 
     @property
     def time_share(self) -> float:
-        """The time to splice a prompt, as a share of that to compute it."""
+        """The time to the first token of a spliced prompt, as a share of a computed one's. Nothing is loaded in it."""
         return median(self.spliced_s) / median(self.computed_s)
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -172,8 +173,13 @@ class Prompts:
         texts = [token for name in names for token in self.documents[name]]
         return [*self.front, *texts, *self._comparison.ids(f"Question: {question}{self._after}")]
 
+    def prefix(self, names: Sequence[str], reference: Reference) -> torch.Tensor | None:
+        """The state of the front and the first document, which `MeshModel.warm` has exactly. None if that is the only
+        one: then nothing would be spliced."""
+        return reference.state[..., : len(self.front) + len(self.documents[names[0]]), :] if len(names) > 1 else None
+
     def known(self, compute: Callable[[Sequence[int]], torch.Tensor]) -> list[KnownText]:
-        """The documents as `MeshModel.warm` computes them."""
+        """The documents as `MeshModel.warm` computes them for later places."""
         neutral, found = self._comparison.ids(NEUTRAL), []
         for document in self.documents.values():
             tokens, first = (piece := Piece.of(document, self.front, neutral)).tokens[:-1], piece.first
@@ -200,10 +206,14 @@ def check(
     prompts = Prompts(comparison, documents)
     known = prompts.known((comparison if sibling is None else Comparison(sibling, tokenizer)).compute)
     splicer = Splicer(model, comparison.geometry)
-    front = comparison.compute(prompts.front)
     names = list(documents)
+
+    def spliced(tokens: Sequence[int], prefix: torch.Tensor | None) -> torch.Tensor:
+        return splicer.splice(tokens, known, prefix)[0]
+
     for number, one in enumerate(questions or [Question(SUMMARY)] * len(names)):
         chosen = prompt_documents(names, one.document, number)
         reference = comparison.reference(prompts.prompt(chosen, one.question), one.answer)
-        comparison.add(reference, lambda tokens: splicer.splice(tokens, known, front)[0])
+        prefix = prompts.prefix(chosen, reference) if sibling is None else None
+        comparison.add(reference, partial(spliced, prefix=prefix))
     return comparison

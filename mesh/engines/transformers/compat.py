@@ -8,6 +8,7 @@ is compared. This module uses the names that it finds, and tries them once, at i
 from __future__ import annotations
 
 import inspect
+import weakref
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -107,28 +108,26 @@ def set_keys_and_values(cache: Any, buffer: torch.Tensor) -> None:
 
 
 def cache_in_place(model: Any, buffer: torch.Tensor, columns: torch.Tensor) -> Any:
-    """A cache for one pass, which writes that pass's keys and values to these `columns` of `buffer`.
+    """A cache whose next pass writes its keys and values to these `columns` of `buffer`. Later passes append as always.
 
-    `buffer` is as in `set_keys_and_values`. The pass needs a mask and positions of its own.
+    `buffer` is as in `set_keys_and_values`. That pass needs a mask and positions of its own. Until then the cache lacks
+    the last column, so generate() sees one token that is left to compute.
     """
     cache = new_cache(model)
-    set_keys_and_values(cache, buffer)
-    for layer in attention_layers(cache):
-        layer.update = partial(_write_columns, (layer.keys, layer.values), columns)
+    set_keys_and_values(cache, buffer[..., :-1, :])
+    for layer, whole in zip(attention_layers(cache), buffer, strict=True):
+        layer.update = partial(_write_columns, weakref.proxy(layer), whole, columns)
     return cache
 
 
 def _write_columns(
-    held: tuple[torch.Tensor, torch.Tensor],
-    columns: torch.Tensor,
-    keys: torch.Tensor,
-    values: torch.Tensor,
-    *_: Any,
-    **__: Any,
+    layer: Any, whole: torch.Tensor, columns: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, *_: Any, **__: Any
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    for into, new in zip(held, (keys, values), strict=True):
-        into[:, :, columns] = new.to(into.dtype)  # under autocast the pass has another one
-    return held
+    for into, new in zip(whole, (keys, values), strict=True):
+        into.index_copy_(2, columns, new.to(into.dtype))  # under autocast the pass has another one
+    del layer.update
+    layer.keys, layer.values = whole
+    return layer.keys, layer.values
 
 
 def _generate_cache() -> str:

@@ -55,6 +55,10 @@ class CacheGeometry:
     device: torch.device
     states: Mapping[str, TensorSpec] = field(default_factory=dict)
 
+    def empty(self, tokens: int) -> torch.Tensor:
+        """Memory for the keys and values of one prompt: ``[layers, 2, kv_heads, tokens, head_dim]``."""
+        return torch.empty((self.layers, 2, self.kv_heads, tokens, self.head_dim), dtype=self.dtype, device=self.device)
+
 
 def inspect_model(model: Any) -> CacheGeometry:
     """The geometry of the cache of `model`. Raises `UnsupportedModelError` if it cannot be shared safely."""

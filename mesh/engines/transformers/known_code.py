@@ -22,8 +22,8 @@ _KNOWN_CODE = ("torch", "transformers", "kernels")
 """The packages whose code is known, as that of Python itself is."""
 _KNOWN_KERNELS = "`kernels-community/"
 """The prefix of the kernels that transformers itself puts into a model, if the Hub has them for the processor."""
-_READING_HOOKS = ("transformers.utils.output_capturing", "kvmesh.demo.engine")
-"""The modules whose hooks change nothing."""
+_HARMLESS_HOOKS = ("transformers.utils.output_capturing", "kvmesh.demo.engine", "kvmesh.engines.transformers.gaps")
+"""The modules whose hooks change nothing, or only the call that has added them."""
 _KNOWN_ATTENTION = ("eager", "sdpa", "flex_attention", "flash_attention")
 """The prefixes of the attention implementations of transformers."""
 _CALLED_MODULES = frozenset({"torch.nn.functional", "transformers.cache_utils", "transformers.masking_utils"})
@@ -103,7 +103,7 @@ def _hooks(owner: Any, prefix: str = "") -> Iterator[Callable[..., Any]]:
 
 
 def _may_change(hook: Callable[..., Any]) -> bool:
-    return _home(hook) not in _READING_HOOKS
+    return _home(hook) not in _HARMLESS_HOOKS
 
 
 @cache

@@ -39,16 +39,11 @@ from kvmesh.engines.rate import PrefillRate, probe_rate
 from kvmesh.engines.transformers.batch import Row, rows_of, without_filling
 from kvmesh.engines.transformers.bypass import bypass_reason, pad_token_id
 from kvmesh.engines.transformers.cache import LoadResult, PrefixLoader, chain_of, publish
-from kvmesh.engines.transformers.compat import (
-    GENERATE_CACHE,
-    StoppingCriteria,
-    StoppingCriteriaList,
-    new_cache,
-    set_keys_and_values,
-)
+from kvmesh.engines.transformers.compat import GENERATE_CACHE, StoppingCriteria, StoppingCriteriaList, new_cache
+from kvmesh.engines.transformers.gaps import Gaps, filled_by_generate
 from kvmesh.engines.transformers.identity import ModelIdentity
 from kvmesh.engines.transformers.media import EncoderOutputs, takes_media
-from kvmesh.engines.transformers.near import PIECE_TOKENS, NearTexts, load_state, load_text, pieces, spliced
+from kvmesh.engines.transformers.near import PIECE_TOKENS, NearTexts, load_prefix, load_text, pieces, spliced
 from kvmesh.engines.transformers.prefill import forward_pass
 from kvmesh.engines.transformers.splice import Splicer, texts_with_runs
 from kvmesh.engines.transformers.states import StateLoader
@@ -143,7 +138,7 @@ class MeshModel:
     def warm(self, documents: Sequence[Tokens], *, front: Tokens = ()) -> int:
         """Compute documents (token ids) ahead of time, for `generate(near=…)`. `front`: what stands before the
         documents in every prompt, such as the system prompt. Returns how many tokens were computed: what the mesh has
-        is not.
+        is not. Each document is computed and stored twice: for the first place, and for all others.
 
         Other processes and siblings find them in prompts that have one of them right behind `front`. Raises
         `UnsupportedModelError` if the model's present state cannot be shared.
@@ -153,8 +148,7 @@ class MeshModel:
             reason = "autocast is on"
         if reason is not None:
             raise UnsupportedModelError(f"what is computed now is not shared: {reason}")
-        for document in documents:
-            row = Row(0, self._near.add_document(document, front))
+        for row in (Row(0, tokens) for document in documents for tokens in self._near.add_document(document, front)):
             space = self.space
             loader = self._loader([row], pieces(space))
             loader.load(self._link)
@@ -195,7 +189,6 @@ class MeshModel:
             return self._generate_without_mesh(input_ids, kwargs, clock, start, reason)
         rows = rows_of(input_ids, kwargs.get("attention_mask"))
         if near:
-            require_check(self.space, self.model, sibling)
             return self._generate_near(input_ids, rows, (near, sibling), clock, start, kwargs)
         loader = self._load(rows)
         load_s = time.perf_counter() - start
@@ -220,36 +213,36 @@ class MeshModel:
         """`generate` on top of spliced state. What it computes is published where no exact get finds it."""
         if len(rows) != 1 or rows[0].padding:
             raise CallerError("near= takes one prompt at a time, without padding")
-        space = self._identity.space
-        state, computed, exact = self.spliced(rows[0].tokens[:-1], *near)
+        self._identity.update_if_weights_changed()
+        space, tokens = self._identity.space, rows[0].tokens.tolist()
+        require_check(space, self.model, near[1])
+        gaps, exact = self._take_over(space, tokens, *near)
         load_s = time.perf_counter() - start
-        cache = new_cache(self.model)
-        set_keys_and_values(cache, state[:, :, None])
-        output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
-        taken = len(rows[0].tokens) - 1 - computed
+        with filled_by_generate(self.model, gaps) as cache:
+            output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
+        taken = len(tokens) - len(gaps.columns)
         loaded = LoadResult((taken,))
         finished = self._finished(rows, _sequences(output), kwargs)
         published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
         found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
         return replace(found, tokens_spliced=taken - exact)
 
-    def spliced(
-        self, tokens: Tokens, near: Sequence[Tokens], sibling: Namespace | None = None
-    ) -> tuple[torch.Tensor, int, int]:
-        """The state of a prompt, ``[layers, 2, kv_heads, tokens, head_dim]``, how many of its tokens were computed for
-        that, and how many came from an exact beginning. For measurements: this does not ask for a check."""
-        space, geometry = self.space, self._identity.geometry
+    def _take_over(
+        self, space: Namespace, tokens: list[int], near: Sequence[Tokens], sibling: Namespace | None
+    ) -> tuple[Gaps, int]:
+        """What the mesh has of a prompt's state, and how many of its tokens are an exact beginning."""
+        geometry = self._identity.geometry
         if self._splicer is None or self._splicer.geometry is not geometry:
             self._splicer = Splicer(self.model, geometry)
         if sibling is not None and sibling.tensors != space.tensors:
             raise CallerError(f"the state of {sibling.model!r} has another shape than that of {space.model!r}")
-        texts = self._near.find(tokens, texts_with_runs(tokens, near))
-        until_s = time.monotonic() + self.deadline_s(len(tokens))
-        prefix = load_state(self._link, space, geometry, tokens, until_s)
+        until_s, near = time.monotonic() + self.deadline_s(len(tokens)), texts_with_runs(tokens, near)
+        beginnings = self._near.beginnings(tokens, near)
+        prefix = load_prefix(self._link, space, geometry, tokens[:-1], beginnings, until_s)
+        texts = self._near.find(tokens, near, behind=prefix.shape[3])
         loaded = (load_text(self._link, sibling or space, geometry, text, until_s) for text in texts)
         known = [text for text in loaded if text.tokens]
-        state, computed = self._splicer.splice([int(token) for token in tokens], known, prefix)
-        return state, computed, prefix.shape[3]
+        return self._splicer.take_over(tokens, known, prefix), prefix.shape[3]
 
     def deadline_s(self, tokens: int) -> float:
         """How long loading `tokens` tokens may take."""

@@ -1,9 +1,9 @@
 """The texts whose state a prompt may take over: documents that were warmed, and earlier prompts.
 
-A document is computed behind the beginning that prompts have (their *front*) and behind a neutral text. So its state is
-like that of a document that stands behind others. It is stored as an ordinary prompt, in chunks of 16 tokens: with
-longer ones, the end of each document would be lost. What is computed on top of spliced state has a namespace of its
-own, where no exact get finds it."""
+A document is computed twice. Right behind the beginning that prompts have (their *front*), its state is exact for the
+prompts in which it comes first. Behind the front and a neutral text, its state is like that of a document that stands
+behind others. Both are stored as ordinary prompts, in chunks of 16 tokens: with longer ones, the end of each document
+would be lost. What is computed on top of spliced state has a namespace of its own, where no exact get finds it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import torch
 
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.transformers.geometry import CacheGeometry
-from kvmesh.engines.transformers.splice import KnownText
+from kvmesh.engines.transformers.splice import KnownText, common_tokens, texts_with_runs
 from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.keys.recipes import derived
 from kvmesh.transport.errors import CallerError
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
 
 PIECE_TOKENS: Final = 16
-SPLICED: Final = "spliced 1"
+SPLICED: Final = "spliced 2"
 """The recipe of what is computed on top of spliced state. Another way to splice gets another number."""
 PIECE_SEAM_TOKENS: Final = 3
 """The first tokens of a warmed document, which are computed again: they depend most on what stands before them."""
@@ -51,10 +51,10 @@ class Piece(NamedTuple):
     """Where the document begins."""
 
     @classmethod
-    def of(cls, document: Tokens, front: Tokens, neutral: Sequence[int]) -> Piece:
+    def of(cls, document: Tokens, front: Tokens, neutral: Sequence[int], *, is_first: bool = False) -> Piece:
         """The end of the document would be lost if it were not at the end of a chunk. So some more text follows, of
         which the last token is never loaded."""
-        before = [*_ids(front), *neutral]
+        before = _ids(front) if is_first else [*_ids(front), *neutral]
         whole = [*before, *_ids(document)]
         return cls([*whole, *neutral[: -len(whole) % PIECE_TOKENS + 1]], len(before))
 
@@ -80,20 +80,30 @@ class NearTexts:
         self._tokenizer = tokenizer
         self._pieces: dict[bytes, Piece] = {}
 
-    def add_document(self, document: Tokens, front: Tokens) -> torch.Tensor:
-        """The prompt with which a document is computed."""
+    def add_document(self, document: Tokens, front: Tokens) -> list[torch.Tensor]:
+        """The prompts with which a document is computed."""
         if self._neutral is None:
             raise CallerError(
                 "warm() needs the model's tokenizer, which is not in its folder: MeshModel(model, tokenizer=…)"
             )
         piece = self._pieces[_name(document)] = Piece.of(document, front, self._neutral)
-        return torch.tensor(piece.tokens)
+        return [torch.tensor(one.tokens) for one in (Piece.of(document, front, self._neutral, is_first=True), piece)]
 
-    def find(self, prompt: Tokens, texts: Sequence[Tokens]) -> list[NearText]:
-        """Where to look for the state of each text. A wrong guess finds nothing, since keys cover the front."""
+    def beginnings(self, prompt: list[int], texts: Sequence[Tokens]) -> list[list[int]]:
+        """The prompts with which the first document of `prompt` may have been warmed."""
+        return [
+            Piece.of(text, front, self._neutral or (), is_first=True).tokens
+            for front in _fronts(prompt, texts)
+            for text in texts
+            if _ids(text[:PIECE_TOKENS]) == prompt[len(front) : len(front) + PIECE_TOKENS]
+        ]
+
+    def find(self, prompt: list[int], texts: Sequence[Tokens], *, behind: int) -> list[NearText]:
+        """Where to look for the state of each text that the prompt has `behind` so many tokens. A wrong guess finds
+        nothing, since keys cover the front."""
         found = []
-        fronts = _fronts(_ids(prompt), texts)
-        for text in texts:
+        fronts = _fronts(prompt, texts)
+        for text in texts_with_runs(prompt[behind:], texts):
             if (own := self._pieces.get(_name(text))) is not None:
                 candidates = [own]
             else:
@@ -113,6 +123,28 @@ class NearTexts:
             except (OSError, ValueError):
                 return None
         return list(tokenizer(NEUTRAL, add_special_tokens=False)["input_ids"])
+
+
+def load_prefix(
+    link: AgentLink,
+    space: Namespace,
+    geometry: CacheGeometry,
+    prompt: list[int],
+    beginnings: Sequence[list[int]],
+    until_s: float,
+) -> torch.Tensor:
+    """The exact state of as much of `prompt` as the mesh gives by `until_s`: of earlier prompts, and of `beginnings`
+    that were warmed."""
+    state = load_state(link, space, geometry, prompt, until_s)
+    for tokens in beginnings:
+        first, common = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS, common_tokens(prompt, tokens)
+        if common <= state.shape[3]:
+            continue
+        more = load_state(link, pieces(space), geometry, tokens[: common + PIECE_TOKENS - 1], until_s, first=first)
+        if first + more.shape[3] > state.shape[3]:
+            more = more[..., : common - first, :]
+            state = torch.cat([state[..., :first, :], more], dim=3) if first else more
+    return state
 
 
 def load_text(link: AgentLink, space: Namespace, geometry: CacheGeometry, text: NearText, until_s: float) -> KnownText:
@@ -150,8 +182,7 @@ def load_state(
 ) -> torch.Tensor:
     """The state of `tokens` from `first` on, as many whole chunks as the mesh gives by `until_s`."""
     chain, size = space.chain(tokens)[first // space.chunk_tokens :], space.chunk_tokens
-    shape = (geometry.layers, 2, geometry.kv_heads, len(chain) * size, geometry.head_dim)
-    state = torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
+    state = geometry.empty(len(chain) * size)
 
     def copy(index: int, view: torch.Tensor) -> None:
         state[..., index * size : (index + 1) * size, :].copy_(view)

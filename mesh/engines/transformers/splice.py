@@ -20,10 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
-from kvmesh.engines.transformers.compat import cache_in_place
-from kvmesh.engines.transformers.few_tokens import few_tokens
+from kvmesh.engines.transformers.gaps import Gaps, fill
 from kvmesh.engines.transformers.geometry import CacheGeometry
-from kvmesh.engines.transformers.prefill import forward_pass
 from kvmesh.transport.errors import UnsupportedModelError
 
 if TYPE_CHECKING:
@@ -73,11 +71,15 @@ def shared_runs(prompt: Sequence[int], known: Sequence[KnownText], begin: int = 
         if number < 0:
             at += 1
             continue
-        pairs = zip(prompt[at:], known[number].tokens[start:], strict=False)
-        length = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+        length = common_tokens(prompt[at:], known[number].tokens[start:])
         found.append(Run(at, number, start, length))
         at += length
     return found
+
+
+def common_tokens(one: Sequence[int], other: Sequence[int]) -> int:
+    """How many tokens two texts begin with alike."""
+    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
 
 
 def texts_with_runs(prompt: Tokens, texts: Sequence[Tokens]) -> list[Tokens]:
@@ -105,7 +107,13 @@ class Splicer:
         self, prompt: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None
     ) -> tuple[torch.Tensor, int]:
         """The state of `prompt`, and how many of its tokens were computed. `prefix`: the state of its beginning."""
-        state = self._empty(len(prompt))
+        gaps = self.take_over(prompt, known, prefix)
+        fill(self._model, gaps)
+        return gaps.state, len(gaps.columns)
+
+    def take_over(self, prompt: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None) -> Gaps:
+        """As `splice`, but nothing is computed yet. The last token is always left: it gives the next one."""
+        state = self.geometry.empty(len(prompt))
         is_missing = torch.ones(len(prompt), dtype=torch.bool)
         begin = 0 if prefix is None else prefix.shape[3]
         if prefix is not None:
@@ -115,19 +123,13 @@ class Splicer:
             text = known[number]
             part = text.state[..., start : start + length, :].to(state.device)
             self._move(part, at - text.first - start, state[..., at : at + length, :])
-            seam = 0 if at == start == text.first == 0 else text.seam  # there is nothing else before a true beginning
-            is_missing[at + seam : at + length] = False
-        places = is_missing.nonzero()[:, 0]
-        if len(places):
-            self._compute(state, torch.tensor(prompt)[places], places)
-        return state, len(places)
+            is_behind_the_same = not text.first and at == start <= common_tokens(prompt, text.tokens)
+            is_missing[at + (0 if is_behind_the_same else text.seam) : at + length] = False
+        is_missing[-1] = True
+        columns = is_missing.nonzero()[:, 0]
+        return Gaps(state, columns, torch.tensor(prompt)[columns])
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _empty(self, tokens: int) -> torch.Tensor:
-        geometry = self.geometry
-        shape = (geometry.layers, 2, geometry.kv_heads, tokens, geometry.head_dim)
-        return torch.empty(shape, dtype=geometry.dtype, device=geometry.device)
-
     def _move(self, state: torch.Tensor, by: int, into: torch.Tensor) -> None:
         """Write the same state `by` places further on to `into`. It is as large as a prompt's cache, so there is no
         copy between."""
@@ -141,16 +143,6 @@ class Splicer:
         low, high = slice(half), slice(half, 2 * half)
         into[:, 0, ..., low].mul_(cos[..., low]).addcmul_(state[:, 0, ..., high], sin[..., low], value=-1)
         into[:, 0, ..., high].mul_(cos[..., high]).addcmul_(state[:, 0, ..., low], sin[..., high])
-
-    def _compute(self, state: torch.Tensor, tokens: torch.Tensor, columns: torch.Tensor, first: int = 0) -> None:
-        """Compute `tokens` in one pass, into these `columns` of `state`. `first`: the position of its first column."""
-        dtype, device = self.geometry.dtype, self.geometry.device
-        hidden = torch.arange(state.shape[3])[None] > columns[:, None]
-        mask = torch.zeros(hidden.shape, dtype=dtype).masked_fill(hidden, torch.finfo(dtype).min)[None, None].to(device)
-        columns = columns.to(device)
-        cache = cache_in_place(self._model, state[:, :, None], columns)
-        with few_tokens(len(tokens), dtype, device):
-            forward_pass(self._model, cache, tokens[None], position_ids=first + columns[None], attention_mask=mask)
 
     def _unsupported_reason(self) -> str | None:
         config = self._model.config.get_text_config(decoder=True)
@@ -171,10 +163,10 @@ class Splicer:
         """Whether tokens that are computed further on have the keys that `moved` gives them. In the first layer: later
         ones add up rounding errors."""
         tokens = torch.arange(3, 11)
-        here, there = self._empty(len(tokens)), self._empty(len(tokens))
+        here, there = self.geometry.empty(len(tokens)), self.geometry.empty(_MOVED_BY + len(tokens)).zero_()
         for state, first in ((here, 0), (there, _MOVED_BY)):
-            self._compute(state, tokens, torch.arange(len(tokens)), first)
-        moved, right = torch.empty_like(here[:1]), there[:1].float()
+            fill(self._model, Gaps(state, first + torch.arange(len(tokens)), tokens))
+        moved, right = torch.empty_like(here[:1]), there[:1, ..., _MOVED_BY:, :].float()
         self._move(here[:1], _MOVED_BY, moved)
         return bool((moved - right).norm() <= _ROUNDING.get(self.geometry.dtype, _ROUNDING_16_BIT) * right.norm())
 

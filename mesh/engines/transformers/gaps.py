@@ -1,0 +1,79 @@
+"""Computes the tokens that a spliced state lacks, all in one forward pass.
+
+A pass reads all weights, however few tokens it has. So generate() does not get a finished state, to which it would add
+the last token in a second pass: its own first pass gets the tokens of all gaps. Runs in the caller's thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import torch
+
+from kvmesh.engines.transformers.compat import GenerationMixin, cache_in_place
+from kvmesh.engines.transformers.few_tokens import few_tokens
+from kvmesh.engines.transformers.prefill import forward_pass
+
+
+class Gaps(NamedTuple):
+    """The state of a prompt, ``[layers, 2, kv_heads, tokens, head_dim]``, whose `columns` are not computed yet. Its
+    last column is among them."""
+
+    state: torch.Tensor
+    columns: torch.Tensor
+    tokens: torch.Tensor
+    """Those of `columns`."""
+
+
+def fill(model: Any, gaps: Gaps) -> None:
+    """Compute the gaps, into their state."""
+    inputs = _inputs(gaps)
+    with _fast(gaps):
+        forward_pass(model, _cache(model, gaps), inputs.pop("input_ids"), **inputs)
+
+
+@contextmanager
+def filled_by_generate(model: Any, gaps: Gaps) -> Iterator[Any]:
+    """The cache for one call of `model.generate`, whose first pass computes the gaps. Other calls are not changed."""
+    cache, waiting, first_pass = _cache(model, gaps), [_inputs(gaps)], ExitStack()
+
+    # Another thread's pass gets no `kwargs` if it meets a hook that is being added or removed.
+    def before(_: Any, args: Any, kwargs: dict[str, Any] | None = None) -> Any:
+        if not waiting or not is_ours(kwargs):
+            return None
+        first_pass.enter_context(_fast(gaps))
+        return args, (kwargs or {}) | waiting.pop()
+
+    def after(_: Any, __: Any, kwargs: Any, output: Any = None) -> None:
+        if output is not None and is_ours(kwargs):
+            first_pass.close()
+
+    def is_ours(kwargs: dict[str, Any] | None) -> bool:
+        return kwargs is not None and any(value is cache for value in kwargs.values())
+
+    inner: Any = next(part for part in model.modules() if isinstance(part, GenerationMixin))  # torch.compile wraps it
+    with (
+        inner.register_forward_pre_hook(before, with_kwargs=True),
+        inner.register_forward_hook(after, with_kwargs=True),
+        first_pass,
+    ):
+        yield cache
+
+
+def _cache(model: Any, gaps: Gaps) -> Any:
+    return cache_in_place(model, gaps.state[:, :, None], gaps.columns.to(gaps.state.device))
+
+
+def _inputs(gaps: Gaps) -> dict[str, torch.Tensor]:
+    """The arguments of forward(): each token stands at its column, and sees those before it."""
+    state, columns, tokens = gaps
+    hidden = torch.arange(state.shape[3])[None] > columns[:, None]
+    mask = torch.zeros(hidden.shape, dtype=state.dtype).masked_fill(hidden, torch.finfo(state.dtype).min)
+    inputs = {"input_ids": tokens, "position_ids": columns, "attention_mask": mask[None]}
+    return {name: value[None].to(state.device) for name, value in inputs.items()}
+
+
+def _fast(gaps: Gaps) -> AbstractContextManager[Any]:
+    return few_tokens(len(gaps.tokens), gaps.state.dtype, gaps.state.device)
