@@ -80,8 +80,11 @@ def test_without_known_texts_all_is_computed_and_exact(length: int) -> None:
 
 @pytest.mark.parametrize("bias", [False, True])
 @pytest.mark.parametrize("shape", [(1, 28, 16), (28, 16), (16,), (0, 16)])
-def test_linear_layers_give_the_same_for_few_tokens(shape: tuple[int, ...], bias: bool) -> None:
+@pytest.mark.parametrize("strided", [False, True])
+def test_linear_layers_give_the_same_for_few_tokens(shape: tuple[int, ...], bias: bool, strided: bool) -> None:
     layer, rows = torch.nn.Linear(16, 24, bias=bias), torch.randn(shape)
+    if strided:
+        layer.weight, rows = torch.nn.Parameter(torch.randn(32, 24).T[:, 16:]), torch.randn(*shape, 2)[..., 1]
     with torch.no_grad(), few_tokens(28, rows.dtype, rows.device):
         found = layer(rows)
     assert found.is_contiguous()

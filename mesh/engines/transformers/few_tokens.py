@@ -1,7 +1,7 @@
 """A faster forward pass over a few tokens on a CPU.
 
-`torch.nn.functional.linear` gives MKL the weights as the second factor. For 16 to 32 tokens, the same product with the
-weights first takes a third less time (float32, Intel Xeon). For one token and for 500 it gains nothing.
+In float32, `torch.nn.functional.linear` multiplies with MKL. For 8 to 64 tokens, oneDNN takes 8 to 33 % less time
+(Intel Xeon). For 4 tokens and for 128 it is not always faster. The operator is the one that `torch.compile` uses.
 """
 
 from __future__ import annotations
@@ -17,20 +17,24 @@ FEW_TOKENS: Final = range(8, 65)
 
 
 def few_tokens(count: int, dtype: torch.dtype, device: torch.device) -> AbstractContextManager[Any]:
-    """The context for a pass over `count` tokens. It changes this thread's linear layers, where that is faster."""
+    """The context for a pass over `count` tokens, without gradients. It changes this thread's linear layers, where that
+    is faster."""
     has_mkl: bool = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
-    is_faster = has_mkl and count in FEW_TOKENS and dtype == torch.float32 and device.type == "cpu"
-    return _WeightsFirst() if is_faster else nullcontext()
+    has_both = has_mkl and torch.backends.mkldnn.enabled and hasattr(torch.ops.mkldnn, "_linear_pointwise")
+    is_faster = count in FEW_TOKENS and dtype == torch.float32 and device.type == "cpu"
+    return _OneDnn() if has_both and is_faster else nullcontext()
 
 
-class _WeightsFirst(TorchFunctionMode):
+class _OneDnn(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        # Quantized weights are subclasses of Tensor, with products of their own.
-        if func is not torch.nn.functional.linear or len(args) != 3 or type(args[1]) is not torch.nn.Parameter:
-            return func(*args, **(kwargs or {}))
-        rows, weight, bias = args
-        product = torch.mm(weight, rows.reshape(-1, rows.shape[-1]).T).T.contiguous()
-        product = product.view(*rows.shape[:-1], len(weight))
-        return product if bias is None else product.add_(bias)
+        if func is torch.nn.functional.linear and len(args) == 3 and _is_plain(*args[:2]):
+            return torch.ops.mkldnn._linear_pointwise(*args, "none", [], "")  # noqa: SLF001 - looked for above
+        return func(*args, **(kwargs or {}))
+
+
+def _is_plain(rows: torch.Tensor, weight: torch.Tensor) -> bool:
+    """Quantized weights are subclasses of Tensor, with products of their own. Under autocast, rows have 16 bits."""
+    is_float32 = type(weight) is torch.nn.Parameter and weight.dtype == rows.dtype == torch.float32 and weight.is_cpu
+    return is_float32 and rows.shape[:-1].numel() in FEW_TOKENS

@@ -53,7 +53,8 @@ def filled_by_generate(model: Any, gaps: Gaps) -> Iterator[Any]:
     def is_ours(kwargs: dict[str, Any] | None) -> bool:
         return kwargs is not None and any(value is cache for value in kwargs.values())
 
-    inner: Any = next(part for part in model.modules() if isinstance(part, GenerationMixin))  # torch.compile wraps it
+    # generate() calls the model that is inside of torch.compile's wrapper.
+    inner: Any = next((part for part in model.modules() if isinstance(part, GenerationMixin)), model)
     with (
         inner.register_forward_pre_hook(before, with_kwargs=True),
         inner.register_forward_hook(after, with_kwargs=True),
