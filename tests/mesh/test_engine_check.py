@@ -29,7 +29,7 @@ class Says:
 def compared(computed: str, other: str, fact: str, *, state_of: list[int] = OTHER) -> Comparison:
     """One question, asked on the state of `state_of`."""
     comparison = Comparison(llama(), Says(computed, other))
-    comparison.add(comparison.reference(ASKED, fact), lambda _: comparison.compute(state_of[:-1]))
+    comparison.add(comparison.reference(ASKED, fact), lambda _: comparison.compute(state_of))
     return comparison
 
 
