@@ -20,8 +20,8 @@ pytestmark = [
     pytest.mark.slow,  # real processes, and Serf's own pace
 ]
 
-REFUTING = r"\[WARN\] memberlist: Refuting a (suspect|dead) message \(from: [ab]\)$"
-"""What Serf says when it was itself suspected, and comes back."""
+REFUTING = r"\[WARN\] memberlist: Refuting a (suspect|dead) message \(from: [abs]\)$"
+"""What Serf says when it was itself suspected, and comes back. It names itself if it learns this in a push/pull."""
 
 
 @pytest.fixture(params=KINDS)

@@ -37,8 +37,9 @@ STOPPED = r"\[ERR\] memberlist: Failed fallback ping: read tcp \S+: i/o timeout$
 """What Serf says of a process that is stopped: the kernel still accepts its connections, and it does not answer."""
 LATE = r"\[WARN\] memberlist: Was able to connect to \S+ .*probes failed, network may be misconfigured$"
 """What Serf says of a process that went on in time for the second of its questions, and not for the first."""
-SUSPECTED = r"\[WARN\] memberlist: Refuting a suspect message \(from: n\d+\)$"
-"""What Serf says when one of ours, n0 and so on, took notice of its answer late."""
+SUSPECTED = r"\[WARN\] memberlist: Refuting a suspect message \(from: [ns]\d+\)$"
+"""What Serf says when one of ours, n0 and so on, took notice of its answer late. An agent, s1 and so on, that learns
+this in a push/pull names itself."""
 _COMPLAINT = re.compile(r"\[(WARN|ERR|ERROR)\]")
 
 
