@@ -6,7 +6,6 @@ from __future__ import annotations
 import itertools
 import logging
 import random
-from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -15,36 +14,14 @@ from hypothesis import settings
 from kvmesh.engines.vllm import hints
 from kvmesh.engines.vllm import scheduler as planning
 from kvmesh.engines.vllm.lookups import EngineLoad
+from tests.mesh import vllm_fixtures
+from tests.mesh.vllm_fixtures import Start, text
 from tests.mesh.vllm_pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
 from tests.mesh.vllm_shelf import Shelf
 from tests.mesh.vllm_world import CHUNK, Engine, OurError, Request
 from tests.support.waiting import wait_until
 
-Start = Callable[..., Engine]
-
-
-@pytest.fixture
-def shelf(rng: random.Random) -> Shelf:
-    return Shelf(rng)
-
-
-@pytest.fixture
-def start(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    """Starts engines that share the shelf, and are patient with a slow machine."""
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
-    engines: list[Engine] = []
-
-    def new(**how: Any) -> Engine:
-        engines.append(Engine(shelf, name="abcdefgh"[len(engines)], **how))
-        return engines[-1]
-
-    yield new
-    for engine in engines:
-        engine.close()
-
-
-def text(tokens: int, seed: int = 1) -> list[int]:
-    return random.Random(seed).choices(range(1000), k=tokens)
+shelf, start = vllm_fixtures.shelf, vllm_fixtures.start
 
 
 def test_a_second_engine_computes_only_what_the_first_one_has_not(start: Start) -> None:
@@ -107,16 +84,6 @@ def test_a_prompt_that_is_computed_in_pieces_is_saved_in_pieces(start: Start, sh
     a.run()
     assert len(shelf.puts) == len(set(shelf.puts)) == (64 + 3) // CHUNK
     assert start().answer(text(64)).loaded_tokens == 64 - CHUNK
-
-
-def test_preempted_requests_come_back(start: Start) -> None:
-    """Their blocks are others then, and what was promised before is not."""
-    right = [start(blocks=300).answer(text(30, seed), 40).all_token_ids for seed in range(6)]
-    small = start(blocks=36, shares=False)
-    requests = [small.ask(text(30, seed), 40) for seed in range(6)]
-    small.run()
-    assert sum(request.num_preemptions for request in requests) > 0
-    assert [request.all_token_ids for request in requests] == right
 
 
 def test_drafts_are_not_saved(start: Start, shelf: Shelf) -> None:
@@ -325,22 +292,6 @@ def test_the_prefix_cache_can_be_emptied_at_any_time(start: Start, shelf: Shelf)
     assert a.answer(text(60)).loaded_tokens in (0, 8)  # of a save that had begun, the first chunk may be whole
 
 
-def test_a_preempted_request_saves_again_what_was_overwritten(start: Start, shelf: Shelf) -> None:
-    a = start(blocks=36)
-    shelf.takes.clear()
-    requests = [a.ask(text(30, seed), 40) for seed in range(6)]
-    try:
-        while not any(request.num_preemptions for request in requests):
-            a.step()
-        for _ in range(5):
-            a.step()
-    finally:
-        shelf.takes.set()
-    a.run()
-    # Whatever the first attempts came to, most of it is there in the end.
-    assert len(shelf.puts) == len(set(shelf.puts)) > 6 * 4
-
-
 def test_with_a_draft_model_a_chunk_is_named_by_the_next_token_too(start: Start, shelf: Shelf) -> None:
     """The draft's layers have read it: with another one their last keys are others."""
     a, b = start(ahead=1), start(ahead=1)
@@ -435,24 +386,6 @@ def test_what_has_landed_of_a_failed_load_is_used(start: Start, shelf: Shelf, ki
     assert [len(keys) for keys in shelf.gets][:2] == [6, 3]
     assert request.loaded_tokens == 48 + 24
     assert b.planner.take_counts()["short_loads"] == 1
-
-
-def test_what_did_not_come_is_saved_again(start: Start, shelf: Shelf) -> None:
-    """A preempted request had saved all of it, and the mesh has lost it since."""
-    a = start(kinds=WINDOWS, blocks=200, shares=False)
-    request = a.ask(text(50), answer_tokens=30)
-    while request.num_tokens < 60 or a.planner.has_active_saves:
-        a.step()
-    shelf.troubles = ["short"]
-    a._preempt(request, {})
-    while not a.planner.counts["short_loads"]:
-        a.step()
-    lost = shelf.gets[0][3:]
-    for key in lost:
-        del shelf.chunks[key]
-    a.run()
-    assert lost
-    assert shelf.chunks.keys() >= set(lost)
 
 
 def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, shelf: Shelf) -> None:

@@ -253,6 +253,7 @@ class MeshConnectorScheduler:
                 if tracker.preemptions_at_start != tracker.request.num_preemptions:
                     tracker.preemptions_at_start = tracker.request.num_preemptions
                     tracker.cached_tokens = tracker.request.num_computed_tokens
+                    tracker.saved_chunks = 0  # the mesh may have lost them while the request waited
                     self._saves.drop_pending_saves(tracker)
                 self._save(tracker, functools.partial(block_ids_of, request_id), computes, states.get(request_id, ()))
         if self._clock() >= self._report_load_at:
@@ -365,7 +366,6 @@ class MeshConnectorScheduler:
         if tracker is None:
             return
         good += tracker.offered_from // self._chunk_tokens
-        tracker.saved_chunks = min(tracker.saved_chunks, good)
         if load.reports_invalid_blocks or tracker.retried or tracker.bypass or not good:
             tracker.bypass = True  # else it would be offered the same again, for ever
         else:
