@@ -97,15 +97,22 @@ def snapshot() -> frozenset[Resource]:
 
 def left_over(pick: Callable[[frozenset[Resource]], frozenset[Resource]]) -> list[Resource]:
     """What `pick` picks of a snapshot, after what was on its way out has gone."""
+    if not pick(snapshot()):
+        return []
+    gc.collect()
+    left = _settled(lambda: pick(snapshot()))
+    shared = frozenset(one for one in left if one.kind == SHARED)
+    unused = frozenset(one for one in shared if not _is_mapped_elsewhere(one.description))
+    # /dev/shm is the whole machine's. An entry of a process that has just ended gets its own time to go.
+    return sorted((left - shared) | _settled(lambda: unused & _shared_memory()), key=str)
+
+
+def _settled(look: Callable[[], frozenset[Resource]]) -> frozenset[Resource]:
+    """Nothing, as soon as `look` finds nothing; else what it finds after `SETTLE_S`."""
     ends = time.monotonic() + SETTLE_S
-    left = pick(snapshot())
-    if left:
-        gc.collect()
-        left = pick(snapshot())
-    while left and time.monotonic() < ends:
+    while (found := look()) and time.monotonic() < ends:
         time.sleep(0.005)
-        left = pick(snapshot())
-    return sorted((one for one in left if one.kind != SHARED or not _is_mapped_elsewhere(one.description)), key=str)
+    return found
 
 
 def end_processes(resources: list[Resource]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -202,3 +203,24 @@ input()
         assert name in left()
     finally:
         Path("/dev/shm", name).unlink()
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.05], ids=["by its process", "by a resource tracker"])
+@pytest.mark.slow  # the detector waits
+def test_shared_memory_whose_process_ends_during_the_search_for_it_is_no_leak(
+    monkeypatch: pytest.MonkeyPatch, after_s: float
+) -> None:
+    monkeypatch.setattr(leaks, "SETTLE_S", 1.0)
+    entry = Path(f"/dev/shm/kvmesh-test-ending-{os.getpid()}")
+    removal = threading.Timer(after_s, entry.unlink)
+
+    def has_ended(name: str) -> bool:
+        removal.start()
+        return False
+
+    with monkeypatch.context() as patch:
+        patch.setattr(leaks, "_is_mapped_elsewhere", has_ended)
+        entry.touch()
+        left = leaks.left_over(lambda found: frozenset(one for one in found if one.description == entry.name))
+    removal.join()
+    assert not left
