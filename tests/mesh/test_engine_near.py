@@ -12,7 +12,6 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import kvmesh
-from kvmesh.engines.transformers import near
 from kvmesh.engines.transformers.check import Comparison, Prompts, Question, check
 from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import inspect_model
@@ -23,6 +22,7 @@ from kvmesh.engines.transformers.splice import KnownText, Run, Splicer, shared_r
 from kvmesh.engines.transformers.verdicts import Verdict, save_verdict, verdict_file
 from tests.mesh.cli_fakes import Cli
 from tests.mesh.engine_support import MeshStandIn, build, llama, make_llama, prompt, save_tiny_model
+from tests.support.agents import LocalAgents
 
 pytestmark = pytest.mark.model
 CHUNK = 32
@@ -36,11 +36,11 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "kvmesh"
 
 
-def engine_of(mesh: Any, model: Any = None, revision: str = "test", *, passed: bool = True) -> MeshModel:
+def engine_of(mesh: Any, model: Any = None, revision: str = "test", *, passed: bool = True, **more: Any) -> MeshModel:
     def tokenizer(text: str, **_: Any) -> dict[str, list[int]]:
         return {"input_ids": prompt(40, seed=99)[0].tolist()}
 
-    engine = MeshModel(model or llama(), mesh, revision=revision, chunk_tokens=CHUNK, tokenizer=tokenizer)
+    engine = MeshModel(model or llama(), mesh, revision=revision, chunk_tokens=CHUNK, tokenizer=tokenizer, **more)
     if passed:
         save_verdict(engine.space, PASSED)
     return engine
@@ -269,15 +269,60 @@ def test_what_is_not_shared_is_not_warmed() -> None:
     assert engine.warm([text(60, 1)]) > 0
 
 
-def test_texts_that_the_prompt_does_not_have_are_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_texts_that_the_prompt_does_not_have_are_not_loaded() -> None:
     mesh = MeshStandIn()
     engine, texts = engine_of(mesh), [text(60, seed) for seed in range(1, 9)]
     engine.warm(texts, front=[5])
-    loads, load = [], near.load_state
-    monkeypatch.setattr(near, "load_state", lambda *given, **more: (loads.append(given), load(*given, **more))[1])
+    mesh.asked.clear()
     result = engine.generate(torch.tensor([[5, *texts[4], *texts[1], 7]]), near=texts, max_new_tokens=1)
-    assert len(loads) == 3, "an earlier prompt that begins alike, and each document once"
+    assert len(mesh.asked) == 3, "an earlier prompt that begins alike, and each document once"
     assert result.tokens_reused == 1 + 2 * 60 - PIECE_SEAM_TOKENS
+
+
+@pytest.mark.slow  # two agents
+def test_a_call_tells_what_came_from_another_node(agents: LocalAgents) -> None:
+    front, documents = text(20, 9), [text(60, 1), text(70, 2)]
+    a, b = agents.start("a"), agents.start("b", join=("a",))
+    agents.wait_alive(b, "a")
+    engine_of(agents.mesh("a")).warm(documents, front=front)
+    held = agents.do(lambda: [key for key, _ in a.journal.holdings.items()])
+    agents.wait(b, lambda: all(b.node.discovery.map.has("a", key) for key in held))
+    engine = engine_of(agents.mesh("b"), deadline_s=20)
+    tokens = torch.tensor([[*front, *documents[1], *documents[0], 7]])
+    first, second = (engine.generate(tokens, near=documents, max_new_tokens=1) for _ in range(2))
+    assert first.tokens_fetched >= first.tokens_reused > 140
+    assert first.bytes_moved == first.tokens_fetched * engine.space.chunk_bytes // CHUNK
+    assert (second.tokens_reused, second.tokens_fetched, second.bytes_moved) == (first.tokens_reused, 0, 0)
+
+
+def test_a_call_tells_once_that_loads_have_failed() -> None:
+    mesh, documents = MeshStandIn(), [text(60, 1), text(70, 2)]
+    engine = engine_of(mesh)
+    engine.warm(documents, front=[5])
+    mesh.fail_at = 1
+    result = engine.generate(torch.tensor([[5, *documents[1], *documents[0], 7]]), near=documents, max_new_tokens=1)
+    assert 0 < result.tokens_reused < 60
+    assert result.mesh_error is not None
+    assert result.mesh_error.count(";") == 0
+
+
+def test_without_an_agent_nothing_is_warmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody would get what it computes."""
+    with engine_of(tmp_path / "none.sock") as engine:
+        monkeypatch.setattr("kvmesh.engines.transformers.model.forward_pass", pytest.fail)
+        with pytest.raises(kvmesh.KVMeshError, match="kvmesh agent"):
+            engine.warm([text(60, 1)])
+
+
+def test_warming_ends_with_its_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    def put(*_: Any) -> None:
+        raise kvmesh.AgentUnavailableError("the agent went away")
+
+    mesh = MeshStandIn()
+    monkeypatch.setattr(mesh, "put", put)
+    with pytest.raises(kvmesh.KVMeshError, match="went away"):
+        engine_of(mesh).warm([text(60, 1), text(60, 2)])
+    assert len(mesh.asked) == 1
 
 
 def test_a_model_may_get_another_dtype() -> None:

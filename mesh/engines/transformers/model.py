@@ -14,7 +14,7 @@ A call has three steps, all in the caller's thread:
    turn of a chat begins with both. This comes last, so it never delays a token. When `generate` returns, other nodes
    can load them.
 
-No failure of the mesh fails a call. It costs at most the deadline, which by default is the time that computing the
+No failure of the mesh fails `generate`. It costs at most the deadline, which by default is the time that computing the
 missing tokens would take, and `Generation.mesh_error` describes it. Only an agent that hangs costs one call 5 s more. A
 call that the mesh cannot serve runs without it, and `Generation.bypass_reason` says why.
 """
@@ -43,14 +43,14 @@ from kvmesh.engines.transformers.compat import GENERATE_CACHE, StoppingCriteria,
 from kvmesh.engines.transformers.gaps import Gaps, filled_by_generate
 from kvmesh.engines.transformers.identity import ModelIdentity
 from kvmesh.engines.transformers.media import EncoderOutputs, takes_media
-from kvmesh.engines.transformers.near import PIECE_TOKENS, NearTexts, load_prefix, load_text, pieces, spliced
+from kvmesh.engines.transformers.near import PIECE_TOKENS, NearLoader, NearTexts, pieces, spliced
 from kvmesh.engines.transformers.prefill import forward_pass
 from kvmesh.engines.transformers.splice import Splicer, texts_with_runs
 from kvmesh.engines.transformers.states import StateLoader
 from kvmesh.engines.transformers.verdicts import require_check
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.transport.errors import CallerError, UnsupportedModelError
+from kvmesh.transport.errors import CallerError, KVMeshError, UnsupportedModelError
 
 __all__ = ["Generation", "MeshModel"]
 
@@ -141,7 +141,8 @@ class MeshModel:
         is not. Each document is computed and stored twice: for the first place, and for all others.
 
         Other processes and siblings find them in prompts that have one of them right behind `front`. Raises
-        `UnsupportedModelError` if the model's present state cannot be shared.
+        `UnsupportedModelError` if the model's present state cannot be shared, and `KVMeshError` if the mesh fails, as
+        without an agent. What was stored until then stays.
         """
         computed, reason = 0, self._identity.unsupported_reason()
         if reason is None and torch.is_autocast_enabled(self.model.device.type):
@@ -153,12 +154,14 @@ class MeshModel:
             loader = self._loader([row], pieces(space))
             loader.load(self._link)
             cache = new_cache(self.model)
-            if len(loader.loaded.keys) * PIECE_TOKENS < len(row.tokens) // PIECE_TOKENS * PIECE_TOKENS:
+            if not loader.loaded.errors and len(loader.loaded.keys) < len(row.tokens) // PIECE_TOKENS:
                 loader.fill(self.model, cache)
                 held = int(cache.get_seq_length())
                 forward_pass(self.model, cache, row.tokens[None, held:])
                 publish(self._link, self._identity, space, [row], cache, loader.loaded, space_of=pieces)
                 computed += len(row.tokens) - held
+            if loader.loaded.errors:
+                raise KVMeshError(f"not all documents are warmed: {loader.loaded.errors[0]}")
         return computed
 
     def generate(
@@ -216,12 +219,12 @@ class MeshModel:
         self._identity.update_if_weights_changed()
         space, tokens = self._identity.space, rows[0].tokens.tolist()
         require_check(space, self.model, near[1])
-        gaps, exact = self._take_over(space, tokens, *near)
+        gaps, exact, loaded = self._take_over(space, tokens, *near)
         load_s = time.perf_counter() - start
         with filled_by_generate(self.model, gaps) as cache:
             output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
         taken = len(tokens) - len(gaps.columns)
-        loaded = LoadResult((taken,))
+        loaded.reused = (taken,)
         finished = self._finished(rows, _sequences(output), kwargs)
         published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
         found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
@@ -229,20 +232,19 @@ class MeshModel:
 
     def _take_over(
         self, space: Namespace, tokens: list[int], near: Sequence[Tokens], sibling: Namespace | None
-    ) -> tuple[Gaps, int]:
-        """What the mesh has of a prompt's state, and how many of its tokens are an exact beginning."""
+    ) -> tuple[Gaps, int, LoadResult]:
+        """What the mesh has of a prompt's state, how many of its tokens are an exact beginning, and what it took."""
         geometry = self._identity.geometry
         if self._splicer is None or self._splicer.geometry is not geometry:
             self._splicer = Splicer(self.model, geometry)
         if sibling is not None and sibling.tensors != space.tensors:
             raise CallerError(f"the state of {sibling.model!r} has another shape than that of {space.model!r}")
-        until_s, near = time.monotonic() + self.deadline_s(len(tokens)), texts_with_runs(tokens, near)
-        beginnings = self._near.beginnings(tokens, near)
-        prefix = load_prefix(self._link, space, geometry, tokens[:-1], beginnings, until_s)
+        loader, near = NearLoader(self._link, geometry, self.deadline_s(len(tokens))), texts_with_runs(tokens, near)
+        prefix = loader.prefix(space, tokens[:-1], self._near.beginnings(tokens, near))
         texts = self._near.find(tokens, near, behind=prefix.shape[3])
-        loaded = (load_text(self._link, sibling or space, geometry, text, until_s) for text in texts)
+        loaded = (loader.text(sibling or space, text) for text in texts)
         known = [text for text in loaded if text.tokens]
-        return self._splicer.take_over(tokens, known, prefix), prefix.shape[3]
+        return self._splicer.take_over(tokens, known, prefix), prefix.shape[3], loader.loaded
 
     def deadline_s(self, tokens: int) -> float:
         """How long loading `tokens` tokens may take."""
@@ -364,5 +366,5 @@ def _generation(
         ttft_s=(clock.at or end) - start,
         total_s=end - start,
         bypass_reason=reason,
-        mesh_error="; ".join(loaded.errors) or None,
+        mesh_error="; ".join(dict.fromkeys(loaded.errors)) or None,
     )

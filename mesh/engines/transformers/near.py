@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import torch
 
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.transformers.cache import LoadResult
 from kvmesh.engines.transformers.geometry import CacheGeometry
 from kvmesh.engines.transformers.splice import KnownText, common_tokens, texts_with_runs
 from kvmesh.keys.namespace import Namespace, token_bytes
@@ -125,37 +126,54 @@ class NearTexts:
         return list(tokenizer(NEUTRAL, add_special_tokens=False)["input_ids"])
 
 
-def load_prefix(
-    link: AgentLink,
-    space: Namespace,
-    geometry: CacheGeometry,
-    prompt: list[int],
-    beginnings: Sequence[list[int]],
-    until_s: float,
-) -> torch.Tensor:
-    """The exact state of as much of `prompt` as the mesh gives by `until_s`: of earlier prompts, and of `beginnings`
-    that were warmed."""
-    state = load_state(link, space, geometry, prompt, until_s)
-    for tokens in beginnings:
-        first, common = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS, common_tokens(prompt, tokens)
-        if common <= state.shape[3]:
-            continue
-        more = load_state(link, pieces(space), geometry, tokens[: common + PIECE_TOKENS - 1], until_s, first=first)
-        if first + more.shape[3] > state.shape[3]:
-            more = more[..., : common - first, :]
-            state = torch.cat([state[..., :first, :], more], dim=3) if first else more
-    return state
+class NearLoader:
+    """Loads state for one call, as far as the mesh gives it within `deadline_s`. `loaded` tells what that took."""
 
+    def __init__(self, link: AgentLink, geometry: CacheGeometry, deadline_s: float) -> None:
+        self._link = link
+        self._geometry = geometry
+        self._until = time.monotonic() + deadline_s
+        self.loaded = LoadResult()
 
-def load_text(link: AgentLink, space: Namespace, geometry: CacheGeometry, text: NearText, until_s: float) -> KnownText:
-    """The state of a text, as far as the mesh has it by `until_s`. It has no tokens if there is none."""
-    for piece in text.pieces:
-        state = load_state(link, pieces(space), geometry, piece.tokens, until_s, first=piece.first)
-        if tokens := piece.tokens[piece.first : piece.first + state.shape[3]]:
-            return KnownText(tokens, state, piece.first, PIECE_SEAM_TOKENS)
-    states = [load_state(link, one, geometry, text.tokens, until_s) for one in (space, spliced(space))]
-    best = max(states, key=lambda state: state.shape[3])
-    return KnownText(text.tokens[: best.shape[3]], best)
+    def prefix(self, space: Namespace, prompt: list[int], beginnings: Sequence[list[int]]) -> torch.Tensor:
+        """The exact state of the beginning of `prompt`: of earlier prompts, and of `beginnings` that were warmed."""
+        state = self._state(space, prompt)
+        for tokens in beginnings:
+            first, common = state.shape[3] // PIECE_TOKENS * PIECE_TOKENS, common_tokens(prompt, tokens)
+            if common <= state.shape[3]:
+                continue
+            more = self._state(pieces(space), tokens[: common + PIECE_TOKENS - 1], first)
+            if first + more.shape[3] > state.shape[3]:
+                more = more[..., : common - first, :]
+                state = torch.cat([state[..., :first, :], more], dim=3) if first else more
+        return state
+
+    def text(self, space: Namespace, text: NearText) -> KnownText:
+        """The state of a text. It has no tokens if there is none."""
+        for piece in text.pieces:
+            state = self._state(pieces(space), piece.tokens, piece.first)
+            if tokens := piece.tokens[piece.first : piece.first + state.shape[3]]:
+                return KnownText(tokens, state, piece.first, PIECE_SEAM_TOKENS)
+        states = [self._state(one, text.tokens) for one in (space, spliced(space))]
+        best = max(states, key=lambda state: state.shape[3])
+        return KnownText(text.tokens[: best.shape[3]], best)
+
+    def _state(self, space: Namespace, tokens: Tokens, first: int = 0) -> torch.Tensor:
+        """The state of `tokens` from `first` on, in whole chunks."""
+        chain, size = space.chain(tokens)[first // space.chunk_tokens :], space.chunk_tokens
+        state = self._geometry.empty(len(chain) * size)
+        if not chain:
+            return state
+
+        def copy(index: int, view: torch.Tensor) -> None:
+            state[..., index * size : (index + 1) * size, :].copy_(view)
+
+        found = self._link.load(space, chain, copy, deadline_s=max(0.0, self._until - time.monotonic()))
+        self.loaded.tokens_fetched += found.fetched * size
+        self.loaded.bytes_moved += found.bytes_moved
+        if found.error is not None:
+            self.loaded.errors.append(str(found.error))
+        return state[..., : found.count * size, :]
 
 
 def _fronts(prompt: list[int], texts: Sequence[Tokens]) -> list[list[int]]:
@@ -175,21 +193,6 @@ def pieces(space: Namespace) -> Namespace:
 def spliced(space: Namespace) -> Namespace:
     """The namespace of what is computed on top of spliced state."""
     return derived(space, SPLICED)
-
-
-def load_state(
-    link: AgentLink, space: Namespace, geometry: CacheGeometry, tokens: Tokens, until_s: float, *, first: int = 0
-) -> torch.Tensor:
-    """The state of `tokens` from `first` on, as many whole chunks as the mesh gives by `until_s`."""
-    chain, size = space.chain(tokens)[first // space.chunk_tokens :], space.chunk_tokens
-    state = geometry.empty(len(chain) * size)
-
-    def copy(index: int, view: torch.Tensor) -> None:
-        state[..., index * size : (index + 1) * size, :].copy_(view)
-
-    deadline_s = max(0.0, until_s - time.monotonic())
-    count = link.load(space, chain, copy, deadline_s=deadline_s).count if chain else 0
-    return state[..., : count * size, :]
 
 
 def _ids(tokens: Tokens) -> list[int]:
