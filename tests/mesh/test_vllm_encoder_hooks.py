@@ -4,6 +4,7 @@ server makes them that has not imported kvmesh: ``--disable-log-stats``, or the 
 from __future__ import annotations
 
 import pickle
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +19,7 @@ if True:  # after the check
     from vllm.config import ECTransferConfig, MultiModalConfig
     from vllm.distributed.ec_transfer.ec_connector.base import ECConnectorRole
     from vllm.multimodal import inputs
+    from vllm.v1.outputs import ECConnectorOutput
 
     from kvmesh.engines.vllm import MeshEncoderConnector, identity
 
@@ -97,6 +99,18 @@ def test_producers_store_and_consumers_load(start, first, second):
     assert start(first).run(request("hash", 1)) == "encoded"
     is_shared = first != "ec_consumer" and second != "ec_producer"
     assert start(second).run(request("hash", 1)) == ("loaded" if is_shared else "encoded")
+
+
+@pytest.mark.parametrize("asks_workers", [False, True], ids=["model runner V1", "model runner V2"])
+@pytest.mark.parametrize("outcome", ["encoder_saved", "encoder_dropped"])
+def test_what_workers_count_reaches_the_metrics_once(start, agents, asks_workers, outcome):
+    engine = start()
+    assert engine.run(request("hash", 1), lambda: outcome == "encoder_saved" or agents.stop("a")) == "encoded"
+    found = [engine.worker.get_ec_connector_stats()] if asks_workers else []
+    report = pickle.loads(pickle.dumps(engine.worker.build_connector_worker_meta()))
+    engine.scheduler.update_connector_output(ECConnectorOutput(ec_connector_worker_meta=report))
+    found.append(engine.scheduler.get_ec_connector_stats())
+    assert sum((Counter(stats.data) for stats in found), Counter()) == {"encoder_encoded": 1, outcome: 1}
 
 
 def test_another_image_with_the_same_identifier_is_encoded(start):

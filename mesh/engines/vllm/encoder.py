@@ -63,6 +63,17 @@ class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
     """By identifier: the name and the salt of each output that this step encodes, and that is to be stored."""
 
 
+@dataclass
+class EncoderReport(base.ECConnectorWorkerMetadata):  # type: ignore[misc]
+    """What workers have counted. It goes to the scheduler, since vLLM's V1 model runner asks them for no statistics."""
+
+    counts: Counter[str]
+
+    def aggregate(self, other: EncoderReport) -> EncoderReport:
+        """With the counts of another worker."""
+        return EncoderReport(self.counts + other.counts)
+
+
 class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     """Shares encoder outputs through the local agent of kvmesh.
 
@@ -146,6 +157,12 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             plan.revision = self._revision.value
         return plan
 
+    @safe(lambda: None)
+    def update_connector_output(self, connector_output: Any) -> None:
+        """Take over what the workers have counted."""
+        if isinstance(report := connector_output.ec_connector_worker_meta, EncoderReport):
+            self.counts += report.counts
+
     @safe(lambda: (False, None))
     def request_finished(self, request: Any) -> tuple[bool, dict[str, Any] | None]:
         """It may have been aborted before it took its media."""
@@ -208,6 +225,12 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         written = torch.cuda.current_stream(output.device).record_event() if output.is_cuda else None
         name, salt = plan.saves[mm_hash]
         self._savers.submit(self._save, plan.revision, name, output, salt, written)
+
+    @safe(lambda: None)
+    def build_connector_worker_meta(self) -> EncoderReport | None:
+        """The counts since the last step. So a save is counted with the first step after its end."""
+        counts, self.counts = self.counts, Counter()
+        return EncoderReport(counts) if counts else None
 
     def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, written: Any) -> None:
         try:
