@@ -6,9 +6,9 @@ So the rates of simultaneous reads add up. A window that is too short to be meas
 
 | the window | what it does |
 |---|---|
-| enough bytes in enough time, or few bytes in a long time | a sample: it moves the average by `RATE_NEW_SHARE` |
-| few bytes, and nobody waited for more (the read was complete) | nothing |
-| few bytes, and the read was given up as late | a *lapse*: for a while the path counts as no faster than that |
+| enough bytes in enough time | a sample: it moves the average by `RATE_NEW_SHARE` |
+| few bytes in a short time | nothing |
+| few bytes in a long time, or the read was given up as late | a *lapse*: for a while the path is no faster than that |
 
 The average is kept in seconds per byte, because a plan needs times. So a read at a hundredth of the usual rate weighs
 as much as it costs. After `RATE_STALE_S` a rate counts as unknown. A peer that was avoided is then tried again, and its
@@ -16,7 +16,7 @@ next sample counts alone.
 
 A lapse says little about the bandwidth. Most often the peer was stopped or away, and is soon back. So it does not
 change the average. The path counts as slow for `RATE_LAPSE_S`, and for twice as long if another lapse follows. As soon
-as bytes land, it counts as before.
+as bytes land without delay, it counts as before.
 
 Bounded: `RATE_PATHS_MAX` paths; the least recently used one is removed first. Sans-IO: the time comes in as `now`
 (monotonic seconds).
@@ -41,8 +41,8 @@ RATE_STALE_S: Final = 30.0
 """After so long without a sample a rate is unknown again, and a peer that was slow is tried once more."""
 RATE_LAPSE_S: Final = 1.0
 """How long a peer that did not deliver in time is expected to be late again. Most stopped peers are back by then."""
-RATE_SAMPLE_S_LONG: Final = 0.1
-"""A window of so much time is a sample, however few its bytes."""
+RATE_WINDOW_S_LONG: Final = 0.1
+"""A window of so much time is a lapse while it has too few bytes for a sample."""
 
 
 class PeerPath(NamedTuple):
@@ -89,7 +89,7 @@ class _PathState:
         self.lapse_s_per_byte = 0.0
         self.lapse_until = 0.0
         self.lapses_s = 0.0
-        """How long the last lapse counts; 0 if bytes have landed since."""
+        """How long the last lapse counts; 0 if bytes have landed without delay since."""
 
     def pace(self, now: float) -> float | None:
         """Seconds per byte; None if it is unknown, or too old."""
@@ -127,13 +127,16 @@ class Rates:
             return
         if state.first:
             self._time_trip(state, size_bytes, now)
-        if size_bytes and state.lapses_s:
-            state.lapses_s = state.lapse_until = 0.0
+        if not size_bytes:
+            return
         state.bytes += size_bytes
         state.total_bytes += size_bytes
         window_s = now - state.window_at
-        enough = state.bytes >= RATE_SAMPLE_BYTES_MIN and window_s >= RATE_SAMPLE_S_MIN
-        if state.bytes and (enough or window_s >= RATE_SAMPLE_S_LONG):
+        if state.bytes < RATE_SAMPLE_BYTES_MIN and window_s >= RATE_WINDOW_S_LONG:
+            self._lapse(state, state.bytes, now)
+            return
+        state.lapses_s = state.lapse_until = 0.0
+        if state.bytes >= RATE_SAMPLE_BYTES_MIN and window_s >= RATE_SAMPLE_S_MIN:
             self._sample(state, state.bytes, now)
 
     def ended(self, path: PeerPath, now: float, *, late_bytes: int = 0) -> None:
@@ -143,7 +146,7 @@ class Rates:
         if state is None:
             return
         if late_bytes and now - state.window_at >= RATE_SAMPLE_S_MIN:
-            if now >= state.lapse_until:  # else another read has reported the lapse already
+            if now >= state.lapse_until:  # else the lapse was reported already
                 self._lapse(state, state.bytes + late_bytes, now)
             state.window_at, state.bytes = now, 0
         state.active = max(0, state.active - 1)
@@ -208,6 +211,7 @@ class Rates:
         state.bytes = 0
 
     def _lapse(self, state: _PathState, size_bytes: int, now: float) -> None:
-        state.lapses_s = min(RATE_STALE_S, 2 * state.lapses_s) or RATE_LAPSE_S
-        state.lapse_until = now + state.lapses_s
+        if now >= state.lapse_until:
+            state.lapses_s = min(RATE_STALE_S, 2 * state.lapses_s) or RATE_LAPSE_S
+            state.lapse_until = now + state.lapses_s
         state.lapse_s_per_byte = (now - state.window_at) / size_bytes

@@ -78,6 +78,44 @@ def test_few_bytes_in_a_long_time_tell_as_well() -> None:
     assert rates.bytes_per_s(A, 2.0) == pytest.approx(1000)
 
 
+@pytest.mark.parametrize("size_bytes", [4, 4096, 72 << 10, MIB - 1])
+@pytest.mark.parametrize("known", [None, 1e9])
+def test_a_pause_in_a_small_read_is_no_bandwidth(size_bytes: int, known: float | None) -> None:
+    """As a sample, 4 bytes in 0.15 s would keep all reads from the peer until the rate is stale."""
+    rates = Rates()
+    start = 1.0 if known is None else read(rates, known, start=1.0)
+    rates.began(A, start)
+    rates.answered(A, size_bytes, start + 0.15)
+    rates.ended(A, start + 0.15)
+    assert rates.bytes_per_s(A, start + 0.16) == pytest.approx(size_bytes / 0.15, rel=0.01)
+    assert rates.bytes_per_s(A, start + 0.16 + RATE_LAPSE_S) == (known and pytest.approx(known))
+
+
+def test_a_path_whose_small_reads_stay_slow_is_tried_less_and_less() -> None:
+    rates, now = Rates(), 1.0
+    rates.began(A, now)
+    rates.answered(A, 0, now + 0.001)  # its round trip
+    rates.ended(A, now + 0.001)
+    for waits_s in (1, 2, 4, 8, 16, RATE_STALE_S):
+        rates.began(A, now)
+        now += 2.0
+        rates.answered(A, 100_000, now)
+        rates.ended(A, now)
+        assert rates.bytes_per_s(A, now + waits_s - 0.01) is not None
+        now += waits_s
+        assert rates.bytes_per_s(A, now) is None
+
+
+def test_a_slow_path_with_small_chunks_is_known_early_and_gets_its_rate() -> None:
+    rates, size_bytes = Rates(), 16 << 10
+    rates.began(A, 1.0)
+    for chunk in range(1, 101):
+        rates.answered(A, size_bytes, now := 1.0 + chunk * size_bytes / 1e5)
+        assert rates.bytes_per_s(A, now) == pytest.approx(1e5)
+    rates.ended(A, now)
+    assert rates.bytes_per_s(A, now + 20) == pytest.approx(1e5)
+
+
 def test_a_peer_that_does_not_deliver_counts_as_slow() -> None:
     """Half a second for nothing: less than a chunk in that time."""
     rates = Rates()

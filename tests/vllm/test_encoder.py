@@ -17,7 +17,7 @@ from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import Server, Servers
 
 flags_of = partial(encoder_flags, deadline_s=30)
-"""On a busy machine, a load takes longer than the second that it has by default."""
+"""No test depends on how fast this machine is."""
 
 
 @pytest.fixture(scope="module")
