@@ -46,6 +46,7 @@ def test_a_preempted_request_saves_again_what_was_overwritten(start: Start, shel
 def preempt_when_saved(engine: Engine, shelf: Shelf) -> list[bytes]:
     """Run a request until the shelf has `CHUNKS` chunks of it, and preempt it. Their keys, of full attention."""
     request = engine.ask(text(50), answer_tokens=30)
+    engine.wait_lookups()  # an engine that loads nothing would not wait, and save later
     while request.num_tokens < CHUNKS * CHUNK + 4:
         engine.step()
     # No step is taken meanwhile: on a slow machine the request would get more chunks.
