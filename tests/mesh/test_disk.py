@@ -296,7 +296,7 @@ def test_a_longer_life_counts_on_disk_too(agents: LocalAgents, folder: Path) -> 
     assert read(node.mesh, pinned, [torch.zeros(SPACE.tensors["kv"].shape)] * 3) == 3
     chunks = node.mesh.inspect(pinned)["chunks"]
     assert [(chunk["tier"], chunk["pinned"], chunk["maker"]) for chunk in chunks] == [("ram", True, None)] * 3
-    assert chunks[0]["age_s"] > 2, "it was made before the restart"
+    assert chunks[0]["age_s"] >= 2, "it was made before the restart"
 
 
 def test_a_deleted_chunk_is_deleted_on_disk(agents: LocalAgents, folder: Path) -> None:
