@@ -284,8 +284,8 @@ def test_a_chunk_that_is_unpinned_while_it_is_written_is_unpinned_there(
 def test_a_longer_life_counts_on_disk_too(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     longer, pinned, forgotten = (chain[:3] for chain in prompts(3))
-    for chain in (longer, pinned, forgotten):
-        node.mesh.put(SPACE, dict.fromkeys(chain, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=2)
+    for chain in (longer, pinned, forgotten):  # over 2 s, also when an age is rounded to a tenth
+        node.mesh.put(SPACE, dict.fromkeys(chain, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=2.2)
     node.wait_written(9)
     node.mesh.put(SPACE, dict.fromkeys(longer, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=600)
     assert node.mesh.pin(pinned) == 3
@@ -296,7 +296,7 @@ def test_a_longer_life_counts_on_disk_too(agents: LocalAgents, folder: Path) -> 
     assert read(node.mesh, pinned, [torch.zeros(SPACE.tensors["kv"].shape)] * 3) == 3
     chunks = node.mesh.inspect(pinned)["chunks"]
     assert [(chunk["tier"], chunk["pinned"], chunk["maker"]) for chunk in chunks] == [("ram", True, None)] * 3
-    assert chunks[0]["age_s"] >= 2, "it was made before the restart"
+    assert chunks[0]["age_s"] > 2, "it was made before the restart"
 
 
 def test_a_deleted_chunk_is_deleted_on_disk(agents: LocalAgents, folder: Path) -> None:

@@ -64,12 +64,12 @@ def encoded(server: Server) -> int:
     return int(server.metric("vllm:kvmesh_encoder_encoded_total"))
 
 
-def encoder_flags(agent: Path | str, role: str = "ec_both", **settings: float) -> tuple[str, ...]:
+def encoder_flags(agent: Path | str, role: str = "ec_both") -> tuple[str, ...]:
     """The flags of a server that shares encoder outputs through the agent with this socket."""
     config = {
         "ec_connector": "MeshEncoderConnector",
         "ec_connector_module_path": "kvmesh.engines.vllm",
         "ec_role": role,
-        "ec_connector_extra_config": {"socket": str(agent), **settings},
+        "ec_connector_extra_config": {"socket": str(agent)},
     }
     return (*FLAGS, "--ec-transfer-config", json.dumps(config))

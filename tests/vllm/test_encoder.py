@@ -6,7 +6,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,9 +15,6 @@ from tests.support.waiting import wait_until
 from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import Server, Servers
 
-flags_of = partial(encoder_flags, deadline_s=30)
-"""No test depends on how fast this machine is."""
-
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Plane, Server, Server]]:
@@ -26,7 +22,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Plane, Serv
     with Plane(folder) as plane, Servers(folder, MODEL) as servers:
         a, b = plane.agents("ab", memory="512MiB")
         started = [
-            servers.start(name, node.process.socket, core=core, flags=flags_of(node.process.socket), wait=False)
+            servers.start(name, node.process.socket, core=core, flags=encoder_flags(node.process.socket), wait=False)
             for core, (name, node) in enumerate((("a", a), ("b", b)))
         ]
         for server in started:
@@ -65,7 +61,7 @@ def test_an_image_is_encoded_once(pair: tuple[Plane, Server, Server]) -> None:
 def test_a_consumer_without_the_kv_connector_loads(pair: tuple[Plane, Server, Server], tmp_path: Path) -> None:
     plane, a, _ = pair
     with Servers(tmp_path, MODEL) as servers:
-        flags = flags_of(plane.nodes["b"].process.socket, "ec_consumer")
+        flags = encoder_flags(plane.nodes["b"].process.socket, "ec_consumer")
         consumer = servers.start("c", None, core=1, flags=flags, wait=False)
         first, _ = ask_first(plane, a, 4)
         wait_sharing(consumer)
