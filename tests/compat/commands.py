@@ -32,6 +32,7 @@ def check(good, sentence):
 FOLDER = tempfile.mkdtemp(prefix="kvmesh-compat-")
 atexit.register(shutil.rmtree, FOLDER, ignore_errors=True)
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith("KVMESH_")}
+CLEAN["XDG_STATE_HOME"] = f"{FOLDER}/home"  # `kvmesh check` writes there
 SCRIPT = Path(sys.executable).with_name("kvmesh")
 
 

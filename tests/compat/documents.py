@@ -2,14 +2,15 @@
 
 import json
 import subprocess
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import kvmesh
 from tests.compat.commands import CLEAN, FOLDER, SCRIPT, kvmesh_command
 from tests.compat.fields import fields_of
-from tests.compat.mesh import SPACE, TOKENS
+from tests.compat.mesh import SPACE, TOKENS, JsonEngine, begin, open_engine, tiny_model
 from tests.mesh.engine_support import save_tiny_model
+from tests.support.waiting import wait_until
 
 COMMANDS = """
 nodes: nodes --agent ONE
@@ -19,6 +20,7 @@ locate: locate PROMPT --agent ONE
 route: route --tokens TOKENS --agent ONE
 explain: explain PROMPT --agent ONE
 last_gets: explain --last 9 --agent TWO
+inspect: inspect PROMPT --agent ONE
 top: top --agent ONE
 replay: replay TRACE --nodes 2
 bench crossover: bench crossover --link 10
@@ -27,6 +29,8 @@ put: put OUT PROMPT --agent TWO
 pin: pin PROMPT --agent TWO
 unpin: unpin PROMPT --agent TWO
 evict: evict PROMPT --agent TWO
+warm: warm TEXT --engine ENGINE --keep 10m --agent ONE
+check: check MODEL TEXT --equal 0
 keys: keys list --agent SEALED
 keygen: keygen
 keygen FILE: keygen NEW
@@ -36,7 +40,7 @@ doctor: doctor --agent ONE --memory 16MiB --mesh-port 0 --gossip-port 0
 doctor: doctor --peer GOSSIP
 """
 """The document, and what prints it. Words in capitals stand for files and addresses."""
-ALONE = {"agent", "controller", "router", "demo"}
+ALONE = {"agent", "controller", "router", "demo", "bench wire"}
 """They have a process of their own."""
 
 
@@ -46,6 +50,9 @@ def sources(ready):
     values = files | {
         "PROMPT": f"--tokens {FOLDER}/tokens.json --space {FOLDER}/space.json",
         "TOKENS": f"{FOLDER}/tokens.json",
+        "TEXT": f"{FOLDER}/text.txt",
+        "MODEL": str(tiny_model()),
+        "ENGINE": open_engine(JsonEngine),
         "KEY": f"{FOLDER}/gossip.key",
         "ONE": ready["one"]["socket"],
         "TWO": ready["two"]["socket"],
@@ -61,6 +68,11 @@ def sources(ready):
         found.append((what, f"kvmesh {command} --json", partial(printed, words.split())))
     calls = ("nodes", "map", "top", "stats of agents", "last_gets", "locate", "route", "explain")
     found += [(what, f"Mesh.{what.split()[0]}()", partial(returned, values["TWO"], what.split()[0])) for what in calls]
+    found += [
+        ("inspect", "Mesh.inspect()", partial(returned, values["ONE"], "inspect")),
+        ("checks.json", "kvmesh check", of_checks_file),
+        ("bench wire", "kvmesh bench wire --json", of_bench_wire),
+    ]
     found.append(
         ("pings in stats", "static membership", partial(returned, ready["static"]["socket"], "stats", "pings"))
     )
@@ -75,16 +87,37 @@ def printed(arguments):
 def returned(socket, name, part=None):
     space = kvmesh.Namespace(**SPACE)
     chain = space.chain(TOKENS)
-    arguments = {"locate": [chain], "route": [space, chain], "explain": [space, chain]}
+    arguments = {"locate": [chain], "inspect": [chain], "route": [space, chain], "explain": [space, chain]}
     with kvmesh.connect(socket) as mesh:
         document = getattr(mesh, name)(*arguments.get(name, []))
     return fields_of(document["discovery"][part] if part else document)
 
 
+def of_checks_file():
+    """Its verdicts are named by their models, so they count as a list."""
+    content = json.loads(Path(CLEAN["XDG_STATE_HOME"], "kvmesh/checks.json").read_text())
+    return fields_of(content | {"models": list(content["models"].values())})
+
+
+@cache
+def of_bench_wire():
+    """On two agents of their own, since it fills their memory."""
+    left = begin("agent", "left", "--memory", "80MiB")
+    right = begin("agent", "right", "--memory", "80MiB", "--join", left["gossip_address"])
+    with kvmesh.connect(left["socket"]) as here, kvmesh.connect(right["socket"]) as there:
+        wait_until(lambda: all(len(one.nodes()["nodes"]) == 2 for one in (here, there)), 30, "they know each other")
+    command = ["bench", "wire", "--size", "32MiB", "--wait", "60"]
+    other = [SCRIPT, *command, "--peer", "left", "--agent", right["socket"]]
+    with subprocess.Popen(other, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=CLEAN):
+        return printed([*command, "--peer", "right", "--agent", left["socket"]])
+
+
 def of_demo():
     model = save_tiny_model(Path(FOLDER, "model"), "Why?")
     command = [SCRIPT, "demo", "--json", "--model", model]
-    return fields_of(json.loads(subprocess.run(command, stdout=subprocess.PIPE, env=CLEAN).stdout))
+    found = fields_of(json.loads(subprocess.run(command, stdout=subprocess.PIPE, env=CLEAN).stdout))
+    # The demo takes its map without waiting for the disk's writes.
+    return {name: kind for name, kind in found.items() if ".tiers.disk" not in name}
 
 
 def forgotten(flags):

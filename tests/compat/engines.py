@@ -25,6 +25,7 @@ SETTINGS = {
     "deadline_s": 1.5,
     "fixed_weights": True,
 }
+HINTS = {"keep_s": 1.5, "label": "l", "until_used": False}
 ANYTHING = mock.MagicMock()
 
 
@@ -72,7 +73,10 @@ def sources():
     return [
         ("kv_connector_extra_config", "vLLM", partial(taken, connect_vllm)),
         ("hicache-storage-backend-extra-config", "SGLang", partial(taken, connect_sglang)),
-        ("metrics of vLLM", "its connector", counters),
+        ("ec_connector_extra_config", "vLLM", partial(taken, connect_encoder)),
+        ("kv_transfer_params.kvmesh", "a request to vLLM", hints),
+        ("metrics of vLLM", "its connector", partial(counters, "MeshConnector")),
+        ("metrics of vLLM's encoder", "its connector", partial(counters, "MeshEncoderConnector")),
     ]
 
 
@@ -85,6 +89,12 @@ def our_class(engine, name):
 def connect_vllm(config):
     transfer = SimpleNamespace(kv_connector_extra_config=config)
     our_class("vllm", "MeshConnector")(SimpleNamespace(kv_transfer_config=transfer), "worker", None)
+
+
+def connect_encoder(config):
+    transfer = SimpleNamespace(ec_connector_extra_config=config)
+    worker = ANYTHING  # as every attribute of vLLM's class of roles
+    our_class("vllm", "MeshEncoderConnector")(mock.MagicMock(ec_transfer_config=transfer), worker)
 
 
 def connect_sglang(config):
@@ -103,7 +113,14 @@ def taken(connect):
     return found
 
 
-def counters():
+def hints():
+    """{name: kind} of the hints that arrive. No public name shows that without a running vLLM."""
+    hint_of = our_class("vllm.hints", "hint_of")
+    found = {name: hint_of(SimpleNamespace(kv_transfer_params={"kvmesh": {name: HINTS[name]}})) for name in HINTS}
+    return {name: kind_of(value) for name, value in HINTS.items() if getattr(found[name], name, None) == value}
+
+
+def counters(connector):
     ANYTHING.reset_mock()
-    our_class("vllm", "MeshConnector").build_prom_metrics(None, {}, ["engine"], {})
+    our_class("vllm", connector).build_prom_metrics(None, {}, ["engine"], {})
     return {call.args[0]: "counter" for call in ANYTHING.call_args_list if call.args}

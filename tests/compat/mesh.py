@@ -4,10 +4,14 @@ import asyncio
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from pathlib import Path
+
+from aiohttp import web
 
 import kvmesh
 from tests.compat.commands import FOLDER, kvmesh_command, start
+from tests.mesh.engine_support import save_tiny_model
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until
 
@@ -23,6 +27,14 @@ SPACE = {
 TOKENS = list(range(96))
 REQUEST = {"timestamp": 0, "input_length": 1024, "output_length": 9, "hash_ids": [1, 2]}
 MEMBERS = {"one", "two", "controller", "router"}
+TEXT = " ".join(f"word{number}" for number in range(100))
+
+
+class JsonEngine(StubEngine):
+    """An engine that does not stream, as `kvmesh warm` expects."""
+
+    async def _stream(self, request):
+        return web.json_response({"usage": {"prompt_tokens": 9}})
 
 
 def open_mesh():
@@ -30,12 +42,16 @@ def open_mesh():
     kvmesh_command("keygen", f"{FOLDER}/gossip.key")
     for name, content in {"space.json": [SPACE], "tokens.json": [TOKENS], "trace": [REQUEST] * 9}.items():
         Path(FOLDER, name).write_text("\n".join(map(json.dumps, content)))
+    Path(FOLDER, "text.txt").write_text(TEXT)
     ready = {"one": begin("agent", "one", "--engine", open_engine())}
+    for name in ("two", "d", "f", "v"):  # the others are for `shell.py`
+        Path(FOLDER, f"{name}.disk").mkdir()
+    disk = ("--disk", f"{FOLDER}/two.disk:16MiB")
     join = ("--join", ready["one"]["gossip_address"])
     events = ("--engine-events", f"ipc://{FOLDER}/events", "--engine-space", f"{FOLDER}/space.json")
     with ThreadPoolExecutor() as pool:
         starting = {
-            "two": pool.submit(begin, "agent", "two", *join, *events),
+            "two": pool.submit(begin, "agent", "two", *join, *events, *disk),
             "controller": pool.submit(begin, "controller", "controller", *join),
             "router": pool.submit(begin, "router", "router", *join, "--port", 0, "--gateway-port", 0),
             "sealed": pool.submit(begin, "agent", "sealed", "--key-file", f"{FOLDER}/gossip.key", "--label", "l"),
@@ -53,13 +69,19 @@ def begin(kind, name, *flags):
     return start(kind, "--name", name, "--state-dir", FOLDER, "--log-level", "warning", *ports, *flags)[0]
 
 
-def open_engine():
+def open_engine(kind=StubEngine):
     """The URL of an engine that serves "chat"."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, daemon=True).start()
-    engine = StubEngine("chat")
+    engine = kind("chat")
     asyncio.run_coroutine_threadsafe(engine.__aenter__(), loop).result(10)
     return engine.url
+
+
+@cache
+def tiny_model():
+    """The folder of a model that knows the words of `TEXT`."""
+    return save_tiny_model(Path(FOLDER, "tiny"), TEXT)
 
 
 def share_prompt(holder, reader):

@@ -159,7 +159,7 @@ def compare_name(name, old, new):
 
 
 def compare_names(old, new, skipped):
-    for engine, name in zip(ENGINES, ("MeshConnector", "MeshStorage"), strict=True):
+    for engine, name in (("vllm", "MeshConnector"), ("vllm", "MeshEncoderConnector"), ("sglang", "MeshStorage")):
         # The names that users write into the engines' flags. They can be seen where the engine is not installed.
         module = importlib.import_module(f"kvmesh.engines.{engine}")
         check(name in dir(module) or name in module.__all__, f"kvmesh.engines.{engine}.{name} is gone")

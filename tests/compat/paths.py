@@ -49,7 +49,21 @@ REQUESTS = (
     ("POST", "/reservations", RESERVATION),
     ("DELETE", "/workers/1", None),
 )
-PROXIED = (("GET", "/v1/models", None), ("POST", "/v1/completions", {"model": "chat", "prompt": "Why?"}))
+INSPECT = ("POST", "/api/v1/inspect", ABOUT | {"label": ""})
+"""Only agents answer it."""
+
+
+def chat_about(*documents):
+    """A request whose documents may change places."""
+    parts = [{"type": "text", "text": text, "order": "any"} for text in documents]
+    return {"model": "chat", "messages": [{"role": "user", "content": parts}]}
+
+
+PROXIED = (
+    ("GET", "/v1/models", None),
+    ("POST", "/v1/completions", {"model": "chat", "prompt": "Why?"}),
+    ("POST", "/v1/chat/completions", chat_about("one", "two")),
+)
 
 
 def sources(ready):
@@ -57,7 +71,7 @@ def sources(ready):
     two, controller, router = (ready[name] for name in ("two", "controller", "router"))
     found = []
     for host, address, requests in (
-        ("agents", two["http_address"], REQUESTS),
+        ("agents", two["http_address"], (*REQUESTS, INSPECT)),
         ("controllers", controller["http_address"], REQUESTS),
         ("routers", router["http_address"], REQUESTS),
         ("routers, for engines", router["proxy_address"], PROXIED),
@@ -67,6 +81,8 @@ def sources(ready):
             what = " ".join(request[:2]).removeprefix("GET /api/v1/").removeprefix("POST /api/v1/")
             if what in ("stats", "GET /metrics") and host == "agents":
                 what += " of agents"  # they have more
+            elif what == "inspect":
+                what += " of agents"  # this one does not hold the prompt, so it has fewer fields than the command
             found.append((what, f"HTTP of {host}", partial(answered, answers, address, *request)))
             if host == "agents" and len(request[2] or ()) > 1:
                 found.append((f"request of {' '.join(request[:2])}", host, partial(taken, address, *request)))

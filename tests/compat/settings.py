@@ -37,6 +37,10 @@ REFUSED = {
     "engine-events": ["x", ["x"]],
     "engine-space": ["x"],
     "engine": ["x", ["x"]],
+    "keep-share": [2, 1.5],
+    "disk": ["x", ["x"]],
+    "disk-write": ["x"],
+    "shutdown-s": [-1, -1.5],
     "port": [99999],
     "backend": ["x", ["x"]],
     "max-wait": [-1, -1.5],
@@ -53,6 +57,7 @@ VALUES = {
     "log-level": "debug info warning error",
     "transports": "zmq shm,zmq nixl,zmq shm,nixl,zmq",
     "http-port": "off 0",
+    "disk-write": "asked all",
 }
 
 

@@ -4,6 +4,7 @@ import json
 import os
 from pathlib import Path
 
+import kvmesh
 from tests.compat.commands import FOLDER, check, document, kvmesh_command, start
 from tests.compat.mesh import MEMBERS
 from tests.support.waiting import wait_until
@@ -35,6 +36,10 @@ transports = "shm,zmq"
 engine = "http://127.0.0.1:9"
 engine-events = ["ipc://{folder}/events"]
 engine-space = "{folder}/space.json"
+keep-share = 0.25
+disk = ["{folder}/f.disk:1MiB"]
+disk-write = "all"
+shutdown-s = 5
 
 [controller]
 name = "other"
@@ -62,6 +67,10 @@ VARIABLES = {
     "ENGINE": "http://127.0.0.1:9",
     "ENGINE_EVENTS": "ipc://{folder}/events",
     "ENGINE_SPACE": "{folder}/space.json",
+    "KEEP_SHARE": "0.25",
+    "DISK": "{folder}/v.disk:1MiB",
+    "DISK_WRITE": "all",
+    "SHUTDOWN_S": "5",
     "LOG_LEVEL": "error",
 }
 
@@ -104,6 +113,9 @@ def use_commands(socket, controller):
     keys = load_metadata(out)["keys"].split()
     check(document("pin", *prompt, *here).get("pinned") == 2, "`kvmesh pin`")
     check(document("unpin", "--key", keys[0], "--key", keys[1], *here).get("unpinned") == 2, "`kvmesh unpin --key`")
+    kept = document("pin", *prompt, "--keep", "10m", "--label", "handbook", *here).get("pinned")
+    rows = document("inspect", "--label", "handbook", *here).get("chunks", [])
+    check(kept == 2 and [row["kept"] for row in rows] == [True] * 2, f"`kvmesh pin --keep --label` gives {rows}")
     check(document("evict", *prompt, *here).get("evicted") == 2, "`kvmesh evict`")
     document("locate", *prompt, *here, exits=1)
     for where in (here, ["--controller", controller]):
@@ -111,10 +123,29 @@ def use_commands(socket, controller):
     document("bench", "crossover", "--model", "Llama-3.1-8B", "--link", "10", "--prefill", "5000")
     for policy in ("kvmesh", "round-robin", "least-loaded", "longest-prefix", "dynamo", "sglang"):
         document("replay", f"{FOLDER}/trace", "--policy", policy)
+    document("replay", f"{FOLDER}/trace", "--disk", "100", "--disk-rate", "3", "--disk-write", "all")
     found = kvmesh_command("nodes", env={"KVMESH_SOCKET": socket})
     check(found.returncode == 0, f"`kvmesh nodes` does not read KVMESH_SOCKET: {found.stderr}")
     check(kvmesh_command("nodes", "--agent", f"{FOLDER}/none.sock").returncode == 2, "an error does not exit 2")
     check(kvmesh_command("--version").stdout.startswith("kvmesh "), "`kvmesh --version`")
+
+
+def use_disk():
+    """Chunks outlast their agent. The files are those of `use_commands`."""
+    flags = ["--mesh-port", 0, "--gossip-port", 0, "--http-port", "off", "--memory", "16MiB", "--state-dir", FOLDER]
+    flags += ["--socket", f"{FOLDER}/d.sock", "--disk", f"{FOLDER}/d.disk:1MiB", "--disk-write", "all"]
+    prompt = ["--tokens", f"{FOLDER}/t.json", "--space", f"{FOLDER}/s.json", "--agent", f"{FOLDER}/d.sock"]
+    _, end = start("agent", *flags, "--shutdown-s", 10)
+    document("put", f"{FOLDER}/in.safetensors", *prompt)
+    with kvmesh.connect(f"{FOLDER}/d.sock") as mesh:
+        wait_until(lambda: mesh.stats()["disk"]["written"] == 2, 20, "the chunks are written")
+    end()
+    _, end = start("agent", *flags)
+    wait_until(lambda: kvmesh_command("inspect", *prompt).returncode == 0, 20, "the agent has opened its disk")
+    tiers = [row["tier"] for row in document("inspect", *prompt)["chunks"]]
+    found = document("get", *prompt, "--out", f"{FOLDER}/d.safetensors", "--deadline", 10).get("found")
+    end()
+    check(tiers == ["disk"] * 2 and found == 2, f"after a restart, chunks are in {tiers}, and a get finds {found}")
 
 
 def names_of(nodes):
@@ -134,6 +165,7 @@ def use_settings(peer):
     ready, end = start("agent", "--config", f"{FOLDER}/all.toml")
     check(ready["name"] == "from-file" and ready["memory_bytes"] == 32 << 20, f"the TOML file's values: {ready}")
     check(os.stat(ready["socket"]).st_mode & 0o060, "socket-group in the TOML file does nothing")
+    wait_until(Path(FOLDER, "f.disk/kvmesh").exists, 20, "the agent opens the disk of the TOML file")
     kept = Path(FOLDER, "state")
     wait_until(lambda: kept.exists() and list(kept.iterdir()), 20, "the agent joins with its key, and keeps its peers")
     end()
@@ -148,6 +180,7 @@ def use_settings(peer):
     check(ready["memory_bytes"] == 48 << 20, "a variable does not win over the file")
     variables = {f"KVMESH_{name}": value.format(folder=FOLDER) for name, value in VARIABLES.items()}
     ready, end = start("agent", env=variables)
+    wait_until(Path(FOLDER, "v.disk/kvmesh").exists, 20, "the agent opens the disk of KVMESH_DISK")
     end()
     check(ready["name"] == "from-variable" and ready["socket"] == f"{FOLDER}/v.sock", f"the variables' values: {ready}")
 

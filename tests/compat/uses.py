@@ -1,9 +1,15 @@
 """What programs in Python do: each function is one, written against what was released before."""
 
 import asyncio
+import os
+from pathlib import Path
+from unittest import mock
 
 from tests.compat.commands import FOLDER, check
+from tests.compat.mesh import SPACE, JsonEngine, open_engine, tiny_model
+from tests.compat.paths import ask, chat_about
 from tests.mesh.engine_support import make_llama
+from tests.support.waiting import wait_until
 
 KEYS = {
     "id": "76fa44563ae78d0735dd8295f3d65f1f",
@@ -16,6 +22,10 @@ KEYS = {
     "chunk_bytes": 2048,
 }
 """Of the namespace in `use_keys`."""
+CHECKS = Path(__file__).with_name("checks-1.json")
+"""What the first release with ``kvmesh check`` wrote for `tiny_model`, alone and as its own sibling."""
+CHECKED_REVISION = "20d12ab83c1036ba54958fd0c16fc80e"
+"""The model's revision in it. That depends on the releases of torch and transformers, so the current one is put in."""
 
 
 def use_keys():
@@ -117,6 +127,76 @@ async def use_aio(socket, space, chain, tensor):
         check((await mesh.nodes())["nodes"][0]["name"] == "one", "aio: nodes")
         check((await mesh.map())["complete"], "aio: map")
         check([await mesh.pin(chain), await mesh.unpin(chain), await mesh.delete(chain)] == [1, 1, 1], "aio: pin …")
+
+
+def use_retention(socket):
+    import torch
+
+    import kvmesh
+
+    space = kvmesh.Namespace(**SPACE | {"model": "kept"})
+    chain = space.chain(range(32))
+    with kvmesh.connect(socket) as mesh:
+
+        def kept():
+            return [row["kept"] for row in mesh.inspect(chain)["chunks"]]
+
+        mesh.put(space, dict.fromkeys(chain, torch.zeros(space.tensors["kv"].shape)))
+        check(mesh.keep(chain, 600, until_used=True, label="a") == 2 and kept() == [True] * 2, "keep does not keep")
+        with mesh.get(space, chain) as hit:
+            check(hit.count == 2 and kept() == [False] * 2, "a get does not end what is kept until it is used")
+        check(mesh.pin(chain, keep_s=600, label="b") == 2 and kept() == [True] * 2, "pin with keep_s does not keep")
+        check(len(mesh.inspect(label="b")["chunks"]) == 2, "inspect does not find chunks by their label")
+        mesh.delete(chain)
+        done = mesh.warm(open_engine(JsonEngine), {"a": "Why?"}, model="chat", system="Be brief.", keep_s=600)
+        check((done.computed, done.skipped, done.failed, done.tokens) == (1, 0, {}, 9), f"warm gives {done}")
+        check(done.seconds >= 0 and done.size_bytes >= 0, f"warm gives {done}")
+
+
+def use_order(socket, router):
+    import torch
+
+    import kvmesh
+
+    space = kvmesh.Namespace(**SPACE | {"model": "ordered"})
+    front, first, second = (list(range(start, start + 16)) for start in (0, 100, 200))
+    chain = space.chain(front + second)
+    with kvmesh.connect(socket) as mesh:
+        mesh.put(space, dict.fromkeys(chain, torch.zeros(space.tensors["kv"].shape)))
+        orders = [mesh.order(space, front, [first, second], keep_last=count) for count in (0, 1)]
+        check(orders == [[1, 0], [0, 1]], f"order gives {orders}")
+        mesh.delete(chain)
+    wait_until(lambda: ask(router, "POST", "/v1/chat/completions", chat_about("c"))[0].status == 200, 30, "it routes")
+    answers = [ask(router, "POST", "/v1/chat/completions", chat_about(*texts))[0] for texts in ("ab", "ba")]
+    orders = [answer.headers["x-kvmesh-order"] for answer in answers]
+    check(orders == ["0,1", "1,0"], f"the router orders documents as {orders}")
+
+
+def use_near(socket):
+    """Splicing is refused without a passed check, and allowed by one that an earlier release has stored."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    import kvmesh
+    from kvmesh.engines.transformers import MeshModel
+
+    front, first, second = list(range(1, 5)), list(range(5, 53)), list(range(53, 101))
+    ids, file = torch.tensor([[*front, *second, *first, 1, 2]]), Path(FOLDER, "earlier/kvmesh/checks.json")
+    with (
+        mock.patch.dict(os.environ, XDG_STATE_HOME=f"{FOLDER}/earlier"),
+        MeshModel(AutoModelForCausalLM.from_pretrained(tiny_model()), socket, deadline_s=10.0) as engine,
+    ):
+        check(engine.warm([first, second], front=front) > 0, "MeshModel.warm computes nothing")
+        try:
+            engine.generate(ids, near=[first, second], max_new_tokens=1)
+            check(False, "near= is allowed without a check")
+        except kvmesh.UncheckedModelError:
+            check(True, "")
+        file.parent.mkdir(parents=True)
+        file.write_text(CHECKS.read_text().replace(CHECKED_REVISION, engine.space.revision))
+        result = engine.generate(ids, near=[first, second], max_new_tokens=1)
+        check(result.tokens_spliced > 0, "near= takes nothing over")
+        engine.generate(ids, near=[first, second], sibling=engine.space, max_new_tokens=1)
 
 
 def use_transformers(socket):
