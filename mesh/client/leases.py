@@ -145,6 +145,7 @@ class HitLeases:
         self._lock = threading.RLock()
         connection.retain()
         self._held = True
+        self._was_returned_in_time = False
 
     def last_until(self, expires_s: float) -> None:
         """See `Renewable`. Leases that are over stay so."""
@@ -152,8 +153,8 @@ class HitLeases:
             self._expires_s = expires_s
 
     def check(self) -> None:
-        """Raises `LeaseError` if the leases are over: the extents may have other chunks by now."""
-        if time.monotonic() >= self._expires_s:
+        """Raises `LeaseError` if the leases ran out before they were returned: the extents may have been reused."""
+        if time.monotonic() >= self._expires_s and not self._was_returned_in_time:
             raise LeaseError(
                 "the leases of this hit ran out, because this process was stopped or the agent did not answer for too "
                 "long: throw away what was copied from it, and get the chain again"
@@ -193,11 +194,14 @@ class HitLeases:
             self._return([offset])
 
     def _return(self, offsets: list[int], *, all_: bool = False) -> None:
-        if offsets:
-            self._connection.notify(protocol.ReleaseLeasesRequest(0, self.get, [] if all_ else offsets))
         with self._lock:
             is_over = self._held and not self._views and not self._ended
             self._held = self._held and not is_over
+            if is_over:
+                # Decided before the agent hears of it: to a renewal that is under way, it answers that they are over.
+                self._was_returned_in_time = time.monotonic() < self._expires_s
+        if offsets:
+            self._connection.notify(protocol.ReleaseLeasesRequest(0, self.get, [] if all_ else offsets))
         if is_over:
             self._on_over(self)
             self._connection.release()

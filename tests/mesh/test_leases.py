@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
 import kvmesh
+from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import LeaseRenewer
 from kvmesh.limits import LEASE_S_MAX, LEASE_S_MIN
 from kvmesh.store.client_leases import ClientLeaseTable
@@ -214,6 +217,52 @@ def test_a_get_that_the_agent_has_not_heard_of_yet_is_not_over(
         put(mesh)
         with mesh.get(SPACE, CHAIN) as hit:
             assert hit[2].sum() == 2 * hit[2].numel()
+
+
+@pytest.mark.parametrize("last", ["the block", "close", "a view"])
+def test_a_renewal_that_crosses_the_release_does_not_spoil_a_good_hit(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, last: str
+) -> None:
+    """`last`: what returns the last lease."""
+    a = agents.start("a")
+    mesh = agents.mesh("a")
+    put(mesh)
+    notify, crossed = AgentSocket.notify, []
+
+    def then_renew(connection: AgentSocket, message: Any) -> None:
+        """As if the renewing thread had taken its list before the release, and reached the agent after it."""
+        notify(connection, message)
+        if last != "a view" or message.offsets == hit._offsets[:1]:
+            agents.wait_for(lambda: len(a.leases) == 0)
+            mesh._renewals._renew([hit._leases])
+            crossed.append(hit._leases._expires_s)
+
+    monkeypatch.setattr(AgentSocket, "notify", then_renew)
+    with mesh.get(SPACE, CHAIN) as hit:
+        assert hit.count == 3
+        views = [hit[0]] if last == "a view" else []
+        if last != "the block":
+            hit.close()
+        views.clear()
+    assert crossed == [0.0], "the agent has answered that the leases are over"
+
+
+@pytest.mark.parametrize("case", ["closed in time", "closed too late", "a view is left"])
+def test_time_after_the_last_release_does_not_count(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    agents.start("a")
+    mesh = agents.mesh("a")
+    put(mesh)
+    later = SimpleNamespace(monotonic=lambda: time.monotonic() + 2 * LEASE_S_MAX)
+    hit = mesh.get(SPACE, CHAIN)
+    assert hit.count == 3
+    views = [hit[0]] if case == "a view is left" else []
+    with nullcontext() if case == "closed in time" else pytest.raises(kvmesh.LeaseError, match="ran out"), hit:
+        if case != "closed too late":
+            hit.close()
+        monkeypatch.setattr("kvmesh.client.leases.time", later)
+    views.clear()
 
 
 def test_leases_that_ran_out_are_said_beside_another_failure_of_the_mesh(
