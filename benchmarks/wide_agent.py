@@ -74,6 +74,8 @@ if COPY_NS:
     setattr(assembly, "hashed_buffer", SleptBuffer)  # noqa: B010 - it is final
     setattr(sender, "COMPILED", send)  # noqa: B010
     setattr(zmtp.ZmtpConnection, "take", take)  # noqa: B010
+    # A short last piece of a chunk would be copied behind its header and sent. The reader would take it for a frame.
+    setattr(zmtp, "JOINED_BYTES_MAX", 0)  # noqa: B010
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -27,6 +27,7 @@ from benchmarks import (
 from benchmarks.figures import Figure, Section, Skip
 from benchmarks.link import BURST_S, Link
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.transport.zmq import zmtp
 from tests.support import late_gpu
 
 MIB = 1 << 20
@@ -80,6 +81,18 @@ def test_a_section_in_a_tiny_form(section: Section, rows: int) -> None:
     figures = section(1)
     assert len(figures) == rows
     assert all(row.value is not None and row.value >= 0 and row.skipped is None for row in figures)
+
+
+@pytest.mark.slow  # starts agents
+@pytest.mark.cluster
+def test_agents_that_wait_instead_of_copying_send_no_short_payload_either() -> None:
+    """The last piece of a chunk may be so short that a real holder joins it to its header."""
+    with wide.pair(1, MIB, COPY_NS=wide.COPY_NS) as (holder, reader):
+        get = wire_bulk.fetched(holder, reader, zmtp.JOINED_BYTES_MAX, 1)
+        get.prepare()
+        get.action()
+        get.prepare()
+        assert reader.mesh.stats()["transport"]["malformed"] == 0
 
 
 @pytest.mark.slow  # starts agents
