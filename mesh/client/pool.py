@@ -126,23 +126,38 @@ class Pool:
         finally:
             os.close(connection.arena_fd)
 
+    def _close_dead(self) -> list[tuple[Arena, Arena]]:
+        """Close each idle connection whose agent has ended, since each keeps an arena mapped. Returns these arenas."""
+        dead = []
+        for _ in range(len(self._idle)):
+            try:
+                connection = self._idle.popleft()
+            except IndexError:
+                break  # calls have taken the others
+            if connection.gone():
+                connection.close()
+                dead.append(connection.arenas)
+            else:
+                self._idle.append(connection)
+        if self._closed:
+            self._retire_idle()
+        return dead
+
     def _unmap_if_agent_ended(self) -> bool:
         """An agent may end while nobody calls. Its arena would stay in memory as long as this process has it mapped.
-        Returns whether one is still mapped."""
-        while (connection := self._pop_idle()) is not None:
-            if not connection.gone():
-                self._idle.append(connection)
-                if self._closed:
-                    self._retire_idle()
+        Returns whether to go on watching."""
+        dead = self._close_dead()
+        with self._mapping:
+            # In this order: a call returns its connection before its slot.
+            is_in_use = self._slots.qsize() < CLIENT_CONNECTIONS_MAX
+            if self._idle:
                 return True
-            connection.close()
-            with self._mapping:
-                self._arenas = {start: kept for start, kept in self._arenas.items() if kept is not connection.arenas}
-                if not self._arenas:
-                    self._watch = None
-                    return False
-        if self._slots.qsize() < CLIENT_CONNECTIONS_MAX:
-            return True  # a call is under way, and notices it
+            self._arenas = {start: kept for start, kept in self._arenas.items() if kept not in dead}
+            if is_in_use:
+                return True  # that connection has an arena, too, and may come back dead
+            if not self._arenas:
+                self._watch = None
+                return False
         try:
             self.put_back(self.take())
         except KVMeshError:

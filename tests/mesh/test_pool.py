@@ -84,6 +84,41 @@ def test_an_idle_client_lets_go_of_the_arena_of_an_agent_that_has_ended(
     assert mesh._pool._arenas
 
 
+def test_an_idle_client_unmaps_the_arena_however_many_connections_it_has(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
+    agents.start("a")
+    connections = agents.mesh("a")._pool
+    taken = [connections.take() for _ in range(5)]
+    arena = weakref.ref(taken[0].arenas[0])
+    while taken:
+        connections.put_back(taken.pop())
+    agents.stop("a")
+    wait_until(lambda: arena() is None and connections._watch is None, 10, "it is unmapped, and the watch has ended")
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_connection_that_comes_back_after_the_end_of_its_agent_keeps_no_arena(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
+) -> None:
+    monkeypatch.setattr(watch, "WATCH_INTERVAL_S", 0.01)
+    agents.start("a")
+    connections = agents.mesh("a")._pool
+    late = [connections.take()]
+    connections.put_back(connections.take())
+    arena = weakref.ref(late[0].arenas[0])
+    agents.stop("a")
+    wait_until(lambda: not connections._arenas, 10, "the end is noticed")
+    if is_restarted:
+        agents.start("a")
+        late.insert(0, connections.take())  # it comes back last, and lies on top of the dead one
+    while late:
+        connections.put_back(late.pop())
+    wait_until(lambda: arena() is None, 10, "it is unmapped")
+    assert bool(connections._arenas) == is_restarted
+
+
 def test_a_hit_that_is_left_early_fetches_no_more(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 20)
