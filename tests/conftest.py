@@ -59,6 +59,14 @@ def rng(request: pytest.FixtureRequest) -> random.Random:
     return random.Random(request.config.getoption("seed") ^ zlib.crc32(request.node.nodeid.encode()))
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Tests, and the engines that they start, leave no digests of weights in the user's own state folder."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _no_log_of_another_test() -> Iterator[None]:
     """A test that runs the command line sets logging up, to a stream that is closed after it: a later test's record

@@ -2,7 +2,8 @@
 
 Two nodes may share a cache only if their weights are equal to the last byte, whatever their folders are called. So all
 bytes of the files that the engine loads count. Right after an engine has read them they come from memory, at several
-GB/s. For a large model that still takes seconds, so `RevisionReader` has a thread for it.
+GB/s. For a large model that still takes minutes, so `RevisionReader` has a thread for it, and a host remembers the
+digest of each file (`kvmesh.engines.digest_cache`).
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ import time
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, BinaryIO, Generic, TypeVar
 
 import xxhash
 
+from kvmesh.engines.digest_cache import cached_digest
 from kvmesh.transport.errors import UnsupportedModelError
 
 T = TypeVar("T")
@@ -170,10 +172,15 @@ def _indexed(index: Path) -> set[str]:
 
 
 def _file_digest(path: Path) -> str:
-    digest = xxhash.xxh3_128()
     with path.open("rb", buffering=0) as file:
-        while data := file.read(_READ_BYTES):
-            digest.update(data)
+        return cached_digest(file.fileno(), lambda: _read_digest(file))
+
+
+def _read_digest(file: BinaryIO) -> str:
+    """Hosts remember the result: another hash needs a new version of the entries in `digest_cache`."""
+    digest = xxhash.xxh3_128()
+    while data := file.read(_READ_BYTES):
+        digest.update(data)
     return digest.hexdigest()
 
 

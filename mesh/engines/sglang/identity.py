@@ -81,9 +81,9 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
 def model_of(args: Any, *, name: str | None = None, revision: str | None = None) -> ServedModel:
     """The model in SGLang's server arguments. `name` and `revision`: as the user has set them.
 
-    A `revision` stands for the weights, and for code that is not SGLang's. Without one it reads their files, which may
-    take seconds. Raises `OSError` if they are not found, and `UnsupportedModelError` if the cache cannot be shared
-    safely.
+    A `revision` stands for the weights, and for code that is not SGLang's. Without one, one rank of the host reads
+    their files while the others wait, which may take minutes at the first start. Raises `OSError` if they are not
+    found, and `UnsupportedModelError` if the cache cannot be shared safely.
     """
     try:
         config = _config(args)
