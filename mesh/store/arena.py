@@ -13,15 +13,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
-import mmap
 import os
 
 import numpy as np
 
+from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
-
-_SEALS = fcntl.F_SEAL_GROW | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_SEAL
 
 
 class Arena:
@@ -31,9 +28,8 @@ class Arena:
         """Maps `fd`. The caller closes it."""
         self.size_bytes = size_bytes
         self._fd = -1
-        access = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
         try:
-            self._map = mmap.mmap(fd, size_bytes, flags=mmap.MAP_SHARED, prot=access)
+            self._map = syscalls.map_arena(fd, size_bytes, writable=writable)
         except OSError as error:
             raise SettingsError(_no_room(size_bytes, error)) from error
         self.address = int(np.frombuffer(self._map, np.uint8).ctypes.data)
@@ -46,9 +42,9 @@ class Arena:
         room for it."""
         fd = -1
         try:
-            fd = os.memfd_create("kvmesh-arena", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            fd = syscalls.memfd_create("kvmesh-arena", syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING)
             os.ftruncate(fd, size_bytes)
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, _SEALS)
+            syscalls.seal_size(fd)
             arena = cls(fd, size_bytes, writable=True)
         except OSError as error:
             if fd >= 0:
@@ -58,6 +54,7 @@ class Arena:
             os.close(fd)
             raise
         arena._fd = fd
+        syscalls.interleave(arena.address, size_bytes)
         return arena
 
     def fileno(self) -> int:

@@ -241,7 +241,7 @@ def test_shared_memory():
     def denied(name: str) -> int:
         raise OSError(errno.EPERM, "Operation not permitted")
 
-    assert checks.check_memfd(os.memfd_create).status == "ok"
+    assert checks.check_memfd(checks.syscalls.memfd_create).status == "ok"
     assert checks.check_memfd(denied).status == "problem"
 
 

@@ -139,7 +139,9 @@ def test_the_keeper_of_nixl_goes_on_without_a_descriptor(missing: str, monkeypat
         keeper = ProcessSupervisor(READ, Region(-1, 0, 0), "127.0.0.1", lambda _: None, lambda _: None, on_death)
         with monkeypatch.context() as patched:
             if missing != "sense":
-                patched.setattr(nixl_process.socket if missing == "socketpair" else nixl_process.os, missing, full)
+                patched.setattr(
+                    nixl_process.socket if missing == "socketpair" else nixl_process.syscalls, missing, full
+                )
             keeper.start()
             await asyncio.wait_for(keeper.first.wait(), LONG_S)
             started = ended

@@ -14,7 +14,6 @@ Here the descriptors are built from numbers, and of a peer only its agent's own 
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import resource
 import secrets
@@ -30,6 +29,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from kvmesh.transport import syscalls
 from kvmesh.transport.limits import NIXL_PROBE_BYTES
 from kvmesh.transport.nixl.process_supervisor import (
     LENGTH,
@@ -127,12 +127,12 @@ def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
 def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str) -> None:
     """Run this process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # it is for the agent, which ends us
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would be as large as the arena
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # UCX aborts when a peer ends at the wrong moment
     control, size_bytes = socket.socket(fileno=int(control_fd)), int(size)
     # Over TCP, others only read from a serving process. A peer that writes nevertheless ends it. Network cards register
     # memory for both, and refuse a read-only mapping.
     only_read = role == SERVE and loopback == "1"
-    arena = mmap.mmap(int(arena_fd), size_bytes, prot=mmap.PROT_READ | (0 if only_read else mmap.PROT_WRITE))
+    arena = syscalls.map_arena(int(arena_fd), size_bytes, writable=not only_read)
     base = np.frombuffer(arena, np.uint8).ctypes.data
     scratch = np.zeros(NIXL_PROBE_BYTES, np.uint8)
     nixl = Nixl(own_thread=role == SERVE)

@@ -31,6 +31,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from kvmesh.transport import syscalls
 from kvmesh.transport.access import is_loopback
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import MIB, NIXL_START_S
@@ -280,7 +281,7 @@ class ProcessSupervisor:
         with contextlib.ExitStack() as stack:
             stack.callback(self._forget_child)
             try:
-                descriptor = os.pidfd_open(self._child.pid)
+                descriptor = syscalls.pidfd_open(self._child.pid)
             except OSError:
                 return  # no descriptor is free: the loop blocks for the milliseconds that the end of a process takes
             stack.callback(os.close, descriptor)

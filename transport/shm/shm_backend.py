@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import mmap
 import os
 import secrets
@@ -35,6 +34,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
+from kvmesh.transport import syscalls
 from kvmesh.transport.acceptor import Acceptor
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.errors import ProtocolError, UnreachableError
@@ -276,12 +276,12 @@ def _map(fd: int, size_bytes: int) -> mmap.mmap:
     """Map the peer's arena read-only. Raises `ProtocolError` if `fd` is no sealed arena of this size."""
     try:
         status = os.fstat(fd)
-        seals = fcntl.fcntl(fd, fcntl.F_GET_SEALS)
+        can_shrink = syscalls.can_shrink(fd)
         if not stat.S_ISREG(status.st_mode) or not 0 < size_bytes == status.st_size:
             raise ProtocolError(f"the peer shares {status.st_size} bytes and not the {size_bytes} that it names")
-        if not seals & fcntl.F_SEAL_SHRINK:
+        if can_shrink:
             raise ProtocolError("the peer shares memory that it could take away")
-        return mmap.mmap(fd, size_bytes, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ)
+        return syscalls.map_arena(fd, size_bytes, writable=False)
     except (OSError, OverflowError, ValueError) as error:
         raise ProtocolError(f"what the peer shares cannot be mapped: {error}") from None
 

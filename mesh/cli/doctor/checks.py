@@ -28,6 +28,7 @@ from typing import Any, Literal, Protocol
 from kvmesh.node.host import HostFacts, host_facts
 from kvmesh.sessions.socket_file import listens
 from kvmesh.settings import is_loopback, transports_default
+from kvmesh.transport import syscalls
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, VersionMismatchError
 from kvmesh.transport.limits import GIB, MIB
 
@@ -101,7 +102,7 @@ def examine(
         check_mesh_port(host, mesh_port, addresses),
         check_gossip_port(host, gossip_port, addresses),
         check_other_hosts(addresses),
-        check_memfd(os.memfd_create),
+        check_memfd(syscalls.memfd_create),
         check_memory(facts.memory_available_bytes, arena_bytes, agent_runs=agent.status == "ok"),
         check_dev_shm(shm),
         check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], arena_bytes),

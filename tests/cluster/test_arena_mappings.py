@@ -1,0 +1,99 @@
+"""Two agents and an engine share chunks, and so map each other's arenas: on any Python, and outside of core dumps."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+import kvmesh
+from kvmesh.transport.nixl.nixl_backend import nixl_missing_reason
+from tests.support.cluster import COMMAND_TIMEOUT_S, Cluster, Process
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # each starts several processes
+
+BACKENDS = ["shm", pytest.param("nixl", marks=pytest.mark.skipif(bool(nixl_missing_reason()), reason="no NIXL"))]
+HIDE = """
+import fcntl, mmap, os, select, signal, socket
+for module, names in (
+    (os, ("memfd_create", "MFD_", "pidfd_open", "P_PIDFD", "RWF_", "copy_file_range")),
+    (fcntl, ("F_ADD_SEALS", "F_GET_SEALS", "F_SEAL_")),
+    (mmap, "MADV_FREE"),
+    (select, "EPOLLEXCLUSIVE"),
+    (signal, "pidfd_send_signal"),
+    (socket, ("TCP_NOTSENT_LOWAT", "SO_INCOMING_CPU", "IPPROTO_MPTCP", "IPV6_DONTFRAG")),
+):
+    for name in [name for name in dir(module) if name.startswith(names)]:
+        delattr(module, name)
+"""
+"""Of what Debian's Python 3.11 has, conda-forge's 3.11.17 lacks these."""
+SHARE = """
+import sys, torch, kvmesh
+from tests.support.chunks import SPACE, chain_of, put
+from tests.support.waiting import wait_until
+
+with kvmesh.connect(sys.argv[1]) as a, kvmesh.connect(sys.argv[2]) as b:
+    firsts = iter(range(1 << 20))
+
+    def shared():
+        chain = chain_of(SPACE, 2, next(firsts))
+        tensors = put(a, SPACE, chain)
+        wait_until(lambda: any(one["run_chunks"] == 2 for one in b.locate(chain)["holders"]), 20, "b knows the chunks")
+        with b.get(SPACE, chain, deadline_s=10) as hit:
+            assert hit.count == 2 and all(map(torch.equal, hit, tensors))
+        return b.stats()["transport"]["bytes_read_" + sys.argv[3]]
+
+    wait_until(shared, 30, "chunks come by the backend")  # the first reads do not wait for it
+"""
+
+
+def share(cluster: Cluster, backend: str, *flags: str, memory: str = "16MiB") -> tuple[Process, Process]:
+    """Two agents. A process of its own has put chunks on the first, and has got them from the second by `backend`."""
+    flags = ("--transports", backend, *flags)
+    a = cluster.agent("a", memory=memory, flags=flags)
+    b = cluster.agent("b", memory=memory, flags=flags, join=[a.gossip_address])
+    command = [sys.executable, "-c", SHARE, a.socket, b.socket, backend]
+    subprocess.run(command, check=True, timeout=COMMAND_TIMEOUT_S, cwd=Path(__file__).parents[2])
+    return a, b
+
+
+def mappings(pid: int) -> list[list[str]]:
+    """The flags of each mapping of an arena in a process."""
+    found = re.findall(r"kvmesh-arena.*?VmFlags:([^\n]*)", Path(f"/proc/{pid}/smaps").read_text(), re.DOTALL)
+    return [flags.split() for flags in found]
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_all_runs_without_the_names_that_conda_forges_python_lacks(
+    backend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(HIDE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    subprocess.run([sys.executable, "-c", "import os; assert not hasattr(os, 'memfd_create')"], check=True)
+    with Cluster(tmp_path) as cluster:
+        a, b = share(cluster, backend)
+        router = cluster.router("r", join=[a.gossip_address], flags=("--port", "0"))
+        findings = json.loads(cluster.command("doctor", "--json", "--agent", str(a.socket)).stdout)["findings"]
+        assert {one["status"] for one in findings if one["name"] in ("agent", "shared memory")} == {"ok"}
+        for process in (router, a, b):
+            process.stop()
+            assert "Traceback" not in process.log
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_no_mapping_of_an_arena_goes_into_a_core_dump(backend: str, tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
+        _, b = share(cluster, backend)
+        agent = psutil.Process(b.pid)
+        wait_until(lambda: not any("kvmesh.node.prefault" in one.cmdline() for one in agent.children()), 30, "prefault")
+        with kvmesh.connect(b.socket):
+            found = [flags for one in (psutil.Process(), agent, *agent.children()) for flags in mappings(one.pid)]
+        # Two of the engine, the agent's own, and the peer's arena or the mappings of NIXL's two processes.
+        assert len(found) >= {"shm": 4, "nixl": 5}[backend]
+        assert all("dd" in flags for flags in found)

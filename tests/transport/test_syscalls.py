@@ -1,0 +1,130 @@
+"""System calls by their numbers, and the NUMA policy of an arena."""
+
+import ctypes
+import errno
+import mmap
+import os
+import select
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvmesh.store.arena import Arena
+from kvmesh.transport import syscalls
+
+MIB = 1 << 20
+MPOL_LOCAL = 4
+
+
+def thread_mode() -> int | None:
+    """The NUMA policy of this thread; None where the kernel or a sandbox does not tell."""
+    mode = ctypes.c_int()
+    try:
+        syscalls._call("get_mempolicy", ctypes.addressof(mode), 0, 0, 0, 0)
+    except OSError:
+        return None
+    return mode.value
+
+
+needs_numa = pytest.mark.skipif(thread_mode() != syscalls.MPOL_DEFAULT, reason="NUMA policies cannot be set here")
+
+
+def policy(arena: Arena) -> str:
+    lines = Path("/proc/thread-self/numa_maps").read_text().splitlines()
+    return next(line.split()[1] for line in lines if int(line.split()[0], 16) == arena.address)
+
+
+@pytest.fixture
+def by_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("memfd_create", "pidfd_open"):
+        monkeypatch.delattr(os, name, raising=False)
+
+
+@pytest.mark.usefixtures("by_number")
+def test_a_memfd_and_its_seals() -> None:
+    fd = syscalls.memfd_create("mine", syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING)
+    assert os.readlink(f"/proc/self/fd/{fd}").startswith("/memfd:mine")
+    assert not os.get_inheritable(fd)
+    assert syscalls.can_shrink(fd)
+    syscalls.seal_size(fd)
+    assert not syscalls.can_shrink(fd)
+    os.close(fd)
+    with pytest.raises(OSError, match="Invalid argument"):
+        syscalls.memfd_create("x" * 300)
+
+
+@pytest.mark.usefixtures("by_number")
+def test_a_pidfd_is_readable_when_its_process_has_ended() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        fd = syscalls.pidfd_open(child.pid)
+        assert select.select([fd], [], [], 0)[0] == []
+    assert select.select([fd], [], [], 0)[0] == [fd]
+    os.close(fd)
+
+
+@pytest.mark.usefixtures("by_number")
+def test_no_number_is_guessed_on_another_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "", "", "", "riscv64")))
+    with pytest.raises(OSError, match="no memfd_create on riscv64"):
+        syscalls.memfd_create("mine")
+
+
+@pytest.mark.parametrize(("machine", "header"), [("x86_64", "*/asm/unistd_64.h"), ("aarch64", "asm-generic/unistd.h")])
+def test_the_numbers_are_those_of_the_kernels_headers(machine: str, header: str) -> None:
+    path = next(Path("/usr/include").glob(header), None)
+    if path is None:
+        pytest.skip(f"there is no {header}")
+    for name, number in syscalls.NUMBERS[machine].items():
+        assert f"#define __NR_{name} {number}\n" in path.read_text()
+
+
+@needs_numa
+def test_an_arena_is_interleaved_in_every_mapping() -> None:
+    with closing(Arena.create(MIB)) as arena, closing(Arena(arena.fileno(), MIB, writable=True)) as engine:
+        assert policy(engine).startswith("interleave:")
+    assert thread_mode() == syscalls.MPOL_DEFAULT
+
+
+@needs_numa
+def test_a_thread_interleaves_for_itself_alone() -> None:
+    with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:
+        assert thread.submit(thread_mode).result() == syscalls.MPOL_INTERLEAVE
+    assert thread_mode() == syscalls.MPOL_DEFAULT
+
+
+@needs_numa
+def test_the_operators_policy_stays() -> None:
+    def create() -> str:
+        syscalls._call("set_mempolicy", MPOL_LOCAL, 0, 0)
+        with closing(Arena.create(MIB)) as arena:
+            return policy(arena)
+
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(create).result() == "local"
+
+
+@needs_numa
+@pytest.mark.parametrize(("nodes", "mask"), [("0\n", 1), ("0-1,4\n", 0b10011), ("2-3,64\n", 0b1100 | 1 << 64)])
+def test_only_nodes_with_cpus_are_used(nodes: str, mask: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "has_cpu").write_text(nodes)
+    monkeypatch.setattr(syscalls, "NODES_WITH_CPUS", tmp_path / "has_cpu")
+    _, data, bits = syscalls._interleave_policy()
+    assert (int.from_bytes(data, "little"), 8 * len(data)) == (mask, bits - 1)
+
+
+def test_an_arena_works_where_policies_and_advice_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    call = syscalls._call
+
+    def refuse(name: str, *arguments: int | bytes) -> int:
+        if name != "memfd_create":
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+        return call(name, *arguments)
+
+    monkeypatch.setattr(syscalls, "_call", refuse)
+    monkeypatch.setattr(mmap, "MADV_DONTDUMP", -1)
+    syscalls.interleave_thread()
+    with closing(Arena.create(MIB)) as arena:
+        arena.view(0, 3)[:] = b"abc"
