@@ -213,6 +213,8 @@ class AgentSettings(NodeSettings):
     """Which chunks are written there."""
     shutdown_s: float = 20.0
     """How long an agent that ends may write chunks of its memory to disk."""
+    huge_pages: bool = False
+    """Whether the arena is allocated from the host's pool of huge pages."""
 
     def __post_init__(self) -> None:
         # Not super(): a slotted dataclass is a second class, with which the zero-argument form does not work.

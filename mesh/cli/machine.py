@@ -15,7 +15,7 @@ from kvmesh.cli.node_flags import GossipPort, KeyFile, Label, MeshPort
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import Column, counted, print_json, print_line, print_table
 from kvmesh.cli.peers import find_peer
-from kvmesh.cli.processes import MEMORY_DEFAULT, Memory
+from kvmesh.cli.processes import MEMORY_DEFAULT, HugePages, Memory
 from kvmesh.settings import (
     GOSSIP_PORT_DEFAULT,
     LOOPBACK_HOSTS,
@@ -45,6 +45,7 @@ def doctor(
     mesh_port: MeshPort = str(MESH_PORT_DEFAULT),
     gossip_port: GossipPort = str(GOSSIP_PORT_DEFAULT),
     memory: Memory = MEMORY_DEFAULT,
+    huge_pages: HugePages = False,
     as_json: AsJson = False,
 ) -> int:
     """Say what is wrong on this machine, and what to do.
@@ -63,6 +64,7 @@ def doctor(
             parse_port(gossip_port, flag="--gossip-port"),
             parse_size(memory),
             options.open_mesh,
+            huge_pages,
         )
     counts = {status: sum(one.status == status for one in findings) for status in ("problem", "warning")}
     if as_json:

@@ -25,6 +25,9 @@ from kvmesh.transport.limits import GIB
 MEMORY_DEFAULT = f"{ARENA_BYTES_DEFAULT // GIB}GiB"
 
 Memory = Annotated[str, flag("--memory", metavar="SIZE", help="The size of the arena, for example 64GiB.")]
+HugePages = Annotated[
+    bool, flag("--huge-pages", help="Allocate the arena from the host's reserved huge pages (vm.nr_hugepages).")
+]
 
 
 def agent(
@@ -32,6 +35,7 @@ def agent(
     config: Config = None,
     node: AgentNodeFlags,
     memory: Memory = MEMORY_DEFAULT,
+    huge_pages: HugePages = False,
     socket: Annotated[
         Path | None,
         flag(
@@ -122,6 +126,7 @@ def agent(
         **node.settings(),
         log_level=output.log_level,
         memory_bytes=parse_size(memory),
+        huge_pages=huge_pages,
         socket=socket or socket_default(),
         socket_group=socket_group,
         transports=parse_transports(transports) if transports else transports_default(),

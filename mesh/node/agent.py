@@ -299,6 +299,9 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
     async def main(stopping: asyncio.Event) -> None:
         async with open_agent(settings) as agent:
             on_ready(agent.facts())
+            if settings.huge_pages:  # they are allocated already
+                await stopping.wait()
+                return
             prefaulting = asyncio.create_task(_prefault(agent.arena))
             await stopping.wait()
             prefaulting.cancel()
@@ -346,14 +349,14 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         open_transport = functools.partial(backends.open_transport, transports=settings.transports)
     check_free(settings.socket)  # before the ports, which a second agent on this host finds in use, too
     total_bytes = memory_now().total_bytes
-    if settings.memory_bytes > total_bytes:
+    if settings.memory_bytes > total_bytes and not settings.huge_pages:  # these have a limit of their own
         # The kernel would agree, and kill the agent later, when it needs the memory.
         raise SettingsError(
             f"--memory {settings.memory_bytes / GIB:.1f}GiB: this host, or the control group (container, service, job) "
             f"that the agent runs in, has {total_bytes / GIB:.1f} GiB in all; use a smaller --memory"
         )
     async with AsyncExitStack() as stack:
-        arena = Arena.create(page_aligned(settings.memory_bytes))
+        arena = Arena.create(page_aligned(settings.memory_bytes), huge_pages=settings.huge_pages)
         stack.callback(arena.close)
         agent = Agent(settings, arena, open_transport)
         await agent.open(stack)

@@ -17,6 +17,8 @@ import psutil  # type: ignore[import-untyped]
 
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
+MEMINFO = Path("/proc/meminfo")
+HUGE_PAGES_ON_DEMAND = Path("/proc/sys/vm/nr_overcommit_hugepages")
 NO_LIMIT_BYTES = 1 << 60
 """Version 1 writes a number near 2^63 if there is no limit."""
 CACHE_FIELDS = ("active_file", "inactive_file")
@@ -40,6 +42,26 @@ def memory_now(cgroups: Path = CGROUPS, own_groups: Path = OWN_GROUPS) -> Memory
             total = min(total, limit)
             available = min(available, max(0, limit - used))
     return Memory(total, available)
+
+
+@dataclass(frozen=True, slots=True)
+class HugePages:
+    """The host's huge pages of the default size. They are no part of `Memory.available_bytes`."""
+
+    page_bytes: int
+    """0: the kernel has none."""
+    pool: int
+    """The sysctl ``vm.nr_hugepages``."""
+    available: int
+    """Those that are neither used nor reserved, and those that the kernel may add on demand."""
+
+
+def huge_pages_now() -> HugePages:
+    """Read how many there are."""
+    found = {words[0]: int(words[1]) for words in map(str.split, read_text(MEMINFO).splitlines())}
+    total, free, reserved, added = (found.get(f"HugePages_{name}:", 0) for name in ("Total", "Free", "Rsvd", "Surp"))
+    on_demand = max(0, int(read_text(HUGE_PAGES_ON_DEMAND) or 0) - added)
+    return HugePages(found.get("Hugepagesize:", 0) * 1024, total - added, free - reserved + on_demand)
 
 
 def read_text(path: Path) -> str:

@@ -14,11 +14,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.limits import MIB
 
 
 class Arena:
@@ -37,22 +39,24 @@ class Arena:
         self._bytes = memoryview(self._map)
 
     @classmethod
-    def create(cls, size_bytes: int) -> Arena:
-        """A new arena. Its pages take memory when they are first written. Raises `SettingsError` if the kernel has no
-        room for it."""
-        fd = -1
-        try:
-            fd = syscalls.memfd_create("kvmesh-arena", syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING)
-            os.ftruncate(fd, size_bytes)
-            syscalls.seal_size(fd)
+    def create(cls, size_bytes: int, *, huge_pages: bool = False) -> Arena:
+        """A new arena. Its pages take memory when they are first written. Huge pages are allocated at once, and the
+        size is rounded up to whole ones. Raises `SettingsError` if the kernel has no room for it."""
+        flags = syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING | (syscalls.MFD_HUGETLB if huge_pages else 0)
+        with contextlib.ExitStack() as stack:
+            try:
+                fd = syscalls.memfd_create("kvmesh-arena", flags)
+                stack.callback(os.close, fd)
+                if huge_pages:
+                    size_bytes = _allocate_huge_pages(fd, size_bytes)
+                os.ftruncate(fd, size_bytes)
+                syscalls.seal_size(fd)
+            except OSError as error:
+                if huge_pages:
+                    raise SettingsError(f"--huge-pages does not work here ({error.strerror}): leave it out") from None
+                raise SettingsError(_no_room(size_bytes, error)) from None
             arena = cls(fd, size_bytes, writable=True)
-        except OSError as error:
-            if fd >= 0:
-                os.close(fd)
-            raise SettingsError(_no_room(size_bytes, error)) from None
-        except SettingsError:
-            os.close(fd)
-            raise
+            stack.pop_all()
         arena._fd = fd
         syscalls.interleave(arena.address, size_bytes)
         return arena
@@ -76,6 +80,23 @@ class Arena:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
+
+
+def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
+    """Allocate the pages for `size_bytes`, and return their size. The reservation that a mapping makes is not enough: a
+    control group's limit counts at the first write, and would end an engine with SIGBUS."""
+    page_bytes = os.fstat(fd).st_blksize
+    pages = -(-size_bytes // page_bytes)
+    try:
+        with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:  # the policy ends with it
+            thread.submit(os.posix_fallocate, fd, 0, pages * page_bytes).result()
+    except OSError as error:
+        raise SettingsError(
+            f"--huge-pages: the arena needs {pages} huge pages of {page_bytes // MIB} MiB, and got "
+            f"{os.fstat(fd).st_blocks * 512 // page_bytes} ({error.strerror}): raise the sysctl vm.nr_hugepages and "
+            "the container's limit of huge pages, or use a smaller --memory"
+        ) from None
+    return pages * page_bytes
 
 
 def _no_room(size_bytes: int, error: OSError) -> str:

@@ -50,7 +50,8 @@ def test_the_doctor_is_told_what_the_agent_is_told(cli: Cli, monkeypatch: pytest
     told: list[Any] = []
     monkeypatch.setattr(checks, "examine", lambda *arguments: told.append(arguments) or [])
     cli("doctor", "--mesh-port", "0", "--gossip-port", "7", env={"KVMESH_SOCKET": "/a.sock", "KVMESH_MEMORY": "1MiB"})
-    ((socket, host, port, gossip_port, arena_bytes, _),) = told
+    ((socket, host, port, gossip_port, arena_bytes, _, huge_pages),) = told
+    assert not huge_pages
     assert (str(socket), host, port, gossip_port, arena_bytes) == ("/a.sock", "127.0.0.1", 0, 7, 1 << 20)
 
 

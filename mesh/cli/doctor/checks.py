@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from kvmesh.node.host import HostFacts, host_facts
+from kvmesh.node.memory import HugePages, huge_pages_now
 from kvmesh.sessions.socket_file import listens
 from kvmesh.settings import is_loopback, transports_default
 from kvmesh.transport import syscalls
@@ -84,6 +85,7 @@ def examine(
     gossip_port: int,
     arena_bytes: int,
     connect: Callable[[Path], AgentConnection],
+    huge_pages: bool = False,
 ) -> list[Finding]:
     """Run all checks, with the settings of an agent on this machine."""
     from kvmesh.transport.hashed_buffer import COMPILED  # imported here because they import numpy
@@ -103,7 +105,9 @@ def examine(
         check_gossip_port(host, gossip_port, addresses),
         check_other_hosts(addresses),
         check_memfd(syscalls.memfd_create),
-        check_memory(facts.memory_available_bytes, arena_bytes, agent_runs=agent.status == "ok"),
+        check_memory(facts.memory_available_bytes, arena_bytes, agent_runs=agent.status == "ok")
+        if not huge_pages
+        else check_huge_pages(huge_pages_now(), arena_bytes, agent_runs=agent.status == "ok"),
         check_dev_shm(shm),
         check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], arena_bytes),
         check_descriptors(resource.getrlimit(resource.RLIMIT_NOFILE)[1]),
@@ -328,6 +332,20 @@ def check_memory(available_bytes: int, arena_bytes: int, *, agent_runs: bool) ->
     if available_bytes < arena_bytes:
         half = max(1, available_bytes // 2 // MIB)
         return Finding("memory", "warning", what, f"start the agent with --memory {half}MiB")
+    return Finding("memory", "ok", what)
+
+
+def check_huge_pages(pages: HugePages, arena_bytes: int, *, agent_runs: bool) -> Finding:
+    """As `check_memory`, for an arena of huge pages."""
+    if not pages.page_bytes:
+        return Finding("memory", "problem", "this kernel has no huge pages", "leave out --huge-pages")
+    what = f"{pages.available} huge pages of {_gib(pages.page_bytes)} available"
+    if agent_runs:
+        return Finding("memory", "ok", f"{what} beside the agent")
+    needed = -(-arena_bytes // pages.page_bytes)
+    what = f"{what}, and the arena takes {needed}"
+    if pages.available < needed:
+        return Finding("memory", "problem", what, f"sysctl vm.nr_hugepages={pages.pool + needed - pages.available}")
     return Finding("memory", "ok", what)
 
 
