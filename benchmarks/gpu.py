@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -26,40 +25,15 @@ from benchmarks.agents import agents
 from benchmarks.crossover import model_folder
 from benchmarks.figures import Call, Figure, Prepared, Skip, in_turns, main, rated, skipped, timed
 from kvmesh.client.mesh import Mesh
-from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
-from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
-from kvmesh.keys.namespace import Namespace, TensorSpec
+from kvmesh.engines.vllm.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
 from tests.vllm.servers import PYTHON, Server, Servers
 
 TITLE = "gpu: copies between the arena and a GPU"
-DEVICE = "cuda"
-BLOCK_TOKENS, CHUNK_BLOCKS = 16, 16
-ORDERS = ("LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC")
-"""How vLLM's backends order a cache: layers, blocks, heads, tokens, content."""
 DTYPES = (torch.uint8, torch.bfloat16, torch.float8_e4m3fn)
-BUSY_CYCLES = 50_000_000
-"""Some 30 ms."""
 KERNELS = 300
 """A step of a small model launches about as many."""
 PROMPT_TOKENS = 3000
 OFFLOADING = ("--kv-offloading-size", "4")
-
-
-@dataclass(frozen=True)
-class Shape:
-    """The cache of one worker."""
-
-    name: str
-    layers: int
-    heads: int
-    token_bytes: int
-    """Of one head in one layer, keys and values."""
-
-    @property
-    def chunk_bytes(self) -> int:
-        return self.layers * self.heads * self.token_bytes * BLOCK_TOKENS * CHUNK_BLOCKS
 
 
 SHAPES = (
@@ -69,69 +43,6 @@ SHAPES = (
     Shape("8B", 32, 8, 512),
     Shape("MLA", 61, 1, 1152),
 )
-
-
-class SharedLink(AgentLink):
-    """The mesh stays open for the next worker."""
-
-    def close(self) -> None:
-        """Does nothing."""
-
-
-class Worker:
-    """The worker side of the connector, with room for `chunks` chunks."""
-
-    _models = itertools.count()
-
-    def __init__(self, mesh: Mesh, shape: Shape, chunks: int, order: str = "LBHNC", dtype: torch.dtype = torch.uint8):
-        sizes = {
-            "L": shape.layers, "B": chunks * CHUNK_BLOCKS + 1, "H": shape.heads, "N": BLOCK_TOKENS,
-            "C": shape.token_bytes // dtype.itemsize,
-        }  # fmt: skip
-        self.memory = torch.zeros([sizes[one] for one in order], dtype=dtype, device=DEVICE)
-        layers = self.memory.permute([order.index(one) for one in "LBHNC"]).unbind()
-        cache = PagedCache(layers, sizes["B"], chunk_blocks=CHUNK_BLOCKS)
-        pages = TensorSpec("uint8", (shape.heads, shape.layers, CHUNK_BLOCKS, cache.head_bytes))
-        self.space = Namespace(
-            model=f"benchmark {next(self._models)}", revision="1", dtype="uint8", layers=shape.layers,
-            kv_heads=shape.heads, head_dim=1, layout="benchmark", chunk_tokens=BLOCK_TOKENS * CHUNK_BLOCKS,
-            tensors={"pages": pages},
-        )  # fmt: skip
-        self.chunks, self._heads = chunks, shape.heads
-        self._blocks = [range(1, sizes["B"])]  # 0 is none
-        self._worker = MeshConnectorWorker(SharedLink(lambda: mesh, mesh=mesh), {0: cache}, 0)
-        self._jobs = itertools.count()
-
-    def prompt(self, number: int) -> HeadSlice:
-        """The chunks of a prompt."""
-        tokens = [number, *range(self.chunks * self.space.chunk_tokens - 1)]
-        return HeadSlice(self.space, self.space.chain(tokens), None, (0, self._heads))
-
-    def save(self, chunks: HeadSlice) -> None:
-        """Store all blocks as these chunks."""
-        job = SaveJob(next(self._jobs), 0, {0: chunks}, self._blocks, 10.0, None)
-        self._step(StepPlan(1, 1, saves=[job]))
-        while not ((report := self._worker.take_report()) and report.completed_saves):
-            time.sleep(0)
-        if report.counts["dropped_chunks"]:
-            raise RuntimeError("chunks were not saved")
-
-    def load(self, chunks: HeadSlice) -> None:
-        """Fill all blocks from these chunks."""
-        part = LoadPart(self.chunks, self._blocks, False, {0: (chunks,)})
-        self._step(StepPlan(1, 1, loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, 1, 10.0, None)]))
-        while not (ended := self._worker.take_finished_loads())[0]:
-            time.sleep(0)
-        if ended[1] or self._worker.take_invalid_block_ids():
-            raise RuntimeError("chunks were not loaded")
-
-    def close(self) -> None:
-        """End its threads."""
-        self._worker.close()
-
-    def _step(self, plan: StepPlan) -> None:
-        self._worker.note_model_work()
-        self._worker.start_kv_transfers(plan)
 
 
 @contextmanager
@@ -150,27 +61,9 @@ def right_bytes(rounds: int) -> list[Figure]:
     cases = list(itertools.product((1, 4), ORDERS, DTYPES))
     with client("256MiB") as mesh:
         for heads, order, dtype in cases:
-            shape = Shape("", 5, heads, 128)
-            one, other = (Worker(mesh, shape, 2, order, dtype) for _ in range(2))
-            content = torch.randint(0, 256, one.memory.view(torch.uint8).shape, dtype=torch.uint8, device=DEVICE)
-            content.select(order.index("B"), 0).zero_()
-            keep_busy()
-            one.memory.view(torch.uint8).copy_(content)
-            one.save(one.prompt(0))
-            keep_busy()
-            other.memory.zero_()
-            other.load(one.prompt(0))
-            wrong = int((other.memory.view(torch.uint8) != content).sum())
-            one.close()
-            other.close()
-            if wrong:
+            if wrong := wrong_bytes(mesh, Shape("", 5, heads, 128), order, dtype):
                 raise AssertionError(f"{wrong} wrong bytes: {heads} heads, order {order}, {dtype}")
     return [Figure("forms of cache with right bytes", len(cases), "forms", goal=len(cases))]
-
-
-def keep_busy() -> None:
-    """Give the GPU something to do before what follows."""
-    torch.cuda._sleep(BUSY_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - torch's own tests use it
 
 
 def speed(rounds: int) -> list[Figure]:
@@ -181,46 +74,32 @@ def speed(rounds: int) -> list[Figure]:
 
 def copies(mesh: Mesh, shape: Shape, rounds: int, chunks: int = 8) -> list[Figure]:
     """Down, up and both ways, beside a plain copy and vLLM's own way."""
-    down, up = Worker(mesh, shape, chunks), Worker(mesh, shape, chunks)
-    size = chunks * shape.chunk_bytes
-    gpu, memory = torch.empty(size, dtype=torch.uint8, device=DEVICE), torch.empty(size, dtype=torch.uint8).pin_memory()
-    numbers = itertools.count(1)
-    old = down.prompt(0)
-    down.save(old)
-    new = old
-
-    def renew() -> None:
-        nonlocal new
-        new = down.prompt(next(numbers))
+    pair = CopyPair(mesh, shape, chunks)
+    size, save, load = pair.size_bytes, Prepared(pair.save, pair.renew), pair.load
 
     def both() -> None:
-        loading = threading.Thread(target=in_thread, args=(lambda: up.load(old),))
+        loading = threading.Thread(target=in_thread, args=(pair.load,))
         loading.start()
-        down.save(new)
+        pair.save()
         loading.join()
 
-    def plain(into: torch.Tensor, source: torch.Tensor) -> Call:
-        return finished(lambda: into.copy_(source, non_blocking=True))
-
     base, goal = "one plain pinned copy", 0.8 if shape is SHAPES[0] else None
-    save, load = Prepared(lambda: down.save(new), renew), lambda: up.load(old)
     rows = [
-        rated(f"{shape.name}: load", load, base, plain(gpu, memory), bytes_moved=size, goal_ratio=goal, rounds=rounds),
-        rated(f"{shape.name}: save", save, base, plain(memory, gpu), bytes_moved=size, goal_ratio=goal, rounds=rounds),
+        rated(f"{shape.name}: load", load, base, pair.plain_up, bytes_moved=size, goal_ratio=goal, rounds=rounds),
+        rated(f"{shape.name}: save", save, base, pair.plain_down, bytes_moved=size, goal_ratio=goal, rounds=rounds),
     ]
-    seconds = in_turns(Prepared(both, renew), rounds=rounds)[0]
+    seconds = in_turns(Prepared(both, pair.renew), rounds=rounds)[0]
     rows.append(Figure(f"{shape.name}: both at once", 2 * size / seconds / 1e9, "GB/s"))
     goal = 1.0 if shape is SHAPES[2] else None
     for name, ours, loads in ((f"{shape.name}: load", load, True), (f"{shape.name}: save", save, False)):
         try:
-            theirs = swap_blocks(down.memory, memory, loads=loads)
+            theirs = swap_blocks(pair.saver.memory, pair.pinned, loads=loads)
         except ImportError as error:
             rows.append(skipped(name, "GB/s", "vLLM's swap_blocks_batch", error, goal_ratio=goal))
         else:
             base = "vLLM's swap_blocks_batch"
             rows.append(rated(name, ours, base, theirs, bytes_moved=size, goal_ratio=goal, rounds=rounds))
-    down.close()
-    up.close()
+    pair.close()
     return rows
 
 
@@ -234,17 +113,12 @@ def swap_blocks(cache: torch.Tensor, memory: torch.Tensor, *, loads: bool) -> Ca
     in_memory = memory.data_ptr() + torch.arange(len(blocks)) * page
     sizes = torch.full_like(blocks, page)
     ends = (in_memory, on_gpu) if loads else (on_gpu, in_memory)
-    return finished(lambda: ops.swap_blocks_batch(*ends, sizes))
 
-
-def finished(start: Call) -> Call:
-    """`start`, and a wait for the GPU."""
-
-    def call() -> None:
-        start()
+    def copy() -> None:
+        ops.swap_blocks_batch(*ends, sizes)
         torch.cuda.synchronize()
 
-    return call
+    return copy
 
 
 def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
@@ -257,18 +131,17 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
         torch.cuda.synchronize()
 
     with client("2GiB") as mesh:
-        small = torch.zeros(1 << 16, device=DEVICE)
+        small = torch.zeros(1 << 16, device="cuda")
         start = time.monotonic()
-        mesh.start_pinning()
         slowest = 0.0
-        registering = threading.Thread(target=in_thread, args=(mesh.pin_memory,))
+        registering = threading.Thread(target=in_thread, args=(lambda: mesh.start_pinning(wait=True),))
         registering.start()
         while registering.is_alive():
             before = time.monotonic()
             step()
             slowest = max(slowest, time.monotonic() - before)
         pinned_s = time.monotonic() - start
-        worker = Worker(mesh, shape, 4)
+        worker = BareWorker(mesh, shape, 4)
         prompt = worker.prompt(0)
         worker.save(prompt)
 

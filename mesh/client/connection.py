@@ -18,7 +18,7 @@ import threading
 import time
 import weakref
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, CLIENT_REPLY_GRACE_S
 from kvmesh.protocol import messages as protocol
@@ -87,6 +87,17 @@ def _forget_all() -> None:
 os.register_at_fork(after_in_child=_forget_all)
 
 
+class Mappings(NamedTuple):
+    """An agent's arena as a client maps it."""
+
+    writable: Arena
+    """For the views of reserved chunks."""
+    readable: Arena
+    """For the views of hits."""
+    pinned: Arena
+    """For copies to and from a GPU (`kvmesh.client.cuda`). Until the first one it takes only addresses."""
+
+
 class AgentSocket:
     """A socket to the agent, after the handshake. `welcome` and `arena_fd` came from the agent."""
 
@@ -103,8 +114,8 @@ class AgentSocket:
         self._awake_s = _AWAKE_S if len(os.sched_getaffinity(0)) > 1 else 0.0
         self._asked_s = 0.0
         self.spaces = protocol.OpenSpaces()
-        self.arenas: tuple[Arena, Arena]
-        """The agent's arena as this process has mapped it, writable and read-only. Set by the pool."""
+        self.arenas: Mappings
+        """Set by the pool."""
         self.closed = False
         """It cannot be used for another call."""
         self._pid = os.getpid()

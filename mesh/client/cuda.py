@@ -1,147 +1,251 @@
-"""Page-locking: registers an arena with CUDA, so that a GPU copies from it and to it by DMA, without a bounce buffer.
+"""Copies chunks between the arena and a GPU: through pinned memory if that has passed a self-test, else as pageable.
 
-The process that copies (the engine) does this once. It locks every page of the arena into memory, which takes some
-seconds for a large one. If CUDA refuses (no room to lock, or a driver that cannot register read-only memory), copies
-still work, but slower, and the log says so once.
+A client maps the arena a third time, and registers that mapping with CUDA in steps (`registration`). Only this module
+uses it, and cuts each copy at the steps. The views that callers get are of the other two mappings, so their own copies
+never span two registrations.
 
-CUDA holds up the process's other calls while it registers. So the mapping that engines use is registered in small
-steps, with pauses. CUDA refuses a copy of memory that is registered in part. So until the last step, chunks are copied
-another way: `copy_to_chunk` and `registered` know it.
+A `CopyPath` is one way to copy: its calls, streams and staging buffers. Before it uses the pinned mapping, it copies
+random bytes up and down across a step, in an extent that is reserved and never published. If they differ, or if a copy
+raises later, the GPU falls back to blocking pageable copies for the life of the process. That costs speed, and never a
+chunk.
 
-The network never writes into GPU memory, though NIXL could. A chunk counts only after its checksum was verified, which
-the processor does, and other gets and nodes could not use the copy. The agent itself has no CUDA context, so a fault of
-the GPU does not end it.
+The network never writes into GPU memory, though NIXL could. A chunk counts only after the CPU has verified its
+checksum, and other gets and nodes could not use the copy.
 
-Knows nothing of chunks. Any thread may call it.
+Any thread may call it.
 """
 
 from __future__ import annotations
 
 import ctypes
+import functools
 import logging
-import os
 import threading
 import time
 import weakref
-from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final, NamedTuple
 
+import numpy as np
+import torch
+
+from kvmesh.client import registration
+from kvmesh.client.connection import Mappings
 from kvmesh.store.arena import Arena
+from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.limits import MIB
 
-if TYPE_CHECKING:
-    import torch
+STEP_BYTES = 8 * MIB
+"""The size of one registration. It takes some milliseconds."""
+SELF_TEST_RETRY_S: Final = 10.0
+"""When a self-test is tried again that found no room in the arena, or no agent."""
 
 log = logging.getLogger(__name__)
 
-PORTABLE: Final = 1
-"""cudaHostRegisterPortable: for all devices of this process."""
-READ_ONLY: Final = 8
-"""cudaHostRegisterReadOnly: for the mapping that views are made from."""
-STEP_BYTES: Final = 8 * 1024 * 1024
-"""Takes some milliseconds."""
+Reserve = Callable[[Mappings, int], AbstractContextManager[int]]
+"""Reserves so many bytes of an arena for a block, and gives their offset. Raises `KVMeshError` if it cannot."""
 
 _lock = threading.Lock()
-_known: weakref.WeakKeyDictionary[Arena, Future[bool]] = weakref.WeakKeyDictionary()
-_writable: weakref.WeakKeyDictionary[Arena, Arena] = weakref.WeakKeyDictionary()
-"""For the read-only mapping of an engine's arena, its writable one."""
+_errors: dict[int, str] = {}
+"""By GPU: why it copies as pageable."""
 
 
-def register_arena(arena: Arena, *, writable: bool) -> bool:
-    """Register `arena` with CUDA, once. Returns whether it is registered. Needs a torch with CUDA."""
-    return _start(arena, writable).result()
+class HostBytes(NamedTuple):
+    """The bytes of a chunk in the arena, as flat pieces of which CUDA can copy each."""
+
+    pieces: list[torch.Tensor]
+    is_pinned: bool
+    """Copies return before they are done: wait for their stream."""
+
+    def upload(self, into: torch.Tensor) -> None:
+        """Copy to flat bytes on a GPU, in the current stream."""
+        for piece, part in zip(self.pieces, self._split(into), strict=True):
+            part.copy_(piece, non_blocking=self.is_pinned)
+
+    def download(self, source: torch.Tensor) -> None:
+        """Copy from flat bytes on a GPU, in the current stream."""
+        for piece, part in zip(self.pieces, self._split(source), strict=True):
+            piece.copy_(part, non_blocking=self.is_pinned)
+
+    def _split(self, on_gpu: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        return on_gpu.split_with_sizes([len(piece) for piece in self.pieces])
 
 
-def start_registering(writable: Arena, readable: Arena) -> None:
-    """Begin to register an arena, of which these are the mappings, once."""
-    if readable not in _writable:
-        _start(writable, True)
-        _writable[readable] = writable
+class CopyPath:
+    """Copies flat bytes in the caller's current stream. A subclass that copies in another way overrides `scratch`,
+    `upload` and `download`, so that the self-test takes that way."""
+
+    def __init__(self, device: torch.device, test_bytes: int = MIB) -> None:
+        self.device = device
+        self._test_bytes = test_bytes
+        self._passed: weakref.WeakKeyDictionary[Arena, Arena] = weakref.WeakKeyDictionary()
+        """For the mappings of each arena that has passed the self-test, its pinned one."""
+        self._tests: weakref.WeakKeyDictionary[Arena, threading.Thread] = weakref.WeakKeyDictionary()
+        self._retry_at = 0.0
+
+    @property
+    def error(self) -> str:
+        """Why this GPU has fallen back to pageable copies; empty if it has not."""
+        return _errors.get(self.device.index, "")
+
+    def run(self, view: torch.Tensor, copy: Callable[[HostBytes], None]) -> None:
+        """Call `copy` with the bytes of `view`, a contiguous part of a chunk. If it raises, call it once more, with
+        pageable memory. `copy` leaves nothing in flight, also when it raises."""
+        pageable = HostBytes([view.view(-1).view(torch.uint8)], False)
+        try:
+            copy(self._pinned(view) or pageable)
+        except RuntimeError as error:
+            fall_back(self.device.index, str(error))
+            copy(pageable)
+
+    def start(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> threading.Thread | None:
+        """Register the arena and run the self-test, once for each arena. Returns the thread that does it."""
+        with _lock:
+            if mappings.pinned in self._tests or self.error or time.monotonic() < self._retry_at:
+                return self._tests.get(mappings.pinned)
+            work = functools.partial(self._prepare, mappings, reserve, on_end)
+            try:
+                thread = self._tests[mappings.pinned] = registration.start_thread(self.device.index, work)
+            except RuntimeError:  # no further thread
+                self._retry_at = time.monotonic() + SELF_TEST_RETRY_S
+                return None
+            return thread
+
+    def has_passed(self) -> bool:
+        """Whether it copies through pinned memory."""
+        return bool(self._passed) and not self.error
+
+    @contextmanager
+    def scratch(self) -> Iterator[torch.Tensor]:
+        """Flat bytes on the GPU for the self-test."""
+        yield torch.empty(self._test_bytes, dtype=torch.uint8, device=self.device)
+
+    def upload(self, host: HostBytes, into: torch.Tensor) -> None:
+        """Copy to flat bytes on the GPU. Returns when the copy is done."""
+        try:
+            host.upload(into)
+        finally:
+            torch.cuda.current_stream(self.device).synchronize()
+
+    def download(self, host: HostBytes, source: torch.Tensor) -> None:
+        """Copy from flat bytes on the GPU. Returns when the copy is done."""
+        try:
+            host.download(source)
+        finally:
+            torch.cuda.current_stream(self.device).synchronize()
+
+    def _pinned(self, view: torch.Tensor) -> HostBytes | None:
+        with _lock:
+            passed = [] if self.error else list(self._passed.items())
+        for arena, pinned in passed:
+            if 0 <= (offset := view.data_ptr() - arena.address) < arena.size_bytes:
+                return _pieces(pinned, offset, view.nbytes)
+        return None
+
+    def _prepare(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> None:
+        try:
+            error = registration.register(mappings.pinned, STEP_BYTES) or self._test(mappings, reserve)
+        except KVMeshError as why:
+            log.debug("the self-test of GPU copies is put off: %s", str(why))
+            with _lock:
+                self._retry_at = time.monotonic() + SELF_TEST_RETRY_S
+                del self._tests[mappings.pinned]
+            return
+        except Exception as why:  # noqa: BLE001 - whatever it is, pageable copies do without it
+            error = f"the self-test raised {type(why).__name__}: {why}"
+        if error:
+            fall_back(self.device.index, error)
+            on_end()
+        else:
+            with _lock:
+                self._passed[mappings.writable] = self._passed[mappings.readable] = mappings.pinned
+
+    def _test(self, mappings: Mappings, reserve: Reserve) -> str:
+        """What is wrong with pinned copies; empty if nothing is. Each direction is checked by itself."""
+        size_bytes = self._test_bytes
+        spare_bytes = 0 if size_bytes > STEP_BYTES else max(0, min(STEP_BYTES, mappings.pinned.size_bytes - size_bytes))
+        pattern = np.random.default_rng().integers(0, 256, size_bytes, dtype=np.uint8)
+        with reserve(mappings, size_bytes + spare_bytes) as offset, self.scratch() as on_gpu:
+            offset += min(-(offset + size_bytes // 2) % STEP_BYTES, spare_bytes)  # a step begins in the middle
+            host = _pieces(mappings.pinned, offset, size_bytes)
+            memory = np.frombuffer(mappings.writable.view(offset, size_bytes), np.uint8)
+            try:
+                memory[:] = pattern
+                self.upload(host, on_gpu)
+                np.invert(pattern, out=memory)  # a copy that is still in flight takes these bytes
+                if not np.array_equal(on_gpu.cpu().numpy(), pattern):
+                    return "the self-test found wrong bytes after a copy to the GPU"
+                self.download(host, on_gpu)
+                if not np.array_equal(memory, pattern):
+                    return "the self-test found wrong bytes after a copy from the GPU"
+            finally:
+                torch.cuda.synchronize(self.device)  # nothing may write to the extent after its release
+        return ""
 
 
-def registered(view: torch.Tensor) -> torch.Tensor:
-    """The bytes of `view`, a chunk of a hit, where CUDA has registered them; `view` itself if it has not.
-
-    Keep `view` as long as you use the result."""
-    import torch
-
-    for readable, writable in list(_writable.items()):
-        offset = view.data_ptr() - readable.address
-        if 0 <= offset < readable.size_bytes and _is_registered(writable) and view.is_contiguous():
-            memory = (ctypes.c_char * view.nbytes).from_address(writable.address + offset)
-            return torch.frombuffer(memory, dtype=view.dtype).view(view.shape)
-    return view
+@functools.cache
+def default_path(device: torch.device) -> CopyPath:
+    """The path of `copy_to_chunk` and `copy_to_gpu` for this GPU."""
+    return CopyPath(device)
 
 
 def copy_to_chunk(source: torch.Tensor, into: torch.Tensor) -> None:
-    """Copy from a GPU into the view of a reserved chunk. Returns when the copy is done."""
-    registering = any(
-        0 <= into.data_ptr() - arena.address < arena.size_bytes
-        for arena, done in list(_known.items())
-        if not done.done()
-    )
-    into.copy_(source.cpu() if registering else source)
+    """Copy from a GPU into the view of a reserved chunk, of the same dtype and size. Returns when the copy is done."""
+    path, flat = default_path(source.device), source.detach().contiguous().view(-1).view(torch.uint8)
+    path.run(into, lambda host: path.download(host, flat))
 
 
-def _is_registered(arena: Arena) -> bool:
-    done = _known.get(arena)
-    return done is not None and done.done() and done.result()
+def copy_to_gpu(view: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """A copy of a chunk's view on a GPU. Returns when the copy is done."""
+    path, flat = default_path(device), torch.empty(view.nbytes, dtype=torch.uint8, device=device)
+    path.run(view, lambda host: path.upload(host, flat))
+    return flat.view(view.dtype).view(view.shape)
 
 
-def _start(arena: Arena, writable: bool) -> Future[bool]:
-    import torch
+def register_views(mappings: Mappings) -> bool:
+    """Register the two mappings that callers get views of. Each is one registration, since callers do not cut their
+    copies. Returns whether both are registered."""
+    wanted = {
+        mappings.writable: registration.PORTABLE,
+        mappings.readable: registration.PORTABLE | registration.READ_ONLY,
+    }
 
+    warning = "the arena is not registered with CUDA, so copies of its views are slower: %s"
+
+    def register(arena: Arena, flags: int) -> None:
+        if error := registration.register(arena, arena.size_bytes, flags):
+            log.warning(warning, error)
+
+    for arena, flags in wanted.items():
+        try:
+            registration.start_thread(torch.cuda.current_device(), functools.partial(register, arena, flags)).join()
+        except RuntimeError as error:  # no further thread, or no GPU
+            log.warning(warning, str(error))
+    return all(map(registration.is_registered, wanted))
+
+
+def fall_back(device: int, error: str) -> None:
+    """From here on this GPU copies as pageable. The first error is logged."""
     with _lock:
-        done = _known.get(arena)
-        if done is None:
-            done = _known[arena] = Future()
-            try:
-                device = torch.cuda.current_device()  # a new thread has GPU 0, and would take memory there
-                # CUDA reports a refusal once more at the thread's next kernel. This thread has none.
-                threading.Thread(
-                    target=_register, args=(arena, writable, device, done), name="kvmesh-pins", daemon=True
-                ).start()
-            except RuntimeError as error:  # no further thread, or no GPU
-                log.warning("the arena is not registered with CUDA (%s); copies to and from the GPU are slower", error)
-                done.set_result(False)
-    return done
+        if device in _errors:
+            return
+        _errors[device] = error.strip().partition("\n")[0] or "an error without a message"
+    log.warning(
+        "GPU %s falls back to pageable copies, which are slower; sharing goes on. Run `kvmesh doctor --gpu`. Cause: %s",
+        device,
+        error,
+    )
 
 
-def _register(arena: Arena, writable: bool, device: int, done: Future[bool]) -> None:
-    try:
-        import torch
-
-        torch.cuda.set_device(device)
-        cudart: Any = torch.cuda.cudart  # it has no types
-        done.set_result(_register_steps(arena, cudart(), writable))
-    except Exception:
-        log.exception("the arena cannot be registered with CUDA; copies between it and the GPU are slower")
-        done.set_result(False)
+def fallback_error() -> str:
+    """Why a GPU of this process has fallen back; empty if none has."""
+    with _lock:
+        return next((f"GPU {device}: {error}" for device, error in _errors.items()), "")
 
 
-def _register_steps(arena: Arena, cudart: Any, writable: bool) -> bool:
-    flags = PORTABLE if writable else PORTABLE | READ_ONLY
-    step_bytes = STEP_BYTES if writable else arena.size_bytes  # views are copied at any time
-    addresses: list[int] = []
-    for offset in range(0, arena.size_bytes, step_bytes):
-        start = time.monotonic()
-        code = int(cudart.cudaHostRegister(arena.address + offset, min(step_bytes, arena.size_bytes - offset), flags))
-        if code:
-            log.warning(
-                "CUDA cannot register the arena (error %d): copies between it and the GPU are slower; raise the limit "
-                "of locked memory (ulimit -l) or use a smaller --memory",
-                code,
-            )
-            _unregister(cudart, addresses, os.getpid())
-            return False
-        addresses.append(arena.address + offset)
-        if writable:
-            time.sleep(time.monotonic() - start)  # so others have half of the time
-    # Unregister before the memory is unmapped.
-    weakref.finalize(arena, _unregister, cudart, addresses, os.getpid()).atexit = False
-    return True
-
-
-def _unregister(cudart: Any, addresses: list[int], pid: int) -> None:
-    if os.getpid() == pid:  # CUDA does not work in a forked child
-        for address in addresses:
-            cudart.cudaHostUnregister(address)
+def _pieces(pinned: Arena, offset: int, size_bytes: int) -> HostBytes:
+    memory = (ctypes.c_char * size_bytes).from_address(pinned.address + offset)
+    memory.arena = pinned  # type: ignore[attr-defined]  # so it stays mapped and registered
+    cuts = range(STEP_BYTES - offset % STEP_BYTES, size_bytes, STEP_BYTES)
+    return HostBytes(list(torch.frombuffer(memory, dtype=torch.uint8).tensor_split(list(cuts))), True)

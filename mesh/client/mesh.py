@@ -12,6 +12,7 @@ the socket: a put copies them into the arena, and a get returns views of it.
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,7 +25,7 @@ import msgspec
 
 from kvmesh.client.checksums import start_checksum
 from kvmesh.client.cluster import ClusterClient
-from kvmesh.client.connection import AgentSocket
+from kvmesh.client.connection import AgentSocket, Mappings
 from kvmesh.client.hit import Hit
 from kvmesh.client.leases import HitLeases, LeaseRenewer
 from kvmesh.client.pool import Pool
@@ -47,6 +48,7 @@ from kvmesh.protocol import queries
 from kvmesh.settings import socket_default
 from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.transport.errors import (
+    AgentUnavailableError,
     CallerError,
     ChunkTooLargeError,
     KVMeshError,
@@ -57,6 +59,7 @@ from kvmesh.transport.interface import Slice
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 if TYPE_CHECKING:
+    from kvmesh.client.cuda import CopyPath
     from kvmesh.client.tensors import Value
     from kvmesh.client.warm import Document, Warmed
 
@@ -124,8 +127,7 @@ class Mesh(ClusterClient):
         Raises `TensorError` and `ChunkTooLargeError`. An error of a fill function is raised to the caller, and its
         chunk is not stored.
         """
-        from kvmesh.client import cuda as pinning
-        from kvmesh.client import tensors
+        from kvmesh.client import cuda, registration, tensors
 
         self._check_size(space)
         for value in chunks.values():
@@ -134,6 +136,9 @@ class Mesh(ClusterClient):
             raise CallerError(f"ttl_s is {ttl_s}: give the seconds until the chunks expire, more than 0")
         _check_label(label)
         keys = list(chunks)
+        paths = [cuda.default_path(gpu) for gpu in set().union(*map(tensors.gpus_of, chunks.values()))]
+        if paths:
+            self.start_pinning(*paths, wait=True)
         with self._connection(space) as connection:
             parents = [parent_of(key, before) for before, key in itertools.pairwise((ROOT_KEY, *keys))]
             request = protocol.ReserveRequest(
@@ -146,14 +151,13 @@ class Mesh(ClusterClient):
             )
             offsets = self._call(connection, request, protocol.ReserveReply).offsets
             new = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]
-            arena, _ = connection.arenas
+            arena, _, pinned = connection.arenas
+            summed = pinned if registration.is_registered(pinned) else arena  # registering has mapped all its pages
             sums: list[Callable[[], int]] = []
             try:
-                if new and any(tensors.on_gpu(value) for value in chunks.values()):
-                    pinning.register_arena(arena, writable=True)
                 for key, offset in new:
                     tensors.write(tensors.views(arena, offset, space), chunks[key])
-                    sums.append(start_checksum(arena.view(offset, space.chunk_bytes)))
+                    sums.append(start_checksum(summed.view(offset, space.chunk_bytes)))
             finally:
                 # Commit the complete chunks, whatever happened to the next one.
                 done = [key for key, _ in new[: len(sums)]]
@@ -163,6 +167,8 @@ class Mesh(ClusterClient):
                 stored = self._call(connection, commit, protocol.CountReply).chunks if done else 0
                 if left := [key for key, _ in new[len(sums) :]]:
                     connection.send(protocol.AbandonRequest(0, protocol.pack_keys(left)))
+        if paths:
+            self._report_fallback()
         if label:
             self.keep(keys, None, label=label)
         refused = sum(offset == ReserveRefusal.FULL for offset in offsets)
@@ -215,7 +221,7 @@ class Mesh(ClusterClient):
                 )
             )
             # The agent is working meanwhile.
-            _, arena = connection.arenas
+            arena = connection.arenas.readable
             leases = HitLeases(connection, id_, lasts_until_s, self._renewals.discard)
             give_back = self._pool.put_back
             hit = Hit(connection, arena, space, tuple(chain), deadline_s, give_back, leases, part=part, verify=verify)
@@ -240,13 +246,15 @@ class Mesh(ClusterClient):
         prefill_tokens_per_s: float | None = None,
         decides: bool = False,
         each: bool = False,
+        node: str = "",
     ) -> Lookup:
         """An estimate of what a `get` with the same arguments would give. The local agent answers from what it knows:
         it asks no peer, and leases and moves nothing.
 
         `decides`: you will get no more than this gives. So the missing chunks count as missed, with their reasons, as
         after a `get` of the whole chain.
-        `each`: also report for each chunk whether any node has it, for caches that need only the end of a hit.
+        `each`: also report for each chunk whether any node has it, and how long it would take to fetch.
+        `node`: the get will be made at this other node, so the chunks that it holds cost nothing.
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
@@ -254,10 +262,11 @@ class Mesh(ClusterClient):
             blob = protocol.pack_keys(chain)
             numbers = None if part is None else _numbers(part.slice)
             request = protocol.LookupRequest(
-                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, numbers, decides, each
-            )
+                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, numbers, decides, each,
+                node,
+            )  # fmt: skip
             found = self._call(connection, request, protocol.LookupReply)
-        return Lookup(found.local, found.chunks, tuple(found.there))
+        return Lookup(found.local, found.chunks, tuple(one < math.inf for one in found.fetch_s), tuple(found.fetch_s))
 
     def prefetch(
         self,
@@ -354,20 +363,29 @@ class Mesh(ClusterClient):
 
         From then on a copy with ``non_blocking=True`` is asynchronous: wait for it before the hit's block ends.
         """
-        from kvmesh.client import cuda as pinning
+        from kvmesh.client import cuda
 
         with self._connection() as connection:
-            writable, readable = connection.arenas
-        # Try both, even if the first one fails.
-        return all([pinning.register_arena(writable, writable=True), pinning.register_arena(readable, writable=False)])
+            mappings = connection.arenas
+        return cuda.register_views(mappings)
 
-    def start_pinning(self) -> None:
-        """Begin to register the arena with CUDA, for an engine that goes on meanwhile and copies with
-        `kvmesh.client.cuda`. Costs nothing if that has begun."""
-        from kvmesh.client import cuda as pinning
+    def start_pinning(self, *paths: CopyPath, wait: bool = False) -> None:
+        """Begin to register the arena with CUDA and to self-test these ways to copy (by default that of `put`, on the
+        current GPU), for an engine that goes on meanwhile and copies with `kvmesh.client.cuda`. Costs little if that
+        has begun. Do not call it while a CUDA graph is captured. `wait`: return when it has ended."""
+        import torch
+
+        from kvmesh.client import cuda
 
         with self._connection() as connection:
-            pinning.start_registering(*connection.arenas)
+            mappings = connection.arenas
+        if not paths and torch.cuda.is_available():
+            paths = (cuda.default_path(torch.device("cuda", torch.cuda.current_device())),)
+        for path in paths:
+            thread = path.start(mappings, self._scratch, self._report_fallback)
+            if wait and thread is not None:
+                thread.join()
+        self._report_fallback()
 
     # --- the cluster -----------------------------------------------------------------------------------------------
     def tell_load(
@@ -425,6 +443,7 @@ class Mesh(ClusterClient):
     @contextmanager
     def _connection(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
         connection = self._pool.take()
+        self.node = connection.welcome.node  # a restarted agent may have another name
         connection.retain()  # if another thread closes it, the extents must stay reserved while this one writes
         try:
             if space is not None:
@@ -433,6 +452,29 @@ class Mesh(ClusterClient):
         finally:
             connection.release()
             self._pool.put_back(connection)
+
+    @contextmanager
+    def _scratch(self, mappings: Mappings, size_bytes: int) -> Iterator[int]:
+        """See `kvmesh.client.cuda.Reserve`."""
+        with self._connection() as connection:
+            if connection.arenas is not mappings:
+                raise AgentUnavailableError("the agent was restarted")
+            request = protocol.ScratchRequest(connection.next_id(), size_bytes)
+            [offset] = self._call(connection, request, protocol.ReserveReply).offsets
+            if offset < 0:
+                raise KVMeshError(f"the arena has no room for {size_bytes} bytes")
+            try:
+                yield offset
+            finally:
+                connection.notify(protocol.ScratchRequest(0, 0))
+
+    def _report_fallback(self) -> None:
+        """Tell the agent if a GPU of this process copies as pageable, for its metrics and for `kvmesh doctor`."""
+        from kvmesh.client import cuda
+
+        if error := cuda.fallback_error():
+            with suppress(KVMeshError), self._connection() as connection:
+                connection.send(protocol.FallbackReport(0, error[: protocol.ERROR_CHARS_MAX]))
 
     def _renew(self, gets: list[tuple[int, int]]) -> tuple[int, list[bool]] | None:
         """Ask the agent to renew leases. Called in the thread of the renewals."""

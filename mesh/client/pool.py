@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from pathlib import Path
 
-from kvmesh.client.connection import AgentSocket, exhausted, forget_in_child
+from kvmesh.client.connection import AgentSocket, Mappings, exhausted, forget_in_child
 from kvmesh.client.watch import Watchdog
 from kvmesh.limits import CLIENT_CONNECTIONS_MAX, CLIENT_REPLY_GRACE_S
 from kvmesh.store.arena import Arena
@@ -25,7 +25,7 @@ class Pool:
     def __init__(self, path: Path, *, timeout_s: float) -> None:
         self.arena_bytes = 0
         """The size of the agent's arena; known after the first connection."""
-        self._arenas: dict[tuple[int, int], tuple[Arena, Arena]] = {}  # of the agent's last start
+        self._arenas: dict[tuple[int, int], Mappings] = {}  # of the agent's last start
         # A finaliser returns the connection of a forgotten hit. It may run in the middle of any line here. So these two
         # have no lock: their operations are atomic and re-entrant.
         self._slots: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -110,7 +110,8 @@ class Pool:
                     # The agent was restarted. The views of the old arena keep its mapping themselves.
                     writable = Arena(connection.arena_fd, welcome.arena_bytes, writable=True)
                     readable = Arena(connection.arena_fd, welcome.arena_bytes, writable=False)
-                    arenas = (writable, readable)
+                    pinned = Arena(connection.arena_fd, welcome.arena_bytes, writable=True)
+                    arenas = Mappings(writable, readable, pinned)
                     self._arenas = {start: arenas}
                     self.arena_bytes = welcome.arena_bytes
                 connection.arenas = arenas
@@ -126,7 +127,7 @@ class Pool:
         finally:
             os.close(connection.arena_fd)
 
-    def _close_dead(self) -> list[tuple[Arena, Arena]]:
+    def _close_dead(self) -> list[Mappings]:
         """Close each idle connection whose agent has ended, since each keeps an arena mapped. Returns these arenas."""
         dead = []
         for _ in range(len(self._idle)):

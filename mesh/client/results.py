@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +29,6 @@ class Lookup:
     """The same, with the chunks that can be fetched from peers in time, if that is worth it. A get may give fewer."""
     there: Sequence[bool] = ()
     """With `each`: for every chunk of the chain, whether this node or a peer has it, whatever it costs to fetch."""
+    fetch_s: Sequence[float] = field(default=(), compare=False)
+    """With `each`: for every chunk, the seconds that it adds to a fetch. 0: it is here, or its peer's bandwidth was not
+    measured yet. Infinite: no node has it."""

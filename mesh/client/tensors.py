@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from kvmesh.client import cuda
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.keys.parts import Part
 from kvmesh.store.arena import Arena
@@ -87,11 +88,10 @@ def check(space: Namespace, value: Value) -> None:
             raise TensorError(f"tensor {name!r} has dtype {tensor.dtype}; its namespace says torch.{spec.dtype}")
 
 
-def on_gpu(value: Value) -> bool:
-    """Whether a value of a put has tensors in a GPU's memory. For a function this is unknown, and counts as no."""
-    if isinstance(value, torch.Tensor):
-        return value.is_cuda
-    return isinstance(value, Mapping) and any(tensor.is_cuda for tensor in value.values())
+def gpus_of(value: Value) -> set[torch.device]:
+    """The GPUs on which a value of a put has tensors. For a function this is unknown, and counts as none."""
+    given = value.values() if isinstance(value, Mapping) else (value,)
+    return {tensor.device for tensor in given if isinstance(tensor, torch.Tensor) and tensor.is_cuda}
 
 
 def write(into: Views, value: Value) -> None:
@@ -101,6 +101,13 @@ def write(into: Views, value: Value) -> None:
     elif isinstance(into, dict):
         assert isinstance(value, Mapping)
         for name, target in into.items():
-            target.copy_(value[name])
+            _copy(value[name], target)
     else:
-        into.copy_(next(iter(value.values())) if isinstance(value, Mapping) else value)
+        _copy(next(iter(value.values())) if isinstance(value, Mapping) else value, into)
+
+
+def _copy(source: torch.Tensor, into: torch.Tensor) -> None:
+    if source.is_cuda:
+        cuda.copy_to_chunk(source, into)
+    else:
+        into.copy_(source)

@@ -13,6 +13,7 @@ loop.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
@@ -128,11 +129,18 @@ class Fetcher:
         flights = self.fetch(None, missing, request).values()
         return sum(not flight.is_done for flight in flights)  # one that is done already was refused
 
-    def estimate(self, keys: Sequence[bytes], request: FetchRequest) -> Estimate:
-        """What a get of `keys` would give now. Leases and fetches nothing."""
+    def estimate(self, keys: Sequence[bytes], request: FetchRequest, node: str = "") -> Estimate:
+        """What a get of `keys` would give now. Leases and fetches nothing.
+
+        `node`: the get is made at that other node. It is taken to fetch what it lacks as fast as this one would.
+        """
         get, stored = self._store.get, _stored(keys, request)
-        missing = [index for index, key in enumerate(keys) if not (get(key) or get(stored[index]))]
-        asked = [index for index in missing if stored[index] not in self.flights]
+        missing = asked = [index for index, key in enumerate(keys) if not (get(key) or get(stored[index]))]
+        if node:
+            there, absent = self._surveyor.held_by(node, keys), set(missing)
+            missing = [index for index in range(len(keys)) if not there[index]]
+            asked = [index for index in missing if index in absent]
+        asked = [index for index in asked if stored[index] not in self.flights]
         fresh = [keys[index] for index in asked]
         stretches: list[Stretch] = []
         count, rtt_s, now = 0, 0.0, self._clock()
@@ -163,9 +171,22 @@ class Fetcher:
         """Whether it begins no further fetch for now."""
         return len(self._fetches) >= FETCHES_MAX
 
-    def held(self, keys: Sequence[bytes]) -> list[bool]:
-        """For each of `keys`, whether some reachable node has it."""
-        return self._surveyor.held(keys)
+    def fetch_times(
+        self, keys: Sequence[bytes], missing: Sequence[int], request: FetchRequest, node: str = ""
+    ) -> list[float]:
+        """For each of `keys`, the seconds that it adds to a fetch; infinite if no reachable node has it. `missing` and
+        `node`: as in `estimate`."""
+        times, stored, now = [0.0] * len(keys), _stored(keys, request), self._clock()
+        sent_s = fetch_s(request.size_bytes, self._surveyor.bytes_per_s(node, now), 0.0) if node else 0.0
+        remote = []
+        for index in missing:
+            if self._store.get(keys[index]) or self._store.get(stored[index]) or stored[index] in self.flights:
+                times[index] = sent_s
+            else:
+                remote.append(index)
+        for index, rate in zip(remote, self._surveyor.rates([keys[index] for index in remote], now), strict=True):
+            times[index] = math.inf if rate == 0 else fetch_s(request.size_bytes, rate, 0.0)
+        return times
 
     def stats(self) -> dict[str, Any]:
         """Counters since the start, and the measured rates of the paths to peers."""

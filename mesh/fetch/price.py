@@ -12,7 +12,7 @@ engine's prefill rate is unknown, fetching is not compared with computing. Pure 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 DEADLINE_OPTIMISM: Final = 2.0
@@ -86,4 +86,22 @@ def chunks_worth_fetching(
             best, best_saved_s = count, saved_s
         if fits < stretch.chunks:
             break
+    return best
+
+
+def chunks_worth_loading(
+    costs_s: Sequence[float], chunk_tokens: int, prefill_tokens_per_s: float | None, deadline_s: float
+) -> int:
+    """The same for a prefix that needs chunks of several namespaces, as with tensor parallelism or hybrid models.
+
+    ``costs_s[n - 1]``: how long it takes to fetch everything that a prefix of n chunks needs; infinite if some of it is
+    missing.
+    """
+    best, best_saved_s = 0, 0.0
+    for count, cost_s in enumerate(costs_s, 1):
+        saved_s = float(count)
+        if prefill_tokens_per_s is not None:
+            saved_s = PRICE_SHARE * prefill_s(count * chunk_tokens, prefill_tokens_per_s) - cost_s
+        if saved_s > best_saved_s and cost_s <= DEADLINE_OPTIMISM * deadline_s:
+            best, best_saved_s = count, saved_s
     return best

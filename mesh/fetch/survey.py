@@ -102,16 +102,34 @@ class Surveyor:
             at = edge
         return Survey(at, holders, stretches, min(holder.rtt_s for holder in holders if holder.has(0)))
 
-    def held(self, keys: Sequence[bytes]) -> list[bool]:
-        """For each of `keys`, whether some reachable node has it."""
-        found: list[bool] = []
+    def rates(self, keys: Sequence[bytes], now: float) -> list[float | None]:
+        """For each of `keys`, the bandwidth of its reachable holders together: 0 without any, None if it is unknown."""
+        found: list[float | None] = []
         left_out = {self._node}
         while len(found) < len(keys):
             runs = self._map.runs(keys, len(found), exclude=left_out)
             left_out.update(run.node for run in runs if self._reach(run.node) is None)
-            longest = max((run.run_chunks for run in runs if run.node not in left_out), default=0)
-            found += [True] * longest or [False]
+            held = [(run.run_chunks, holder.bytes_per_s) for run in runs if (holder := self._holder(run, now))]
+            known = [rate for _, rate in held if rate is not None]
+            rate = sum(sorted(known)[-PLAN_HOLDERS_MAX:]) if len(known) == len(held) else None
+            found += [rate] * min((chunks for chunks, _ in held), default=1)
         return found
+
+    def held_by(self, node: str, keys: Sequence[bytes]) -> list[bool]:
+        """For each of `keys`, whether this node has it."""
+        found: list[bool] = []
+        others: set[str] = set()
+        while len(found) < len(keys):
+            runs = self._map.runs(keys, len(found), exclude=others)
+            others.update(run.node for run in runs if run.node != node)
+            chunks = next((run.run_chunks for run in runs if run.node == node), 0)
+            found += [True] * chunks or [False]
+        return found
+
+    def bytes_per_s(self, node: str, now: float) -> float | None:
+        """The measured bandwidth from a node's memory."""
+        holder = self._holder(Run(node, 0, "ram", 0), now)
+        return None if holder is None else holder.bytes_per_s
 
     def _holder(self, run: Run, now: float) -> Holder | None:
         """The node of a run, with the measured rates of the path to it; None if it cannot be reached."""

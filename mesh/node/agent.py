@@ -86,6 +86,7 @@ class Agent:
         self._unwritten: list[tuple[Chunk, bool]] = []
         """Chunks that are not in the journal yet, and whether they were admitted or evicted."""
         self._described: set[bytes] = set()
+        self._gpu_fallbacks: dict[int, str] = {}
         self.store = Store(
             arena.size_bytes,
             on_admit=functools.partial(self._add_change, admitted=True),
@@ -117,6 +118,10 @@ class Agent:
             "inspection": dict(self.inspector.counts),
             "fetch": self.fetcher.stats(),
             "engine_events": self.engine_events.stats(),
+            "gpu": {
+                "fallback_engines": len(self._gpu_fallbacks),
+                "fallbacks": [{"pid": pid, "error": error} for pid, error in self._gpu_fallbacks.items()],
+            },
             "gets": self.node.answers.usage.stats(),
             **({} if self.disk is None else {"disk": self.disk.stats()}),
         }
@@ -184,6 +189,7 @@ class Agent:
             held=self.held,
             on_space=self._describe,
             disk=self.disk,
+            gpu_fallbacks=self._gpu_fallbacks,
         )
         self.listener = Listener(self.settings.socket, context, self.settings.socket_group)
         stack.push_async_callback(self.listener.close)

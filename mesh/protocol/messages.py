@@ -42,6 +42,7 @@ AGENT_FRAME_BYTES_MAX: Final = 4 * MIB
 
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
+ERROR_CHARS_MAX: Final = 500
 KEEP_S_MAX: Final = 366 * 86_400.0
 SERVED_MODELS_MAX: Final = 64
 """Models and adapters that one engine reports."""
@@ -96,6 +97,19 @@ class AbandonRequest(Message, frozen=True, tag="abandon"):
     """Return reservations. No reply."""
 
     keys: bytes
+
+
+class ScratchRequest(Message, frozen=True, tag="scratch"):
+    """Reserve an extent that can never be committed, in place of this connection's last one; answered by
+    `ReserveReply`. With 0 bytes it only returns the last one, and has no reply."""
+
+    size_bytes: Count
+
+
+class FallbackReport(Message, frozen=True, tag="fallback"):
+    """The client's process copies to and from its GPU as pageable, because of this error. No reply."""
+
+    error: Annotated[str, msgspec.Meta(max_length=ERROR_CHARS_MAX)]
 
 
 class GetRequest(Message, frozen=True, tag="get"):
@@ -169,6 +183,8 @@ class LookupRequest(Message, frozen=True, tag="lookup"):
     """The client will get no more than this gives, so the missing chunks count as missed."""
     each: bool = False
     """Reply for each chunk separately, too."""
+    node: str = ""
+    """The node that will get the chunks, if it is another one."""
 
 
 class PinRequest(Message, frozen=True, tag="pin"):
@@ -248,8 +264,8 @@ class LookupReply(Message, frozen=True, tag="found"):
 
     local: int
     chunks: int
-    there: list[bool] = []
-    """For each chunk, whether any node has it. Only if the request says `each`."""
+    fetch_s: list[float] = []
+    """For each chunk, what it adds to a fetch; infinite if no node has it. Only if the request says `each`."""
 
 
 class GetProgress(Message, frozen=True, tag="progress"):
@@ -295,6 +311,8 @@ Request = (
     | ReserveRequest
     | CommitRequest
     | AbandonRequest
+    | ScratchRequest
+    | FallbackReport
     | GetRequest
     | WatchRequest
     | StopGetRequest

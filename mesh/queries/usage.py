@@ -109,20 +109,19 @@ class Usage:
         self._counts: Counter[str] = Counter()
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
-        self._rate: float | None = None
-        """The prefill rate that an engine reported last."""
         self._last: deque[GetRecord] = deque(maxlen=GETS_REMEMBERED_MAX)
         self._prefixes: dict[bytes, Prefix] = {}
 
-    def count_get(self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, shards: int) -> None:
-        """A get has ended. `shards`: how many processes of the engine share the prompt."""
+    def count_get(
+        self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, shards: int, rate: float | None
+    ) -> None:
+        """A get has ended. `shards`: how many processes of the engine share the prompt. `rate`: its prefill rate."""
         self._last.append(get)
         counts, found = self._counts, get.found
         counts["gets"] += 1
         counts["local_chunks"] += found - get.fetched
         counts["fetched_chunks"] += get.fetched
         self._miss(get.misses)
-        self._rate = rate = wanted.prefill_tokens_per_s or self._rate
         if not found:
             return
         share = wanted.size_bytes / wanted.chunk_bytes / shards

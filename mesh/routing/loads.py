@@ -103,10 +103,14 @@ class EngineLoads:
     def load(self, now: float, paths: Mapping[str, float]) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
         queues = [tokens for tokens, at in self._queues.values() if now - at < QUEUE_KEPT_S]
-        rates = [rate for rate, at in self._rates.values() if now - at < RATE_KEPT_S]
-        queue, rate = fmean(queues) if queues else None, fmean(rates) if rates else None
+        queue, rate = fmean(queues) if queues else None, self.rate(now)
         told = {url: None for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S}
         return NodeLoad(queue, rate, dict(paths), self.serves(now), tuple(dict.fromkeys(self.urls) | told))
+
+    def rate(self, now: float) -> float | None:
+        """The mean prefill rate of the engines; None if none has reported one."""
+        rates = [rate for rate, at in self._rates.values() if now - at < RATE_KEPT_S]
+        return sum(rates) / len(rates) if rates else None
 
     def serves(self, now: float) -> dict[str, str]:
         """The namespaces of all models, as JSON, by the models' names in requests."""

@@ -84,6 +84,8 @@ class AgentContext:
     disk: DiskTier | None = None
     connections: Counter[int] = field(default_factory=Counter)
     """By the client's process."""
+    gpu_fallbacks: dict[int, str] = field(default_factory=dict)
+    """By the client's process: why it copies to and from its GPU as pageable."""
     numbers: Iterator[int] = field(default_factory=itertools.count)
     """For the next sessions."""
 
@@ -124,10 +126,12 @@ class Session(asyncio.Protocol):
             pending.cancel()
         self._context.leases.end_session(self._number)
         self._context.store.drop_owner(self)
+        self._scratch(0)
         if self._welcomed:
             self._context.connections[self._engine] -= 1
             if not self._context.connections[self._engine]:
                 del self._context.connections[self._engine]
+                self._context.gpu_fallbacks.pop(self._engine, None)
                 self._context.answers.engines.ended(self._engine)
         self._on_gone(self)
 
@@ -247,6 +251,12 @@ class Session(asyncio.Protocol):
                 for key in protocol.unpack_keys(request.keys):
                     store.abandon(self, key)
                 return None
+            case protocol.ScratchRequest():
+                offset = self._scratch(request.size_bytes)
+                return None if offset is None else protocol.ReserveReply(request.id, [offset])
+            case protocol.FallbackReport():
+                self._context.gpu_fallbacks[self._engine] = request.error
+                return None
             case protocol.OpenSpaceRequest():
                 return protocol.OpenSpaceReply(request.id, self._open_space(request))
             case protocol.PrefetchRequest():
@@ -324,6 +334,15 @@ class Session(asyncio.Protocol):
         store.touch(keys)
         return stored
 
+    def _scratch(self, size_bytes: int) -> int | None:
+        """See `ScratchRequest`. The extent has an owner of its own, for which no request commits."""
+        store, owner = self._context.store, (self, "scratch")
+        store.drop_owner(owner)
+        if not size_bytes:
+            return None
+        store.add_owner(owner)
+        return store.reserve(owner, b"scratch", b"", size_bytes, speculative=True)
+
     def _prefetch(self, request: protocol.PrefetchRequest) -> int:
         space = self._space(request.space_id)
         wanted = self._fetch_request(request, space, time.monotonic())
@@ -334,7 +353,8 @@ class Session(asyncio.Protocol):
         keys = chain_of(request.keys)
         now = time.monotonic()
         wanted = self._fetch_request(request, space, now, slice_of(space, request.part))
-        found = self._context.fetcher.estimate(keys, wanted)
+        node = "" if request.node == self._context.node else request.node
+        found = self._context.fetcher.estimate(keys, wanted, node)
         if request.decides:
             self._context.held.got(keys)
             if self._context.disk is not None:
@@ -356,19 +376,11 @@ class Session(asyncio.Protocol):
             )
             self._context.answers.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
-        if (disk := self._context.disk) is not None:  # it has chunks, too, which are not in memory
+        if not node and (disk := self._context.disk) is not None:  # it has chunks, too, which are not in memory
             while local < len(keys) and (self._context.store.get(keys[local]) or disk.get(keys[local])):
                 local += 1
-        there = self._there(keys, found.missing) if request.each else []
-        return protocol.LookupReply(request.id, local, found.chunks, there)
-
-    def _there(self, keys: Sequence[bytes], missing: Sequence[int]) -> list[bool]:
-        """For each of `keys`, whether this node or a reachable one has it. `missing`: the indexes of those that are not
-        here."""
-        there = [True] * len(keys)
-        for index, held in zip(missing, self._context.fetcher.held([keys[index] for index in missing]), strict=True):
-            there[index] = held
-        return there
+        fetch_s = self._context.fetcher.fetch_times(keys, found.missing, wanted, node) if request.each else []
+        return protocol.LookupReply(request.id, local, found.chunks, fetch_s)
 
     def _fetch_request(
         self,
@@ -475,7 +487,9 @@ class Session(asyncio.Protocol):
             misses,
             space.chunk_tokens,
         )
-        self._context.answers.usage.count_get(got, keys, wanted, space.shard[1])
+        answers = self._context.answers
+        rate = wanted.prefill_tokens_per_s or answers.engines.rate(began_s)
+        answers.usage.count_get(got, keys, wanted, space.shard[1], rate)
         if self._context.disk is not None:
             self._context.disk.asked(keys)
             self._context.disk.touch(keys[:found])

@@ -50,6 +50,7 @@ METRICS: Final = (
            "written read corrupt errors lost"),
     MetricSpec("leases_expired_total", "Leases that nobody renewed", "leases.expired"),
     MetricSpec("clients", "Connections of engines and commands", "clients"),
+    MetricSpec("gpu_fallback_engines", "Engines that fell back to pageable GPU copies", "gpu.fallback_engines"),
     MetricSpec("received_bytes_total", "Bytes of chunks from other nodes", "transport.bytes_read"),
     MetricSpec("sent_bytes_total", "Bytes of chunks to other nodes", "transport.bytes_served"),
     MetricSpec("reads_total", "Reads from other nodes", "fetch.reads"),

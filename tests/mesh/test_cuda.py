@@ -1,154 +1,310 @@
-"""Registering arenas with CUDA, against a stand-in for its runtime: there is no GPU here."""
+"""Copies between a real agent's arena and a simulated GPU with CUDA's rules (`tests.support.cuda_runtime`):
+registration, the self-test, and the fallback."""
 
 from __future__ import annotations
 
-import ctypes
 import gc
-import logging
 import threading
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+import time
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import kvmesh
-from kvmesh.client import cuda as pinning
-from kvmesh.client import tensors
-from kvmesh.store.arena import Arena
-from tests.support.agents import LocalAgents
+from kvmesh.cli.doctor import checks
+from kvmesh.client import cuda, registration
+from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.vllm.messages import StepPlan
+from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.keys.namespace import TensorSpec
+from kvmesh.web.metrics import exposition_text
+from tests.support import late_gpu
+from tests.support.cuda_runtime import FAULTS
+from tests.support.late_gpu import GpuTensor
+from tests.support.waiting import wait_until
 
-STEP = pinning.STEP_BYTES
-SPACE = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=1, kv_heads=1, head_dim=16, chunk_tokens=16)
+MIB = 1 << 20
+STEP = 64 * 1024
+COPY_FAULTS = [fault for fault in FAULTS if fault not in ("events do not wait", "kernels over all layers raise")]
+"""Those that a path without events and kernels meets."""
 
 
-@dataclass
-class Cudart:
-    """As much of CUDA's runtime as is used."""
-
-    codes: list[int] = field(default_factory=list)
-    """What the next calls return; after them 0."""
-    registered: dict[int, tuple[int, int]] = field(default_factory=dict)
-    devices: set[tuple[str, int]] = field(default_factory=set)
-    """Which threads have chosen which GPU."""
-    goes_on: threading.Event = field(default_factory=threading.Event)
-    """While this is not set, calls hang."""
-
-    def cudaHostRegister(self, address: int, size_bytes: int, flags: int) -> int:  # noqa: N802 - CUDA's name
-        assert self.goes_on.wait(20)
-        code = self.codes.pop(0) if self.codes else 0
-        if not code:
-            assert address not in self.registered
-            self.registered[address] = (size_bytes, flags)
-        return code
-
-    def cudaHostUnregister(self, address: int) -> int:  # noqa: N802 - CUDA's name
-        del self.registered[address]
-        return 0
+@pytest.fixture(autouse=True)
+def runtime(monkeypatch):
+    made = late_gpu.install(monkeypatch, gpus=4)
+    torch.cuda.set_device(3)
+    yield made
+    assert not made.violations
+    assert not made.threads_on_gpu_0
 
 
 @pytest.fixture
-def cudart(monkeypatch: pytest.MonkeyPatch) -> Cudart:
-    runtime = Cudart()
-    runtime.goes_on.set()
-    monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
-    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
-    monkeypatch.setattr(
-        torch.cuda, "set_device", lambda device: runtime.devices.add((threading.current_thread().name, device))
-    )
-    return runtime
+def mesh(agents, monkeypatch):
+    """Of an agent whose arena has 32 registrations."""
+    monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
+    agents.start("a", memory=2 * MIB)
+    return agents.mesh("a")
 
 
-@pytest.fixture
-def mappings() -> Iterator[tuple[Arena, Arena]]:
-    """An arena as a client maps it: writable, and read-only."""
-    arena = Arena.create(4 * STEP)
-    readable = Arena(arena.fileno(), arena.size_bytes, writable=False)
-    yield arena, readable
-    readable.close()
-    arena.close()
+def space_of(*shape, dtype="uint8"):
+    return kvmesh.Namespace(
+        model="m", revision="r", dtype=dtype, layers=1, kv_heads=1, head_dim=1, chunk_tokens=1,
+        tensors={"pages": TensorSpec(dtype, shape)},
+    )  # fmt: skip
 
 
-@pytest.mark.parametrize(("writable", "flags"), [(True, 1), (False, 9)])
-def test_an_arena_is_registered_once_and_until_its_end(cudart: Cudart, writable: bool, flags: int) -> None:
-    arena = Arena.create(8192)
-    assert pinning.register_arena(arena, writable=writable)
-    assert pinning.register_arena(arena, writable=writable)
-    assert cudart.registered == {arena.address: (8192, flags)}
-    assert cudart.devices == {("kvmesh-pins", 3)}, "a new thread would take memory on GPU 0"
-    arena.close()
-    del arena
-    gc.collect()
-    assert cudart.registered == {}
+def random_bytes(*shape):
+    return torch.randint(0, 256, shape, dtype=torch.uint8)
 
 
-def test_a_refusal_is_told_once_and_costs_nothing_else(
-    cudart: Cudart, mappings: tuple[Arena, Arena], caplog: pytest.LogCaptureFixture
-) -> None:
-    cudart.codes = [0, 0, 2]
-    with caplog.at_level(logging.WARNING):
-        assert not pinning.register_arena(mappings[0], writable=True)
-        assert not pinning.register_arena(mappings[0], writable=True)
-    assert caplog.text.count("cannot register the arena (error 2)") == 1
-    assert cudart.registered == {}, "what was registered before the refusal"
+def round_trip(mesh, number=0):
+    """Put chunks from a GPU that begin and end within registrations, and copy them back as `MeshModel` does."""
+    space = space_of(3, 10_000, dtype="float32")
+    contents = {key: torch.rand(10_000, 3).T for key in space.chain([number, 1, 2])}
+    assert mesh.put(space, {key: GpuTensor(one, 3) for key, one in contents.items()}).stored == 3
+    with mesh.get(space, list(contents)) as hit:
+        for view, content in zip(hit, contents.values(), strict=True):
+            assert torch.equal(view, content)
+            assert torch.equal(cuda.copy_to_gpu(view, torch.device("cuda", 3)).cpu(), content)
+        del view
 
 
-def test_a_thread_that_cannot_start_costs_speed_alone(
-    cudart: Cudart, mappings: tuple[Arena, Arena], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    def fail(_: threading.Thread) -> None:
+def cache_of(layers, heads, blocks=17, size=512):
+    whole = random_bytes(layers, blocks, heads, 16, size)
+    return whole, PagedCache(list(GpuTensor(whole, 3)), blocks, chunk_blocks=blocks // 2)
+
+
+# --- CUDA's rules ----------------------------------------------------------------------------------------------------
+def test_the_simulated_gpu_refuses_a_copy_that_spans_two_registrations(runtime):
+    host = torch.zeros(8192, dtype=torch.uint8)
+    assert not runtime.cudaHostRegister(host.data_ptr(), 4096, 1)
+    assert not runtime.cudaHostRegister(host.data_ptr() + 4096, 4096, 1)
+    host[:4096].copy_(GpuTensor(torch.ones(4096, dtype=torch.uint8)))
+    with pytest.raises(RuntimeError, match="invalid argument"):
+        host[1:4097].copy_(GpuTensor(torch.ones(4096, dtype=torch.uint8)))
+
+
+@pytest.mark.slow  # chunks of their real sizes
+@pytest.mark.parametrize(("layers", "heads"), [(32, 8), (80, 1)], ids=["8B", "70B at TP 8"])
+def test_chunks_larger_than_a_registration_are_copied_pinned(agents, runtime, layers, heads):
+    agents.start("a", memory=64 * MIB)
+    mesh = agents.mesh("a")
+    whole, cache = cache_of(layers, heads, blocks=33)
+    before = whole.clone()
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert torch.equal(whole, before), "the self-test touches no block"
+    assert len(runtime.registered) == 8
+    runtime.pinned_copies = 0
+    space = space_of(heads, layers, 16, cache.head_bytes)
+    chain = space.chain([1])
+    mesh.put(space, {chain[0]: lambda view: cache.read([range(1, 17)], view)})
+    with mesh.get(space, chain) as hit:
+        cache.write(hit[0], (0, heads), 0, [range(17, 33)])
+    assert torch.equal(whole[:, 17:], before[:, 1:17])
+    assert runtime.pinned_copies == 2 * -(-space.chunk_bytes // (8 * MIB))
+    assert not cuda.fallback_error()
+
+
+def test_a_put_from_a_gpu_registers_the_arena_and_one_from_memory_does_not(mesh, runtime):
+    space = space_of(8)
+    mesh.put(space, {space.chain([1])[0]: random_bytes(8)})
+    assert not runtime.registered
+    round_trip(mesh)
+    assert len(runtime.registered) == 32
+    assert not cuda.fallback_error()
+    runtime.pinned_copies = 0
+    round_trip(mesh, 1)
+    assert runtime.pinned_copies >= 12, "each of six copies is cut"
+
+
+@pytest.mark.parametrize("views_are_pinned", [False, True])
+def test_callers_copy_their_views_as_they_like(mesh, runtime, views_are_pinned):
+    """They do not know where registrations end."""
+    round_trip(mesh)
+    assert not views_are_pinned or mesh.pin_memory()
+    space, content = space_of(3 * STEP), random_bytes(3 * STEP)
+    runtime.pinned_copies = 0
+    mesh.put(space, {space.chain([1])[0]: lambda view: view.copy_(GpuTensor(content, 3))})
+    with mesh.get(space, space.chain([1])) as hit:
+        assert torch.equal(GpuTensor(torch.empty_like(content), 3).copy_(hit[0]).cpu(), content)
+    assert runtime.pinned_copies == 2 * views_are_pinned
+
+
+def test_a_gpu_without_read_only_registrations_is_no_error_of_the_next_kernel(mesh, runtime, caplog):
+    runtime.has_read_only = False
+    assert not mesh.pin_memory()
+    assert "operation not supported (801)" in caplog.text
+    round_trip(mesh)
+    assert not cuda.fallback_error()
+
+
+def test_copies_are_pageable_until_the_arena_is_registered(mesh, runtime):
+    whole, cache = cache_of(4, 2, blocks=5, size=1024)
+    runtime.goes_on.clear()
+    mesh.start_pinning(cache.gpu)
+    space = space_of(2, 4, 2, cache.head_bytes)
+    try:
+        mesh.put(space, {space.chain([1])[0]: lambda view: cache.read([[1, 2]], view)})
+        with mesh.get(space, space.chain([1])) as hit:
+            cache.write(hit[0], (0, 2), 0, [[3, 4]])
+        assert torch.equal(whole[:, 3:], whole[:, 1:3])
+        assert not cache.gpu.has_passed()
+    finally:
+        runtime.goes_on.set()
+    wait_until(cache.gpu.has_passed, 10, "the self-test has passed")
+
+
+def test_a_worker_registers_after_graph_capture_and_unregisters_on_its_own_gpu(agents, runtime, monkeypatch):
+    monkeypatch.setattr("kvmesh.client.watch.WATCH_INTERVAL_S", 0.01)
+    agents.start("a")
+    _, cache = cache_of(2, 1, blocks=4)
+    runtime.is_capturing = True
+    worker = MeshConnectorWorker(AgentLink(connect_to(agents.directory / "a.sock")), {0: cache}, 0)
+    try:
+        wait_until(lambda: (report := worker.take_report()) and report.nodes == {0: "a"}, 10, "it has connected")
+        assert not any(thread.name == "kvmesh-pins" for thread in threading.enumerate())
+        runtime.is_capturing = False
+        worker.start_kv_transfers(StepPlan(1, 0))
+        wait_until(cache.gpu.has_passed, 10, "the self-test has passed")
+        assert len(runtime.registered) == 2
+        agents.stop("a")
+        wait_until(lambda: gc.collect() >= 0 and not runtime.registered, 10, "the arena is unregistered")
+    finally:
+        worker.close()
+
+
+def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
+    round_trip(mesh)
+    agents.stop("a")
+    agents.start("a", memory=2 * MIB)
+    runtime.faults.add("pinned downloads flip a byte")
+    round_trip(mesh)
+    assert "after a copy from the GPU" in cuda.fallback_error()
+
+
+# --- the self-test and the fallback ----------------------------------------------------------------------------------
+@pytest.mark.parametrize("fault", COPY_FAULTS)
+def test_a_broken_gpu_costs_speed_alone_and_is_reported(mesh, agents, runtime, caplog, fault):
+    runtime.faults.add(fault)
+    round_trip(mesh)
+    round_trip(mesh, 1)
+    assert caplog.text.count("GPU 3 falls back to pageable copies") == 1
+    stats = mesh.stats()
+    assert stats["store"]["chunks"] == stats["store"]["admitted"] == 6, "the self-test publishes nothing"
+    assert stats["store"]["reserved_chunks"] == 0
+    assert b"kvmesh_gpu_fallback_engines 1.0" in exposition_text(stats, {}, "")[0]
+    [finding] = checks.check_running(agents.directory / "a.sock", kvmesh.connect)
+    assert (finding.name, finding.status) == ("gpu copies", "warning")
+    if fault.startswith("registering"):
+        assert finding.what.endswith("GPU 3: cudaHostRegister: out of memory (2)")
+        assert not runtime.registered
+    mesh.close()
+    agents.wait_for(lambda: not agents.entered["a"].stats()["gpu"]["fallback_engines"])
+
+
+@pytest.mark.parametrize("size", [4096, STEP, STEP + 4096, 5 * STEP])
+@pytest.mark.parametrize("taken", [0, 4096, STEP - 4096, STEP])
+def test_the_self_test_crosses_a_registration_wherever_its_extent_is(mesh, runtime, size, taken):
+    if taken:
+        mesh.put(space_of(taken), {space_of(taken).chain([1])[0]: random_bytes(taken)})
+    runtime.faults.add("copies that begin a registration are lost")
+    path = cuda.CopyPath(torch.device("cuda", 3), size)
+    mesh.start_pinning(path, wait=True)
+    assert "wrong bytes" in path.error
+
+
+@pytest.mark.parametrize("fault", ["", *COPY_FAULTS])
+def test_mesh_model_saves_and_loads_whatever_the_gpu_does(mesh, runtime, fault):
+    from transformers.cache_utils import DynamicLayer
+
+    from kvmesh.engines.transformers.batch import Row
+    from kvmesh.engines.transformers.cache import LoadResult, PrefixLoader, chain_of, publish
+
+    runtime.faults.add(fault)
+    gpu, link = torch.device("cuda", 3), AgentLink(lambda: mesh)
+    space = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=1, kv_heads=2, head_dim=48)
+    geometry = SimpleNamespace(layers=1, kv_heads=2, head_dim=48, dtype=torch.float32, device=gpu)
+    identity = SimpleNamespace(space=space, geometry=geometry, states=None, update_if_weights_changed=lambda: False)
+    for first in (0, 1):  # the first request starts the self-test
+        content, layer = torch.rand(2, 1, 2, 512, 48), DynamicLayer()
+        layer.keys, layer.values = GpuTensor(content, 3)
+        row = Row(padding=0, tokens=torch.arange(first, first + 513))
+        cache = SimpleNamespace(layers=[layer], get_seq_length=lambda: 512)
+        assert publish(link, identity, space, [row], cache, LoadResult()) == 512
+        wait_until(lambda: cuda.default_path(gpu).has_passed() or mesh.stats()["gpu"]["fallbacks"], 10, "it is tested")
+        chains = [chain_of(space, row.tokens)]
+        loader = PrefixLoader(space, geometry, [row], chains, deadline_s=5, prefill_tokens_per_s=None)
+        loader.load(link)
+        assert torch.equal(loader._allocated().cpu()[0], content)
+    assert bool(cuda.fallback_error()) == bool(fault)
+    assert fault or runtime.pinned_copies >= 16
+
+
+def test_a_copy_that_raises_later_is_done_again(mesh, runtime, caplog):
+    round_trip(mesh)
+    runtime.faults.add("pinned copies raise")
+    round_trip(mesh, 1)
+    assert caplog.text.count("Cause: CUDA error: invalid argument") == 1
+    assert mesh.stats()["gpu"]["fallbacks"][0]["error"] == "GPU 3: CUDA error: invalid argument"
+
+
+@pytest.mark.parametrize("fault", ["pinned copies raise", "kernels over all layers raise"])
+@pytest.mark.parametrize("breaks_at", ["save", "load"])
+def test_a_copy_of_blocks_that_raises_later_is_done_again(mesh, runtime, fault, breaks_at):
+    whole, cache = cache_of(4, 2, blocks=5, size=1024)
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert cache.gpu.has_passed()
+    space = space_of(2, 4, 2, cache.head_bytes)
+    runtime.faults |= {fault} if breaks_at == "save" else set()
+    mesh.put(space, {space.chain([1])[0]: lambda view: cache.read([[1, 2]], view)})
+    runtime.faults.add(fault)
+    with mesh.get(space, space.chain([1])) as hit:
+        cache.write(hit[0], (0, 2), 0, [[3, 4]])
+    assert torch.equal(whole[:, 3:], whole[:, 1:3])
+    assert cache.gpu.error.startswith("CUDA error")
+
+
+def test_a_self_test_without_room_or_during_sleep_is_tried_again(mesh, runtime, monkeypatch):
+    monkeypatch.setattr(cuda, "SELF_TEST_RETRY_S", 0.0)
+    _, cache = cache_of(4, 2, blocks=5, size=1024)
+    space = space_of(2 * MIB)
+    mesh.put(space, {space.chain([1])[0]: lambda _: None}, pin=True)
+    mesh.start_pinning(cache.gpu, wait=True)
+    mesh.delete(space.chain([1]))
+    cache.sleep()
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert (cache.gpu.has_passed(), cache.gpu.error) == (False, "")
+    cache.wake()
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert cache.gpu.has_passed()
+
+
+def test_a_client_that_ends_in_its_self_test_returns_the_extent(mesh, agents):
+    with mesh._connection() as connection:
+        connection.call(kvmesh.protocol.messages.ScratchRequest(5, STEP), timeout_s=5)
+    other = agents.mesh("a")
+    assert other.stats()["store"]["used_bytes"] == STEP
+    mesh.close()
+    wait_until(lambda: other.stats()["store"]["used_bytes"] == 0, 10, "the extent is free")
+
+
+def test_a_thread_that_cannot_start_costs_speed_alone(mesh, runtime, monkeypatch):
+    def fail(*_):
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(threading.Thread, "start", fail)
-    assert not pinning.register_arena(mappings[0], writable=True)
-    assert not pinning.register_arena(mappings[0], writable=True), "and nobody waits for it"
-    assert "is not registered with CUDA (can't start new thread)" in caplog.text
+    monkeypatch.setattr(registration, "start_thread", fail)
+    round_trip(mesh)
+    assert not mesh.pin_memory()
+    assert not runtime.registered
 
 
-def view_of(arena: Arena, offset: int) -> torch.Tensor:
-    memory = (ctypes.c_char * 16).from_address(arena.address + offset)
-    return torch.frombuffer(memory, dtype=torch.uint8).view(2, 8)
-
-
-def test_an_engine_copies_from_the_registered_mapping_once_it_is_registered(
-    cudart: Cudart, mappings: tuple[Arena, Arena]
-) -> None:
-    writable, readable = mappings
-    writable.view(STEP - 8, 16)[:] = bytes(range(16))
-    view, into = view_of(readable, STEP - 8), view_of(writable, 64)
-    copies: list[torch.Tensor] = []
-    source = view.clone()
-    source.cpu = lambda: copies.append(source) or view  # type: ignore[method-assign, func-returns-value, assignment]
-    cudart.goes_on.clear()
-    pinning.start_registering(writable, readable)
-    assert pinning.registered(view) is view
-    pinning.copy_to_chunk(source, into)
-    assert len(copies) == 1, "CUDA refuses a copy into memory that is registered in part"
-    cudart.goes_on.set()
-    assert pinning.register_arena(writable, writable=True)
-    assert len(cudart.registered) == 4, "in steps"
-    assert pinning.registered(view).data_ptr() == writable.address + STEP - 8
-    assert torch.equal(pinning.registered(view), view)
-    pinning.copy_to_chunk(source, into)
-    assert len(copies) == 1
-    assert torch.equal(into, view)
-
-
-def test_a_put_from_a_gpu_registers_the_arena_and_one_from_memory_does_not(
-    agents: LocalAgents, cudart: Cudart, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    agents.start("a")
-    mesh = agents.mesh("a")
-    chain = SPACE.chain(list(range(32)))
-    mesh.put(SPACE, {chain[0]: torch.zeros(1, 2, 1, 16, 16)})
-    assert not cudart.registered
-    monkeypatch.setattr(tensors, "on_gpu", lambda _: True)
-    mesh.put(SPACE, {chain[1]: torch.zeros(1, 2, 1, 16, 16)})
-    assert {flags for _, flags in cudart.registered.values()} == {1}
-
-
-def test_an_engine_on_a_gpu_has_its_hits_arena_registered(agents: LocalAgents, cudart: Cudart) -> None:
-    agents.start("a")
-    mesh = agents.mesh("a")
-    assert mesh.pin_memory()
-    assert {flags for _, flags in cudart.registered.values()} == {1, 9}
+def test_registering_stops_when_the_process_exits(mesh, runtime, monkeypatch):
+    monkeypatch.setattr(registration, "_exiting", threading.Event())
+    register = runtime.cudaHostRegister
+    monkeypatch.setattr(runtime, "cudaHostRegister", lambda *place: time.sleep(0.01) or register(*place))
+    mesh.start_pinning()
+    registration._wait_for_threads()
+    assert not any(thread.name == "kvmesh-pins" for thread in threading.enumerate())
+    assert len(runtime.registered) < 32

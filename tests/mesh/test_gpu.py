@@ -17,6 +17,7 @@ import torch
 
 from kvmesh.client import cuda
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.vllm import scheduler as planning
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
@@ -24,6 +25,8 @@ from kvmesh.keys.namespace import Namespace, TensorSpec
 from tests.mesh import vllm_world
 from tests.mesh.vllm_shelf import Shelf
 from tests.support import late_gpu as gpu
+from tests.support.agents import LocalAgents
+from tests.support.cuda_runtime import FAULTS
 
 LAYERS, BLOCKS, HEADS, TOKENS, SIZE = 4, 16, 2, 4, 8
 
@@ -64,7 +67,7 @@ class Worker:
 
     def load(self, blocks: list[int]) -> None:
         part = LoadPart(1, [blocks], False, {0: (self.slice,)})
-        self.step(loads=[LoadJob("r", {0: part}, True, 2, 5.0, None)])
+        self.step(loads=[LoadJob("r", {0: part}, True, 2, 5.0)])
         wait_until(lambda: self.worker.take_finished_loads()[0])
 
     def values(self, blocks: list[int]) -> set[int]:
@@ -143,7 +146,7 @@ CASES = [save_and_load, save_while_a_drafter_still_writes, load_into_blocks_that
 @pytest.mark.parametrize("case", CASES)
 def test_copies_wait_for_the_model_and_the_model_for_copies(case: Callable[[Shelf], None], shelf: type[Shelf]) -> None:
     case(shelf())
-    assert gpu.threads_on_gpu_0 == {"MainThread"}, "vLLM chooses the device of its own thread"
+    assert gpu.runtime.threads_on_gpu_0 == {"MainThread"}, "vLLM chooses the device of its own thread"
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -155,17 +158,10 @@ def test_without_the_wait_for_the_model_these_fail(
         case(Shelf())
 
 
-def test_without_the_wait_for_a_load_its_chunk_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Way._wait", lambda _: None)
+def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Way._wait", lambda *_: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         save_and_load(Arena())
-
-
-def test_a_save_that_does_not_block_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Way._wait", lambda _: None)
-    monkeypatch.setattr(cuda, "copy_to_chunk", lambda source, into: into.copy_(source, non_blocking=True))
-    with pytest.raises(AssertionError, match=r"== \{7\}"):
-        save_and_load(Shelf())
 
 
 # --- its bytes -------------------------------------------------------------------------------------------------------
@@ -189,6 +185,24 @@ def test_a_gpu_gives_the_bytes_that_a_processor_gives(order: str, heads: int, si
     whole.copy_(again)
     on_gpu.write(expected[-1:], (heads - 1, heads), 1, [[1, 2]])
     assert torch.equal(whole, expected_cache)
+
+
+def test_evenly_spaced_layers_in_storages_of_their_own_take_one_kernel() -> None:
+    """As vLLM's extensible cache has them. What lies between the layers is not touched."""
+    memory = torch.randint(0, 255, (5, 2, 12, 2, 4, 8), dtype=torch.uint8)
+    layers = [torch.from_numpy(one[0].numpy()) for one in memory]
+    assert layers[0].untyped_storage().nbytes() == layers[0].nbytes
+    chunk, expected = (torch.zeros(2, 5, 2, 32, dtype=torch.uint8) for _ in range(2))
+    PagedCache(layers, 12).read([[1, 11]], expected)
+    cache = PagedCache([gpu.GpuTensor(layer) for layer in layers], 12, chunk_blocks=2)
+    after = memory.clone()
+    after[:, 0, [3, 4]] = after[:, 0, [1, 11]]
+    gpu.counts.clear()
+    cache.read([[1, 11]], chunk)
+    cache.write(chunk, (0, 2), 0, [[3, 4]])
+    assert gpu.counts["kernels"] == 2
+    assert torch.equal(chunk, expected)
+    assert torch.equal(memory, after)
 
 
 def test_layers_that_are_not_evenly_spaced_are_copied_one_by_one() -> None:
@@ -288,12 +302,18 @@ class LateEngine(vllm_world.Engine):
         super()._end(request)
 
 
-def run_engines(seed: int, *, drafter: bool, asynchronous: bool) -> tuple[list[str], int]:
+def run_engines(
+    seed: int, *, drafter: bool, asynchronous: bool, connect: Callable[[], Any] | None = None
+) -> tuple[list[str], int]:
     """Two engines with few blocks, so that requests are preempted. Returns the requests that read a wrong byte, and how
-    many tokens were loaded."""
+    many tokens were loaded. `connect` gives each engine a real mesh in place of a shelf."""
     rng, shelf = random.Random(seed), Shelf()
     how = {"blocks": 30, "budget": 40, "asynchronous": asynchronous, "drafter": drafter}
-    engines = [LateEngine(shelf, name=name, **how) for name in "ab"]
+    engines = [LateEngine(connect() if connect else shelf, name=name, **how) for name in "ab"]
+    for engine in engines if connect else ():
+        engine.step()
+        for mover in engine.movers:
+            engine.shelf.start_pinning(*(cache.gpu for cache in mover._caches.values()), wait=True)
     prompts = [[rng.randrange(50) for _ in range(40)] for _ in range(4)]
     loaded = 0
     try:
@@ -332,3 +352,34 @@ def test_no_request_reads_a_wrong_byte(drafter: bool, asynchronous: bool, rng: r
 def test_without_the_wait_for_the_model_a_drafter_reads_wrong_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     assert any(run_engines(seed, drafter=True, asynchronous=True)[0] for seed in range(4))
+
+
+@pytest.mark.slow  # a real agent, and 24 requests with preemptions
+@pytest.mark.parametrize("fault", ["", *FAULTS])
+@pytest.mark.usefixtures("engines_on_gpu")
+def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
+    fault: str, agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(cuda, "STEP_BYTES", 768)  # chunks have 1,024 bytes
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
+    gpu.runtime.faults.add(fault)
+    agents.start("a", memory=256 << 10)
+    wrong, loaded = run_engines(1, drafter=True, asynchronous=True, connect=lambda: agents.mesh("a"))
+    assert not wrong
+    assert loaded >= 100
+    assert caplog.text.count("falls back to pageable copies") == bool(fault)
+    assert "failed by an error" not in caplog.text
+    assert fault or gpu.runtime.pinned_copies > 50
+
+
+@pytest.mark.slow  # as above
+@pytest.mark.usefixtures("engines_on_gpu")
+def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(cuda.CopyPath, "_test", lambda *_: "")
+    gpu.runtime.faults.add("pinned uploads flip a byte")
+    agents.start("a", memory=256 << 10)
+    assert run_engines(1, drafter=False, asynchronous=False, connect=lambda: agents.mesh("a"))[0]

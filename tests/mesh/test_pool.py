@@ -56,7 +56,7 @@ def test_a_forked_child_lets_go_of_the_arena(agents: LocalAgents) -> None:
     agents.start("a")  # in this process, so it has the arena mapped as well
     before = Path("/proc/self/maps").read_text().count("kvmesh-arena")
     mesh = agents.mesh("a")
-    assert Path("/proc/self/maps").read_text().count("kvmesh-arena") == before + 2
+    assert Path("/proc/self/maps").read_text().count("kvmesh-arena") == before + 3
     child = os.fork()
     if child == 0:
         os._exit(Path("/proc/self/maps").read_text().count("kvmesh-arena"))
@@ -78,7 +78,7 @@ def test_an_idle_client_lets_go_of_the_arena_of_an_agent_that_has_ended(
     wait_until(lambda: not mesh._pool._arenas, 10, "the arena is let go of")
     assert torch.equal(view, tensor(SPACE, 1)), "but not what a view looks at"
     del view, hit
-    wait_until(lambda: [arena() for arena in arenas] == [None, None], 10, "it is unmapped")
+    wait_until(lambda: [arena() for arena in arenas] == [None] * 3, 10, "it is unmapped")
     agents.start("a")
     assert mesh.stats()["node"] == "a"
     assert mesh._pool._arenas

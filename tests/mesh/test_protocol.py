@@ -40,7 +40,7 @@ REPLIES: list[p.Message] = [
     p.OpenSpaceReply(1, ["note"]),
     p.ReserveReply(2, [0, -1]),
     p.CountReply(3, 4),
-    p.LookupReply(3, 1, 4, [True, False]),
+    p.LookupReply(3, 1, 4, [0.5, float("inf")]),
     p.GetProgress(4, [1], b"c" * 8, True, 1, 2, [("absent", 3)]),
     p.GetProgress(4, [1], b"c" * 8, False, wholes=[1]),
     p.RenewReply(9, [True, False]),

@@ -93,7 +93,7 @@ def test_of_each_chunk_it_is_known_whether_somebody_has_it_who_can_be_reached() 
 
     found = surveyor(places, gone=["a"])
     found._map = Asked(places, {})
-    assert [place for place, held in enumerate(found.held(KEYS)) if held] == [0, 1, 5]
+    assert [place for place, rate in enumerate(found.rates(KEYS, 0.0)) if rate != 0] == [0, 1, 5]
     assert set(asked[1:]) == {frozenset("ar")}, (
         "the long run of a node that is gone is walked once, not from each place"
     )

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from tests.mesh.conftest import agents
+from tests.support import late_gpu
 from tests.support.waiting import wait_until
 
 pytest.importorskip("vllm", reason="vLLM is not installed here: make test-vllm")
@@ -143,3 +144,19 @@ def test_a_promised_output_comes_although_the_agent_has_ended(start, agents):
     engine = start()
     assert engine.run(request("hash", 1), after_promise=lambda: agents.stop("a")) == "loaded"
     assert engine.run(request("hash", 1)) == "encoded"
+
+
+def test_the_thread_that_saves_chooses_the_gpu_of_the_output(agents, monkeypatch):
+    runtime = late_gpu.install(monkeypatch, gpus=2)
+    agents.start("a")
+    engine = Engine(agents.directory / "a.sock")
+    try:
+        output = late_gpu.GpuTensor(torch.ones(ROWS, WIDTH), 1)
+        engine.worker._savers.submit(
+            engine.worker._save, "r", "n", output, "", late_gpu.default.record_event()
+        ).result()
+    finally:
+        engine.scheduler.shutdown()
+        engine.worker.shutdown()
+    assert engine.worker.counts["encoder_saved"] == 1
+    assert not runtime.threads_on_gpu_0

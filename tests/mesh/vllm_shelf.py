@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import random
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,6 +11,7 @@ from typing import Any
 
 import torch
 
+from kvmesh.client.results import Lookup
 from kvmesh.engines.vllm.sharding import PAGES
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
@@ -21,6 +23,7 @@ class Shelf:
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self.socket = "nowhere"
+        self.node = "shelf"
         self.chunks: dict[bytes, torch.Tensor] = {}
         self.spaces: dict[bytes, Namespace] = {}
         self.loses = 0.0
@@ -42,7 +45,8 @@ class Shelf:
         self.answers.wait(20)
         there = [key in self.chunks for key in chain]
         found = [*there, False].index(False)
-        return type("Lookup", (), {"local": found // 2, "chunks": found, "there": there if each else ()})()
+        fetch_s = [0.0 if one else math.inf for one in there]
+        return Lookup(found // 2, found, there if each else (), fetch_s if each else ())
 
     def get(self, space: Namespace, chain: Sequence[bytes], *, part: Part | None = None, **_: Any) -> Any:
         self.gets.append(tuple(chain))
@@ -70,7 +74,7 @@ class Shelf:
         self.kept.append((tuple(chain), keep_s, label))
         return len(chain)
 
-    def start_pinning(self) -> None:
+    def start_pinning(self, *paths: Any) -> None:
         """Its chunks are in ordinary memory."""
 
     def tell_load(

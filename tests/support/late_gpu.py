@@ -7,13 +7,15 @@ each time. Blocking copies wait for their own stream, as torch's do. Of the proc
 copy uses only the address is kept: who gives it back too early loses it.
 
 It is the worst case, and says nothing about how often a fault would show, or how fast anything is. `install` puts it in
-place of `torch.cuda`; the code under test is not changed.
+place of `torch.cuda`; the code under test is not changed. The rules of CUDA's runtime, and faults that tests can plant,
+are in `cuda_runtime`.
 """
 
 from __future__ import annotations
 
 import ctypes
 import threading
+import weakref
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
@@ -21,18 +23,20 @@ from typing import Any
 import pytest
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_leaves, tree_map
+
+from tests.support.cuda_runtime import Runtime
 
 CUDA = torch.device("cuda", 0)
 counts: Counter[str] = Counter()
 """What was asked of the device: "kernels" and "copies over the bus"."""
-threads_on_gpu_0: set[str] = set()
-"""Threads that used a GPU and had not chosen one."""
+runtime = Runtime()
+_streams: weakref.WeakSet[Stream] = weakref.WeakSet()
 _lock = threading.RLock()
 _thread = threading.local()
 _VIEWS = {
     "view", "as_strided", "select", "slice", "permute", "transpose", "unsqueeze", "squeeze", "expand", "alias", "t",
-    "detach", "_unsafe_view", "_reshape_alias", "split", "unbind",
+    "detach", "_unsafe_view", "_reshape_alias", "split", "split_with_sizes", "unbind",
 }  # fmt: skip
 
 
@@ -40,19 +44,25 @@ class GpuTensor(torch.Tensor):
     """`held`: where its bytes are."""
 
     held: torch.Tensor
-    device = property(lambda self: CUDA)
+    device = property(lambda self: torch.device("cuda", self.gpu))
     is_cuda = property(lambda self: True)
 
     @staticmethod
-    def __new__(cls, held: torch.Tensor) -> GpuTensor:
+    def __new__(cls, held: torch.Tensor, gpu: int = 0) -> GpuTensor:
         made = torch.Tensor._make_wrapper_subclass(
             cls, held.shape, strides=held.stride(), storage_offset=held.storage_offset(), dtype=held.dtype
         )
-        made.held = held
+        made.held, made.gpu = held, gpu
         return made
 
     def data_ptr(self) -> int:
         return self.held.data_ptr()
+
+    def new_empty(self, *size: Any) -> GpuTensor:
+        return GpuTensor(self.held.new_empty(*size), self.gpu)
+
+    def set_(self, *place: Any) -> GpuTensor:
+        return GpuTensor(self.held.set_(*place), self.gpu)
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -74,7 +84,9 @@ class Stream:
     """A queue of work that nobody has waited for yet."""
 
     def __init__(self, device: Any = None, priority: int = 0) -> None:
-        self.device = CUDA
+        _streams.add(self)
+        self.is_ours = device is not None
+        """Not the model's."""
         self.begun = self.done = 0
         self._work: deque[Callable[[], object]] = deque()
 
@@ -115,7 +127,8 @@ class Event:
         self.until = self.stream.begun
 
     def synchronize(self) -> None:
-        if self.stream is not None:
+        runtime.call()
+        if self.stream is not None and not (self.stream.is_ours and "events do not wait" in runtime.faults):
             self.stream.run(self.until)
 
 
@@ -139,8 +152,7 @@ class stream:  # noqa: N801 - torch's name
         self._chosen, self._mode = chosen, _OnGpu()
 
     def __enter__(self) -> None:
-        if not getattr(_thread, "has_device", False):
-            threads_on_gpu_0.add(threading.current_thread().name)
+        runtime.call()
         self._before = current_stream()
         _thread.stream = self._chosen or self._before
         self._mode.__enter__()
@@ -150,8 +162,10 @@ class stream:  # noqa: N801 - torch's name
         _thread.stream = self._before
 
 
-def _set_device(device: Any) -> None:
-    _thread.has_device = True
+def _synchronize(device: Any = None) -> None:
+    runtime.call(unsafe=True)
+    for one in list(_streams):
+        one.synchronize()
 
 
 def _call(func: Any, args: Any, kwargs: Any) -> Any:
@@ -170,18 +184,31 @@ def _call(func: Any, args: Any, kwargs: Any) -> Any:
         if isinstance(source, GpuTensor) == to_gpu:
             return source
         target = torch.empty_like(source.held if isinstance(source, GpuTensor) else source)
-        target = GpuTensor(target) if to_gpu else target
+        target = GpuTensor(target, _index(where)) if to_gpu else target
         return target.copy_(source, non_blocking=kwargs.get("non_blocking", False))
+
+
+def _index(where: Any) -> int:
+    index = torch.device(where).index
+    return runtime.current_device() if index is None else index
 
 
 def _run(func: Any, args: Any, kwargs: Any) -> Any:
     name = func._schema.name.removeprefix("aten::")
     plain, named = tree_map(lambda one: one.held if isinstance(one, GpuTensor) else one, (args, kwargs))
+    gpu = next(one.gpu for one in tree_leaves((args, kwargs)) if isinstance(one, GpuTensor))
     if name in _VIEWS:
-        return tree_map(lambda one: GpuTensor(one) if isinstance(one, torch.Tensor) else one, func(*plain, **named))
+        made = func(*plain, **named)
+        return tree_map(lambda one: GpuTensor(one, gpu) if isinstance(one, torch.Tensor) else one, made)
     crosses = name == "copy_" and isinstance(args[0], GpuTensor) != isinstance(args[1], GpuTensor)
     waits = crosses and not (args[2:] and args[2])
     counts["copies over the bus" if crosses else "kernels"] += 1
+    if crosses:
+        is_up = isinstance(args[0], GpuTensor)
+        spoil = runtime.copy(args[1] if is_up else args[0], is_up=is_up, gpu=gpu)
+        func = func if spoil is None else _Spoiled(func, spoil)
+    else:
+        runtime.launch(name, plain)
     if crosses and not waits:  # CUDA knows an address, and nothing of who owns it
         pairs = zip(plain, args, strict=True)
         plain = tuple(one if isinstance(was, GpuTensor) else _by_address(one) for one, was in pairs)
@@ -195,10 +222,20 @@ def _run(func: Any, args: Any, kwargs: Any) -> Any:
         made = torch.empty_like(func(*plain, **named))  # its form; what is in it comes later
         made.untyped_storage().fill_(0xEE)
         stream.put(lambda: made.copy_(func(*plain, **named)))
-        result = GpuTensor(made)
+        result = GpuTensor(made, gpu)
     if waits:
         stream.synchronize()
     return result
+
+
+class _Spoiled:
+    """A copy that `spoil` makes instead, from its target and its source."""
+
+    def __init__(self, func: Any, spoil: Callable[[torch.Tensor, torch.Tensor], object]) -> None:
+        self._schema, self._spoil = func._schema, spoil
+
+    def __call__(self, target: torch.Tensor, source: torch.Tensor, *_: Any) -> None:
+        self._spoil(target, source)
 
 
 def _by_address(one: Any) -> Any:
@@ -209,18 +246,31 @@ def _by_address(one: Any) -> Any:
     return torch.frombuffer(memory, dtype=one.dtype).as_strided(one.shape, one.stride())
 
 
-def install(patch: pytest.MonkeyPatch) -> None:
-    """Put it in place of `torch.cuda`, with a new default stream."""
+def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
+    """Put it in place of `torch.cuda`, with a new default stream and runtime. kvmesh forgets earlier ones."""
+    from kvmesh.client import cuda
+
     counts.clear()
-    threads_on_gpu_0.clear()
+    _streams.clear()
     _thread.__dict__.clear()  # what an earlier test has chosen in this thread
     patch.setitem(globals(), "default", Stream())
-    runtime = type("Cudart", (), {"cudaHostRegister": lambda *_: 0, "cudaHostUnregister": lambda *_: 0})()
+    patch.setitem(globals(), "runtime", new := Runtime())
     places = {
-        "Stream": Stream, "Event": Event, "stream": stream, "current_stream": current_stream, "cudart": lambda: runtime,
-        "set_device": _set_device, "current_device": lambda: 0, "device_count": lambda: 1, "is_available": lambda: True,
-        "synchronize": lambda: default.synchronize(), "_sleep": lambda _: None,
+        "Stream": Stream, "Event": Event, "stream": stream, "current_stream": current_stream, "cudart": lambda: new,
+        "set_device": new.set_device, "current_device": new.current_device, "device_count": lambda: gpus,
+        "is_available": lambda: True, "synchronize": _synchronize, "_sleep": lambda _: None,
+        "get_device_name": lambda _: "simulated",
     }  # fmt: skip
     for name, value in places.items():
         patch.setattr(torch.cuda, name, value)
     patch.setattr(torch.Tensor, "pin_memory", lambda tensor: tensor)
+    empty, from_address = torch.empty, torch._C._construct_storage_from_data_pointer
+    patch.setattr(torch, "empty", lambda *size, **how: _call(empty, size, how))  # in every thread
+    patch.setattr(
+        torch._C,
+        "_construct_storage_from_data_pointer",
+        lambda at, _, size: from_address(at, torch.device("cpu"), size),
+    )
+    patch.setattr(cuda, "_errors", {})
+    cuda.default_path.cache_clear()
+    return new

@@ -100,7 +100,7 @@ def examine(
         check_compiled(COMPILED is not None, wanted=not os.environ.get("KVMESH_PLAIN")),
         check_socket_directory(agent_socket.parent, os.getuid(), agent_runs=agent.status == "ok"),
         agent,
-        *(check_disks(agent_socket, connect) if agent.status == "ok" else ()),
+        *(check_running(agent_socket, connect) if agent.status == "ok" else ()),
         check_mesh_port(host, mesh_port, addresses),
         check_gossip_port(host, gossip_port, addresses),
         check_other_hosts(addresses),
@@ -225,17 +225,23 @@ def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]
     return Finding("agent", "ok", f"{mesh.node} answers at {path}"), addresses
 
 
-def check_disks(path: Path, connect: Callable[[Path], AgentConnection]) -> list[Finding]:
-    """Whether the disks of a running agent work, and last."""
+def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> list[Finding]:
+    """Whether the disks of a running agent work, and last, and whether its engines have their fast GPU copies."""
     try:
         mesh = connect(path)
         try:
-            disks = mesh.stats().get("disk", {}).get("disks", [])
+            stats = mesh.stats()
         finally:
             mesh.close()
     except KVMeshError:
         return []  # it has just ended
-    return [_check_disk(disk) for disk in disks]
+    disks, fallbacks = stats.get("disk", {}).get("disks", []), stats.get("gpu", {}).get("fallbacks", [])
+    return [*map(_check_disk, disks), *map(_check_fallback, fallbacks)]
+
+
+def _check_fallback(fallback: dict[str, Any]) -> Finding:
+    what = f"process {fallback['pid']} uses pageable copies, which are slower: {fallback['error']}"
+    return Finding("gpu copies", "warning", what, "run kvmesh doctor --gpu; the engine tries again at its next start")
 
 
 def _check_disk(disk: dict[str, Any]) -> Finding:

@@ -9,6 +9,7 @@ Runs in the thread that calls `generate`. Errors of the mesh are noted in the re
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence, Set
@@ -185,7 +186,7 @@ class PrefixLoader:
     def _copy(self, key: bytes, view: torch.Tensor) -> None:
         """Copy a chunk, ``[layers, 2, kv_heads, tokens, head_dim]``, into each row that has it."""
         buffer = self._allocated()
-        source = cuda.registered(view) if buffer.is_cuda and not view.is_cuda else view
+        source = cuda.copy_to_gpu(view, buffer.device) if buffer.is_cuda and not view.is_cuda else view
         for row, column in self._columns[key]:
             into = buffer[:, :, row, :, column : column + self.space.chunk_tokens]
             if into.data_ptr() != view.data_ptr():  # it is there already in the row where it was computed
@@ -238,20 +239,24 @@ def publish(
             if key not in loaded.keys:
                 column = row.padding + index * space.chunk_tokens
                 new.setdefault(key, partial(_copy_chunk, cache, row_index, slice(column, column + space.chunk_tokens)))
-    if loaded.errors or not (new or loaded.states) or identity.update_if_weights_changed():
-        return 0
-    if identity.space is not began_with:  # the call of another thread has noticed the change
+    if loaded.errors:
         return 0
     try:
+        if not (new or loaded.states) or identity.update_if_weights_changed():
+            return 0
+        if identity.space is not began_with:  # the call of another thread has noticed the change
+            return 0
         with link.use() as mesh:
-            if identity.geometry.device.type == "cuda":
-                mesh.start_pinning()
             if identity.states is not None and loaded.states:
                 mesh.put(identity.states, loaded.states)
             return mesh.put(space, new).stored * space.chunk_tokens if new else 0
     except KVMeshError as error:
         loaded.errors.append(str(error))
         return 0
+    finally:  # after the copies, so that a fallback is reported; also for an engine that only loads
+        if identity.geometry.device.type == "cuda":
+            with contextlib.suppress(KVMeshError), link.use() as mesh:
+                mesh.start_pinning(cuda.default_path(identity.geometry.device))
 
 
 def _copy_chunk(cache: Any, row: int, columns: slice, into: torch.Tensor) -> None:

@@ -235,6 +235,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, written: Any) -> None:
         try:
             if written is not None:
+                torch.cuda.set_device(output.device)  # a new thread has GPU 0, and would take memory there
                 written.synchronize()
             is_saved = self._outputs.save(revision, name, output.cpu(), salt)
             self.counts["encoder_saved" if is_saved else "encoder_dropped"] += 1

@@ -1,11 +1,11 @@
 """Copies blocks between a GPU's paged cache and chunks in memory.
 
-The blocks of a chunk are gathered on the GPU, so that one large copy crosses the bus. vLLM makes the caches of all
-layers in one allocation. So one call gathers or scatters the blocks of all layers: a call for each of 80 layers took 25
-to 50 times as much time of the processor.
+The blocks of a chunk are gathered on the GPU, so that few large copies cross the bus. vLLM spaces the caches of all
+layers evenly in one address range. So one call gathers or scatters the blocks of all layers: a call for each of 80
+layers took 25 to 50 times as much CPU time. After a fallback (`kvmesh.client.cuda`) each layer has its own call.
 
-Each way has a stream of its own beside the model's, so a load does not wait behind saves. It has buffers on the GPU
-from the start: memory that is taken while the engine serves could be missing.
+Each direction has a stream of its own beside the model's, so a load does not wait behind saves. It has staging buffers
+on the GPU from the start: memory that is taken while the engine serves could be missing.
 
 Nothing here waits for the model. `MeshConnectorWorker` does, before it starts a copy.
 """
@@ -15,8 +15,8 @@ from __future__ import annotations
 import itertools
 import math
 import queue
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final
 
 import torch
@@ -26,52 +26,100 @@ from kvmesh.client import cuda
 LOAD_BUFFERS: Final = 2
 """One is filled over the bus while the blocks of the other are written."""
 
+_Parts = list[tuple[slice, torch.Tensor, int]]
+"""For each call: which layers of a chunk, their caches ``[heads, layers, blocks, …]``, and their row of block ids."""
 
-class GpuBlocks:
+
+class GpuBlocks(cuda.CopyPath):
     """The blocks of all layers of one kind in one GPU. Any thread may use it."""
 
-    def __init__(self, layers: Sequence[torch.Tensor], rows: Sequence[int], chunk_blocks: int) -> None:
+    def __init__(
+        self,
+        layers: Sequence[torch.Tensor],
+        rows: Sequence[int],
+        chunk_blocks: int,
+        awake: Callable[[], AbstractContextManager[None]],
+    ) -> None:
         """`layers`: a view ``[blocks, heads, kernel blocks, tokens, bytes]`` for each. `rows`: see `PagedCache`.
-        `chunk_blocks`: the most blocks that a chunk has."""
-        self._device = layers[0].device
+        `chunk_blocks`: the most blocks that a chunk has. `awake` keeps the engine from sleeping during a self-test."""
         layers = [_words(layer).transpose(0, 1) for layer in layers]  # heads come first in a chunk
+        self._each: _Parts = [
+            (slice(index, index + 1), layer[:, None], row)
+            for index, (layer, row) in enumerate(zip(layers, rows, strict=True))
+        ]
         together = _together(layers) if not any(rows) else None
-        self._parts: list[tuple[slice, torch.Tensor, int]] = (
-            [(slice(None), together, 0)]
-            if together is not None
-            else [
-                (slice(index, index + 1), layer[:, None], row)
-                for index, (layer, row) in enumerate(zip(layers, rows, strict=True))
-            ]
-        )
-        """Which layers of a chunk, their caches ``[heads, layers, blocks, …]``, and the row of their block ids."""
-        block = layers[0][:, 0]
-        chunk_bytes = block.numel() * block.element_size() * len(layers) * chunk_blocks
-        self._saves = _Way(self._device, 1, chunk_bytes)
-        self._loads = _Way(self._device, LOAD_BUFFERS, chunk_bytes)
+        self._fewest: _Parts = self._each if together is None else [(slice(None), together, 0)]
+        self._awake = awake
+        block_bytes = layers[0][:, 0].nbytes * len(layers)
+        test_blocks = min(chunk_blocks, -(-2 * cuda.STEP_BYTES // block_bytes))  # enough for a whole step
+        self._test_shape = (layers[0].shape[0], len(layers), test_blocks)
+        super().__init__(layers[0].device, block_bytes * test_blocks)
+        self._saves = _Way(self.device, 1, block_bytes * chunk_blocks)
+        self._loads = _Way(self.device, LOAD_BUFFERS, block_bytes * chunk_blocks)
 
     def read(self, block_ids: Sequence[Sequence[int]], into: torch.Tensor) -> None:
         """See `PagedCache.read`."""
-        wanted = torch.tensor(block_ids)
-        with self._saves.buffer(into.numel()) as buffer:
-            rows = wanted.to(self._device, non_blocking=True)
-            for layers, cache, row in self._parts:
-                torch.index_select(cache, 2, rows[row], out=self._chunk(buffer, into.shape)[:, layers])
-            cuda.copy_to_chunk(buffer.view(into.shape), into)
+        self.run(into, lambda host: self._gather(host, self._parts, into.shape, block_ids))
 
     def write(self, chunk: torch.Tensor, heads: tuple[int, int], skip: int, block_ids: Sequence[Sequence[int]]) -> None:
         """See `PagedCache.write`."""
-        wanted, source = torch.tensor(block_ids), cuda.registered(chunk)
-        with self._loads.buffer(chunk.numel()) as buffer:
-            rows = wanted.to(self._device, non_blocking=True)
-            buffer.view(chunk.shape).copy_(source, non_blocking=True)
-            moved = self._chunk(buffer, chunk.shape)[:, :, skip:]
-            for layers, cache, row in self._parts:
-                cache[slice(*heads)].index_copy_(2, rows[row], moved[:, layers])
+        self.run(chunk, lambda host: self._scatter(host, self._parts, chunk.shape, block_ids, slice(*heads), skip))
+
+    # --- the self-test: a staging buffer stands in for the engine's blocks -----------------------------------------
+    @contextmanager
+    def scratch(self) -> Iterator[torch.Tensor]:
+        """See `CopyPath`."""
+        with self._awake(), self._loads.borrow() as buffer:
+            yield buffer[: self._test_bytes]
+
+    def upload(self, host: cuda.HostBytes, into: torch.Tensor) -> None:
+        """See `CopyPath`."""
+        self._scatter(host, *self._as_cache(into), slice(None), 0)
+
+    def download(self, host: cuda.HostBytes, source: torch.Tensor) -> None:
+        """See `CopyPath`."""
+        self._gather(host, *self._as_cache(source))
+
+    def _as_cache(self, scratch: torch.Tensor) -> tuple[_Parts, Sequence[int], Sequence[Sequence[int]]]:
+        cache = self._chunk(scratch, self._test_shape)
+        parts = [(layers, cache[:, layers], 0) for layers, _, _ in self._parts]
+        return parts, self._test_shape, [range(self._test_shape[2])]
+
+    # --- inside ----------------------------------------------------------------------------------------------------
+    @property
+    def _parts(self) -> _Parts:
+        return self._each if self.error else self._fewest
+
+    def _gather(
+        self, host: cuda.HostBytes, parts: _Parts, shape: Sequence[int], block_ids: Sequence[Sequence[int]]
+    ) -> None:
+        wanted = torch.tensor(block_ids)
+        with self._saves.buffer(host) as buffer:
+            rows = wanted.to(self.device, non_blocking=host.is_pinned)
+            for layers, cache, row in parts:
+                torch.index_select(cache, 2, rows[row], out=self._chunk(buffer, shape)[:, layers])
+            host.download(buffer)
+
+    def _scatter(
+        self,
+        host: cuda.HostBytes,
+        parts: _Parts,
+        shape: Sequence[int],
+        block_ids: Sequence[Sequence[int]],
+        heads: slice,
+        skip: int,
+    ) -> None:
+        wanted = torch.tensor(block_ids)
+        with self._loads.buffer(host) as buffer:
+            rows = wanted.to(self.device, non_blocking=host.is_pinned)
+            host.upload(buffer)
+            moved = self._chunk(buffer, shape)[:, :, skip:]
+            for layers, cache, row in parts:
+                cache[heads].index_copy_(2, rows[row], moved[:, layers])
 
     def _chunk(self, buffer: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:
         """The chunk in `buffer` in the form of the caches."""
-        cache = self._parts[0][1]
+        cache = self._each[0][1]
         return buffer.view(cache.dtype).view(*shape[:3], *cache.shape[3:])
 
 
@@ -90,48 +138,58 @@ class _Way:
                 self._free.put(torch.empty(size_bytes, dtype=torch.uint8, device=device))
 
     @contextmanager
-    def buffer(self, size_bytes: int) -> Iterator[torch.Tensor]:
-        """A buffer. What the block does goes into the stream, and is done when the block has ended."""
+    def borrow(self) -> Iterator[torch.Tensor]:
+        """A buffer that nobody else uses during the block."""
         buffer = self._free.get()
         try:
-            with torch.cuda.stream(self._stream):
-                try:
-                    yield buffer[:size_bytes]
-                finally:  # after an error, too: what was started still uses the chunk
-                    self._wait()
+            yield buffer
         finally:
             self._free.put(buffer)
 
-    def _wait(self) -> None:
-        if self._stream is None:
-            torch.get_device_module(self._device).synchronize()
+    @contextmanager
+    def buffer(self, host: cuda.HostBytes) -> Iterator[torch.Tensor]:
+        """A buffer of the size of `host`. What the block does goes into the stream, and is done when it has ended."""
+        with self.borrow() as buffer, torch.cuda.stream(self._stream):
+            try:
+                yield buffer[: sum(map(len, host.pieces))]
+            finally:  # after an error, too: what was started still uses the chunk
+                self._wait(host.is_pinned)
+
+    def _wait(self, is_pinned: bool) -> None:
+        if not is_pinned:
+            (self._stream or torch.get_device_module(self._device)).synchronize()
             return
-        done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]  # a wait for the stream would spin
         done.record(self._stream)
         done.synchronize()
 
 
 def _words(layer: torch.Tensor) -> torch.Tensor:
     """A layer's bytes as words of 8, which a GPU copies faster, if all sizes allow it."""
-    offsets = (layer.shape[-1], layer.storage_offset(), *layer.stride()[:-1])
+    offsets = (layer.shape[-1], layer.storage_offset(), layer.data_ptr(), *layer.stride()[:-1])
     return layer if math.gcd(*offsets) % 8 else layer.view(torch.int64)
 
 
 def _together(layers: Sequence[torch.Tensor]) -> torch.Tensor | None:
     """The caches ``[heads, blocks, …]`` of all layers as one view ``[heads, layers, blocks, …]``. None if they are not
-    evenly spaced in one allocation."""
+    evenly spaced.
+
+    From vLLM 0.34 on each layer has a storage of its own, within one reserved address range. So the view is made from
+    the address. Its elements are exactly those of the layers: what lies between them is never touched, and may be
+    unmapped. It does not keep the memory; the layers do.
+    """
     first = layers[0]
     steps = {after.data_ptr() - before.data_ptr() for before, after in itertools.pairwise(layers)} or {0}
     step_bytes = steps.pop()
     if steps or step_bytes < 0 or step_bytes % first.element_size():
         return None
-    heads, *shape = first.shape
-    by_head, *strides = first.stride()
+    shape = (first.shape[0], len(layers), *first.shape[1:])
+    strides = (first.stride(0), step_bytes // first.element_size(), *first.stride()[1:])
+    span = 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
     try:
-        return first.as_strided(
-            (heads, len(layers), *shape),
-            (by_head, step_bytes // first.element_size(), *strides),
-            first.storage_offset(),
+        storage = torch._C._construct_storage_from_data_pointer(  # noqa: SLF001 - torch has no public way
+            first.data_ptr(), first.device, span * first.element_size()
         )
-    except RuntimeError:  # they are in several allocations, which happen to be evenly spaced
+        return first.new_empty(0).set_(storage, 0, shape, strides)
+    except (AttributeError, RuntimeError):
         return None

@@ -9,6 +9,7 @@ result takes longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
 from __future__ import annotations
 
 import hashlib
+import itertools
 import logging
 import queue
 import threading
@@ -22,6 +23,7 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.hints import Hint
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
+from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -101,6 +103,8 @@ class LookupClient:
         self._caches = caches
         self._serves = serves
         self._url = url
+        self.nodes: dict[int, str] = {}
+        """For each worker, by rank, the name of its agent. In an engine of several hosts it may not be ours."""
         self._queue: queue.SimpleQueue[PrefixLookup | EngineLoad | Keeping | None] = queue.SimpleQueue()
         self._load = EngineLoad(0, None)
         """The last one that was reported."""
@@ -189,42 +193,41 @@ class LookupClient:
         Returns the last three fields of a `PrefixLookup`.
         """
         sources = self._sources(lookup, tp_size)
-        chunks = local = len(lookup.tokens) if sources else 0
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
-        ends: list[tuple[WorkerCacheSpec, Sequence[bool]]] = []
-        for cache, source in sources:
+        chunks = local = len(sources[0][1].keys) if sources else 0
+        deadline_s, rate = lookup.rate.deadline_s(chunks * chunk_tokens), lookup.rate.break_even_tokens_per_s
+        times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
+        for cache, source, node in sources:
             needs_end = cache.reach is not None
             found = mesh.lookup(
                 source.space,
                 source.keys[:chunks],
-                deadline_s=lookup.rate.deadline_s(len(source.keys) * chunk_tokens),
+                deadline_s=deadline_s,
                 part=source.part,
-                prefill_tokens_per_s=lookup.rate.break_even_tokens_per_s,
+                prefill_tokens_per_s=rate,
                 decides=tp_size is None and not needs_end,
-                each=needs_end,
+                each=True,
+                node=node,
             )
-            if needs_end:
-                ends.append((cache, found.there))
-            chunks = min(chunks, len(found.there) if needs_end else found.chunks)
+            times.append((cache, found.fetch_s))
+            chunks = chunks if needs_end else min(chunks, found.chunks)
             if not needs_end or cache.kind == 0:  # all layers of a model may have a window
                 local = min(local, found.local)
             if not chunks:
                 return 0, 0, tp_size
-        # The longest prefix at whose end all windows and states are there.
-        while chunks and not all(
-            there[index] for cache, there in ends for index in cache.needed_chunks(chunks, chunk_tokens)
-        ):
-            chunks -= 1
+        chunks = chunks_worth_loading(_costs_s(times, chunks, chunk_tokens), chunk_tokens, rate, deadline_s)
         return chunks, min(local, chunks), tp_size
 
-    def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice]]:
-        """All slices that must be there, each once: workers with equal heads share them. Empty if one cannot exist."""
-        found: dict[Any, tuple[WorkerCacheSpec, HeadSlice]] = {}
+    def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice, str]]:
+        """All slices that must be there, each once for each node that needs it: workers with equal heads share them.
+        Empty if one cannot exist."""
+        found: dict[Any, tuple[WorkerCacheSpec, HeadSlice, str]] = {}
         for cache_id in lookup.by_cache:
-            slices = self.head_slices(lookup, cache_id, tp_size)
+            cache, slices = self._caches[cache_id], self.head_slices(lookup, cache_id, tp_size)
             if not slices:
                 return []
-            found |= {(source.space.digest, source.byte_range): (self._caches[cache_id], source) for source in slices}
+            node = self.nodes.get(cache.rank, "")
+            found |= {(one.space.digest, one.byte_range, node): (cache, one, node) for one in slices}
         return list(found.values())
 
     def head_slices(self, lookup: PrefixLookup, cache_id: CacheId, tp_size: int | None) -> tuple[HeadSlice, ...]:
@@ -244,6 +247,21 @@ class LookupClient:
                     sizes.setdefault(_common_fields(known.get), set()).add(shard[1])
             self._tp_sizes = time.monotonic(), sizes
         return sorted(sizes.get(_common_fields(lambda name: getattr(space, name)), set()) - {space.shard[1]})
+
+
+def _costs_s(times: Sequence[tuple[WorkerCacheSpec, Sequence[float]]], chunks: int, chunk_tokens: int) -> list[float]:
+    """For each length of a prefix, from one chunk on: how long it takes to fetch what all workers need of it.
+
+    They fetch at the same time, and most often over one link, so their times add up. `times`: those of each source.
+    """
+    costs_s = [0.0] * chunks
+    for cache, fetch_s in times:
+        if cache.reach is None:
+            own = list(itertools.accumulate(fetch_s[:chunks]))
+        else:
+            own = [sum(fetch_s[cache.needed_chunks(end, chunk_tokens).start : end]) for end in range(1, chunks + 1)]
+        costs_s = [before + more for before, more in zip(costs_s, own, strict=True)]
+    return costs_s
 
 
 def _common_fields(field_of: Callable[[str], Any]) -> tuple[Any, ...]:

@@ -119,7 +119,6 @@ class LoadJob:
     num_blocks: int
     """The number of blocks that wait for this load."""
     deadline_s: float
-    prefill_tokens_per_s: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +168,8 @@ class StepReport:
     """See `stats`."""
     cache_specs: dict[int, Sequence[WorkerCacheSpec] | str] = field(default_factory=dict)
     """For each worker, by rank, its caches, or why they cannot be shared. Only if `StepPlan.wants_cache_specs`."""
+    nodes: dict[int, str] = field(default_factory=dict)
+    """For each worker, by rank, the name of its agent. Only if it has changed."""
 
     def add(self, other: StepReport) -> None:
         """Add the report of another worker."""
@@ -177,3 +178,4 @@ class StepReport:
             self.partial_loads[request_id] = min(chunks, self.partial_loads.get(request_id, chunks))
         self.counts.update(other.counts)
         self.cache_specs |= other.cache_specs
+        self.nodes |= other.nodes

@@ -52,8 +52,8 @@ class PagedCache:
         self.head_bytes = first[0, 0].numel() * first.element_size() * (first.shape[0] // num_blocks)
         views = [_heads_first(layer.view(torch.uint8), num_blocks) for layer in layers]
         self._rows = rows or [0] * len(layers)
-        self._gpu = None if self.device.type == "cpu" else GpuBlocks(views, self._rows, chunk_blocks)
-        self._layers = [layer.numpy() for layer in views] if self._gpu is None else []
+        self.gpu = None if self.device.type == "cpu" else GpuBlocks(views, self._rows, chunk_blocks, self._awake)
+        self._layers = [layer.numpy() for layer in views] if self.gpu is None else []
         self._changed = threading.Condition()
         self._copies = 0
         self._asleep = False
@@ -93,8 +93,8 @@ class PagedCache:
         Raises `KVMeshError` while the engine sleeps.
         """
         with self._awake():
-            if self._gpu is not None:
-                self._gpu.read(block_ids, into)
+            if self.gpu is not None:
+                self.gpu.read(block_ids, into)
                 return
             target = into.numpy()
             for number, (layer, row) in enumerate(zip(self._layers, self._rows, strict=True)):
@@ -105,8 +105,8 @@ class PagedCache:
         """Copy a chunk, ``[heads, layers, blocks, bytes]``, without its first `skip` blocks, to these heads of these
         blocks. Returns when the copy is done. Raises as `read`."""
         with self._awake():
-            if self._gpu is not None:
-                self._gpu.write(chunk, heads, skip, block_ids)
+            if self.gpu is not None:
+                self.gpu.write(chunk, heads, skip, block_ids)
                 return
             source, ours = chunk.numpy(), slice(*heads)
             for number, (layer, row) in enumerate(zip(self._layers, self._rows, strict=True)):

@@ -173,7 +173,6 @@ class MeshConnectorScheduler:
             self._reports_invalid_blocks,
             sum(len(part.filled_block_ids(part.chunks)) for part in parts.values()),
             self._rate.deadline_s(tokens),
-            self._rate.break_even_tokens_per_s,
         )
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
@@ -247,9 +246,15 @@ class MeshConnectorScheduler:
     ) -> StepPlan:
         """Plan the next step. `scheduled`: the tokens that it computes of each request. `states`: those that it
         leaves."""
+        decoded = 0
         for request_id, computes in scheduled.items():
             tracker = self._requests.get(request_id)
-            if tracker is not None:
+            if tracker is None:
+                decoded += computes == 1
+            else:
+                # Beyond its known tokens a request computes drafts.
+                left = tracker.request.num_tokens - tracker.request.num_computed_tokens
+                decoded += computes if left <= 1 else max(0, computes - left)
                 if tracker.preemptions_at_start != tracker.request.num_preemptions:
                     tracker.preemptions_at_start = tracker.request.num_preemptions
                     tracker.cached_tokens = tracker.request.num_computed_tokens
@@ -261,7 +266,7 @@ class MeshConnectorScheduler:
         self._step += 1
         tokens = sum(scheduled.values())
         if tokens:
-            self._step_timer.planned(self._step, tokens, self._clock())
+            self._step_timer.planned(self._step, tokens, self._clock(), decoded=decoded)
         plan = StepPlan(self._step, tokens, self._new_loads, *self._saves.take_new())
         self._new_loads = []
         self._may_wait_s = ENGINE_LOOKUP_WAIT_S
@@ -335,6 +340,7 @@ class MeshConnectorScheduler:
         """The output of a step: the workers' `report`, and the requests whose load all workers have ended."""
         if report is not None:
             self._step_timer.processed(report.step, self._clock())
+            self._lookups.nodes.update(report.nodes)
             self._saves.count_completed(report.completed_saves)
             self.counts += report.counts
             for request_id, good in report.partial_loads.items():

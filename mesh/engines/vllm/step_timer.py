@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import Final
 
 from kvmesh.engines.rate import PrefillRate
+
+DECODED_SHARE_MAX: Final = 0.25
+"""Steps with a larger share of decode tokens are not timed: decoding is bound by memory, and far slower a token."""
 
 
 class StepTimer:
@@ -16,9 +20,10 @@ class StepTimer:
         """Steps without output yet: (step, tokens, time at which it was planned)."""
         self._output_at = 0.0
 
-    def planned(self, step: int, tokens: int, now: float) -> None:
-        """A step that computes `tokens` tokens goes to the workers."""
-        self._steps.append((step, tokens, now))
+    def planned(self, step: int, tokens: int, now: float, *, decoded: int = 0) -> None:
+        """A step that computes `tokens` tokens goes to the workers. `decoded` of them are not of prompts."""
+        if decoded <= DECODED_SHARE_MAX * tokens:
+            self._steps.append((step, tokens, now))
 
     def processed(self, step: int, now: float) -> None:
         """The output of `step` has come."""

@@ -22,6 +22,7 @@ vLLM's thread only puts work into queues and takes results out. No method raises
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import os
 import threading
@@ -37,6 +38,7 @@ import torch
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.transport.errors import KVMeshError
 
 ENGINE_LOAD_THREADS: Final = 4
@@ -68,6 +70,9 @@ class MeshConnectorWorker:
         self._failed: set[str] = set()
         self._invalid_block_ids: set[int] = set()
         self._report = StepReport()
+        self._node = ""
+        """The name of this worker's agent, as it was last reported."""
+        self._may_pin = False
         self._loaders.submit(self._connect)
 
     # --- vLLM's thread ---------------------------------------------------------------------------------------------
@@ -86,6 +91,9 @@ class MeshConnectorWorker:
 
     def start_kv_transfers(self, plan: StepPlan) -> None:
         """Start the loads and saves of a step."""
+        if not self._may_pin and self._device.type == "cuda":
+            self._may_pin = True  # vLLM has captured its CUDA graphs, which registering would spoil
+            self._loaders.submit(self._connect)
         self._report.step = plan.step if plan.tokens else self._report.step
         for load in plan.loads:
             cancelled = self._cancelled_loads[load.request_id] = threading.Event()
@@ -147,18 +155,21 @@ class MeshConnectorWorker:
 
     # --- the threads -----------------------------------------------------------------------------------------------
     def _connect(self) -> None:
-        """Connect to the agent, before the first load, which should not wait for that, or after a restart of the agent.
-        On a GPU, also begin to register the arena."""
+        """Connect to the agent, so that the first load does not wait for that. On a GPU, begin to register the arena.
+
+        It is called after each job, too: the agent may have been restarted, and it must learn of a fallback."""
         with contextlib.suppress(KVMeshError), self._link.use() as mesh:
-            if self._device.type == "cuda":
-                mesh.start_pinning()
+            if self._may_pin:
+                mesh.start_pinning(*(cache.gpu for cache in self._caches.values() if cache.gpu is not None))
+            with self._lock:
+                if mesh.node != self._node:
+                    self._node = self._report.nodes[self._rank] = mesh.node
 
     def _load(self, load: LoadJob, cancelled: threading.Event, wait_for_model: Callable[[], object]) -> None:
         start = time.monotonic()
         counts: Counter[str] = Counter()
         good: dict[int, int] = {}
         try:
-            self._connect()
             for kind, part in load.parts.items():
                 if kind in self._caches:  # this stage of the pipeline has such layers
                     until = start + load.deadline_s
@@ -173,6 +184,7 @@ class MeshConnectorWorker:
             log.exception("a load failed by an error of kvmesh; the tokens are computed")
         counts["load_us"] += round((time.monotonic() - start) * 1e6)
         self._end_load(load, good, counts)
+        self._connect()
 
     def _end_load(self, load: LoadJob, good: dict[int, int], counts: Counter[str]) -> None:
         """A load has ended. `good`: for each kind of layers, how many chunks are there, from the front."""
@@ -215,15 +227,9 @@ class MeshConnectorWorker:
 
         if cancelled.is_set():
             return 0
-        loaded = self._link.load(
-            source.space,
-            source.keys,
-            copy,
-            deadline_s=max(0.0, until - time.monotonic()),
-            part=source.part,
-            # The rest is worth nothing without these chunks, so their own price does not matter.
-            prefill_tokens_per_s=None if part.is_all_or_nothing else load.prefill_tokens_per_s,
-        )
+        # The lookup has priced the chunks of all workers together, so only the deadline counts here.
+        deadline_s = max(0.0, until - time.monotonic())
+        loaded = self._link.load(source.space, source.keys, copy, deadline_s=deadline_s, part=source.part)
         counts["fetched_bytes"] += loaded.bytes_moved
         if loaded.count < part.chunks:
             log.info("the mesh gave %d of %d chunks: %s", loaded.count, part.chunks, loaded.reason)
@@ -233,7 +239,6 @@ class MeshConnectorWorker:
         counts: Counter[str] = Counter()
         start = time.monotonic()
         try:
-            self._connect()
             wait_for_model()
             self._put(save, cancelled, counts)
         except Exception as error:
@@ -244,6 +249,7 @@ class MeshConnectorWorker:
                 log.exception("a save failed by an error of kvmesh")
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
         self._end_save(save, counts)
+        self._connect()
 
     def _end_save(self, save: SaveJob, counts: Counter[str]) -> None:
         """A save has ended, with or without success."""
@@ -265,9 +271,11 @@ class MeshConnectorWorker:
 
         check()
         with self._link.use() as mesh:
-            known = mesh.lookup(
-                space, keys, deadline_s=save.deadline_s, prefill_tokens_per_s=save.prefill_tokens_per_s
-            ).chunks
+            rate = save.prefill_tokens_per_s
+            found = mesh.lookup(space, keys, deadline_s=save.deadline_s, prefill_tokens_per_s=rate, each=True)
+            # A load would fetch the chunks of all workers that save.
+            costs_s = [len(save.slices) * one for one in itertools.accumulate(found.fetch_s[: found.chunks])]
+            known = chunks_worth_loading(costs_s, space.chunk_tokens, rate, save.deadline_s)
             counts["known_chunks"] += known
             if known < len(keys):
                 result = mesh.put(space, {keys[index]: partial(copy, index) for index in range(known, len(keys))})

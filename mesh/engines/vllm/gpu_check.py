@@ -1,0 +1,180 @@
+"""The worker side of the connector on a GPU, without vLLM and without a model: for ``kvmesh doctor --gpu`` and for the
+benchmark of GPUs. Its caches have the forms of real models, on the calling thread's current GPU."""
+
+from __future__ import annotations
+
+import itertools
+import time
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+import numpy as np
+import torch
+
+from kvmesh.client.mesh import Mesh
+from kvmesh.engines.link import AgentLink
+from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
+from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.keys.namespace import Namespace, TensorSpec
+from kvmesh.transport.errors import KVMeshError
+
+BLOCK_TOKENS: Final = 16
+CHUNK_BLOCKS: Final = 16
+ORDERS: Final = ("LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC")
+"""How vLLM's backends order a cache: layers, blocks, heads, tokens, content."""
+BUSY_CYCLES: Final = 50_000_000
+"""Some 30 ms."""
+JOB_TIMEOUT_S: Final = 20.0
+
+ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True)
+class Shape:
+    """The cache of one worker."""
+
+    name: str
+    layers: int
+    heads: int
+    token_bytes: int
+    """Of one head in one layer, keys and values."""
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The size of one chunk."""
+        return self.layers * self.heads * self.token_bytes * BLOCK_TOKENS * CHUNK_BLOCKS
+
+
+class _SharedLink(AgentLink):
+    def close(self) -> None:
+        """The mesh stays open for the next worker."""
+
+
+class BareWorker:
+    """A worker with room for `chunks` chunks, which has run its self-test."""
+
+    def __init__(self, mesh: Mesh, shape: Shape, chunks: int, order: str = "LBHNC", dtype: torch.dtype = torch.uint8):
+        sizes = {
+            "L": shape.layers, "B": chunks * CHUNK_BLOCKS + 1, "H": shape.heads, "N": BLOCK_TOKENS,
+            "C": shape.token_bytes // dtype.itemsize,
+        }  # fmt: skip
+        self.memory = torch.empty([sizes[one] for one in order], dtype=dtype, device="cuda")
+        layers = self.memory.permute([order.index(one) for one in "LBHNC"]).unbind()
+        cache = PagedCache(layers, sizes["B"], chunk_blocks=CHUNK_BLOCKS)
+        assert cache.gpu is not None
+        mesh.start_pinning(cache.gpu, wait=True)
+        pages = TensorSpec("uint8", (shape.heads, shape.layers, CHUNK_BLOCKS, cache.head_bytes))
+        self._space = Namespace(
+            model="gpu check", revision=uuid.uuid4().hex, dtype="uint8", layers=shape.layers, kv_heads=shape.heads,
+            head_dim=1, layout="gpu check", chunk_tokens=BLOCK_TOKENS * CHUNK_BLOCKS, tensors={"pages": pages},
+        )  # fmt: skip
+        self._chunks, self._heads = chunks, shape.heads
+        self._blocks = [range(1, sizes["B"])]  # 0 is the null block
+        self._worker = MeshConnectorWorker(_SharedLink(lambda: mesh, mesh=mesh), {0: cache}, 0)
+        self._jobs = itertools.count()
+
+    def prompt(self, number: int) -> HeadSlice:
+        """The chunks of a prompt."""
+        tokens = [number, *range(self._chunks * self._space.chunk_tokens - 1)]
+        return HeadSlice(self._space, self._space.chain(tokens), None, (0, self._heads))
+
+    def save(self, chunks: HeadSlice) -> None:
+        """Store all blocks as these chunks. Raises `KVMeshError` if that fails."""
+        job = SaveJob(next(self._jobs), 0, {0: chunks}, self._blocks, JOB_TIMEOUT_S, None)
+        self._step(StepPlan(1, 1, saves=[job]))
+        report = _wait(lambda: one if (one := self._worker.take_report()) and one.completed_saves else None)
+        if report.counts["dropped_chunks"]:
+            raise KVMeshError("chunks were not saved")
+
+    def load(self, chunks: HeadSlice) -> None:
+        """Fill all blocks from these chunks. Raises `KVMeshError` if that fails."""
+        part = LoadPart(self._chunks, self._blocks, False, {0: (chunks,)})
+        self._step(StepPlan(1, 1, loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, 1, JOB_TIMEOUT_S)]))
+        _wait(lambda: self._worker.take_finished_loads()[0] or None)
+        if self._worker.take_invalid_block_ids():
+            raise KVMeshError("chunks were not loaded")
+
+    def close(self) -> None:
+        """End its threads."""
+        self._worker.close()
+
+    def _step(self, plan: StepPlan) -> None:
+        self._worker.note_model_work()
+        self._worker.start_kv_transfers(plan)
+
+
+class CopyPair:
+    """Calls to time, each of which moves `size_bytes`: a save and a load with their checksums, and plain copies."""
+
+    def __init__(self, mesh: Mesh, shape: Shape, chunks: int) -> None:
+        self.size_bytes = chunks * shape.chunk_bytes
+        self.saver, self._loader = BareWorker(mesh, shape, chunks), BareWorker(mesh, shape, chunks)
+        self.pinned = torch.empty(self.size_bytes, dtype=torch.uint8).pin_memory()
+        self._on_gpu = self._loader.memory.view(-1)[: self.size_bytes]
+        self._numbers = itertools.count(1)
+        self._old = self._new = self.saver.prompt(0)
+        self.save()
+
+    def renew(self) -> None:
+        """The next save is of another prompt."""
+        self._new = self.saver.prompt(next(self._numbers))
+
+    def save(self) -> None:
+        """From the GPU's blocks into the agent's memory."""
+        self.saver.save(self._new)
+
+    def load(self) -> None:
+        """From the agent's memory into the GPU's blocks."""
+        self._loader.load(self._old)
+
+    def plain_up(self) -> None:
+        """One copy from pinned memory."""
+        self._on_gpu.copy_(self.pinned, non_blocking=True)
+        torch.cuda.synchronize()
+
+    def plain_down(self) -> None:
+        """One copy to pinned memory."""
+        self.pinned.copy_(self._on_gpu, non_blocking=True)
+        torch.cuda.synchronize()
+
+    def close(self) -> None:
+        """End the workers' threads."""
+        self.saver.close()
+        self._loader.close()
+
+
+def wrong_bytes(mesh: Mesh, shape: Shape, order: str, dtype: torch.dtype) -> int:
+    """Save blocks that the GPU still has to write, load them into blocks that it still has to clear, and compare."""
+    one, other = (BareWorker(mesh, shape, 2, order, dtype) for _ in range(2))
+    try:
+        source, target = one.memory.view(torch.uint8), other.memory.view(torch.uint8)
+        expected = np.random.default_rng().integers(0, 256, source.shape, dtype=np.uint8)
+        expected.swapaxes(0, order.index("B"))[0] = 0
+        content = torch.empty(source.shape, dtype=torch.uint8, device="cuda").copy_(torch.from_numpy(expected))
+        _keep_busy()
+        source.copy_(content)
+        one.save(one.prompt(0))
+        _keep_busy()
+        target.zero_()
+        other.load(one.prompt(0))
+        return int(np.count_nonzero(target.cpu().numpy() != expected))
+    finally:
+        one.close()
+        other.close()
+
+
+def _keep_busy() -> None:
+    """Give the GPU something to do before what follows."""
+    torch.cuda._sleep(BUSY_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - torch's own tests use it
+
+
+def _wait(result: Callable[[], ResultT | None]) -> ResultT:
+    ends_s = time.monotonic() + JOB_TIMEOUT_S
+    while (found := result()) is None:
+        if time.monotonic() > ends_s:
+            raise KVMeshError(f"a copy did not end within {JOB_TIMEOUT_S:g} s")
+        time.sleep(0)
+    return found

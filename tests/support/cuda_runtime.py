@@ -1,0 +1,165 @@
+"""The rules of CUDA's runtime for the simulated GPU (`late_gpu`), each with its source, and faults to plant.
+
+"API": the documentation of the runtime's API, as in ``cuda_runtime_api.h`` and ``driver_types.h`` of CUDA 12.9.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+READ_ONLY = 8
+CALL_BYTES_MAX = 512 << 30
+ERRORS = {
+    1: "invalid argument",
+    2: "out of memory",
+    712: "part or all of the requested memory range is already mapped",
+    713: "pointer does not correspond to a registered memory region",
+    801: "operation not supported",
+    900: "operation not permitted when stream is capturing",
+}
+FAULTS = (
+    "registering is refused",
+    "registering fails midway",
+    "pinned copies raise",
+    "pinned uploads flip a byte",
+    "pinned downloads flip a byte",
+    "pinned copies do nothing",
+    "copies that begin a registration are lost",
+    "events do not wait",
+    "kernels over all layers raise",
+)
+"""What a mistake of ours, or of a driver, could look like."""
+
+
+class Runtime:
+    """Stands for ``torch.cuda.cudart()``."""
+
+    def __init__(self) -> None:
+        self.registered: dict[int, tuple[int, int]] = {}
+        """By address: size and flags."""
+        self.faults: set[str] = set()
+        self.faulty_gpus: set[int] | None = None
+        """Those on which copies have the faults; None: all."""
+        self.has_read_only = True
+        self.pinned_copies = 0
+        self.is_capturing = False
+        """The main thread captures a graph, in the global mode."""
+        self.violations: list[str] = []
+        """What real CUDA would not have refused to the caller, but does harm."""
+        self.threads_on_gpu_0: set[str] = set()
+        """Threads that used a GPU and had not chosen one."""
+        self.goes_on = threading.Event()
+        """While this is not set, registering hangs."""
+        self.goes_on.set()
+        self._thread = threading.local()
+
+    # --- devices -----------------------------------------------------------------------------------------------------
+    def set_device(self, device: Any) -> None:
+        self._thread.device = device if isinstance(device, int) else torch.device(device).index or 0
+
+    def current_device(self) -> int:
+        return getattr(self._thread, "device", 0)
+
+    def call(self, *, unsafe: bool = False) -> int:
+        """Any call of the runtime. Returns its error."""
+        # API, cudaSetDevice: the device is current "for the calling host thread". Without one a call initialises the
+        # primary context of device 0, which took 534 MiB of an H100 (torchcomms, pull request 777).
+        if not hasattr(self._thread, "device"):
+            self.threads_on_gpu_0.add(threading.current_thread().name)
+        # API, cudaThreadExchangeStreamCaptureMode: while any other thread captures in the global mode, "this thread is
+        # prohibited from potentially unsafe API calls". cudaHostRegister is one, and spoils the capture (vLLM 0.35,
+        # v1/kv_offload/cpu/gpu_worker.py:798).
+        if unsafe and self.is_capturing:
+            self.violations.append(f"{threading.current_thread().name} has spoiled the capture of a graph")
+            return 900
+        return 0
+
+    # --- registrations -----------------------------------------------------------------------------------------------
+    def cudaHostRegister(self, address: int, size_bytes: int, flags: int) -> int:  # noqa: N802 - CUDA's name
+        assert self.goes_on.wait(20)
+        code = self.call(unsafe=True) or self._refusal(address, size_bytes, flags)
+        if not code:
+            self.registered[address] = size_bytes, flags
+        return self._result(code)
+
+    def _refusal(self, address: int, size_bytes: int, flags: int) -> int:
+        if "registering is refused" in self.faults or ("registering fails midway" in self.faults and self.registered):
+            return 2
+        if size_bytes >= CALL_BYTES_MAX:  # vLLM, issue 51080
+            return 1
+        if self._touched(address, size_bytes):  # API, cudaErrorHostMemoryAlreadyRegistered
+            return 712
+        # API, cudaHostRegisterReadOnly: "required in order to register memory mapped to the CPU as read-only"; on a
+        # device without support for it, cudaErrorNotSupported.
+        if flags & READ_ONLY:
+            return 0 if self.has_read_only else 801
+        return 0 if "w" in _access(address) else 1
+
+    def cudaHostUnregister(self, address: int) -> int:  # noqa: N802 - CUDA's name
+        # API, cudaHostUnregister: "The base address must be the same one specified to cudaHostRegister()".
+        code = self.call(unsafe=True) or (0 if self.registered.pop(address, None) else 713)
+        # API, cudaHostRegister: the memory "must be unregistered with cudaHostUnregister()". Unmapping does not do it,
+        # and the next mapping at that address would count as registered.
+        if not _access(address):
+            self.violations.append("memory was unmapped while it was registered")
+        return self._result(code)
+
+    def cudaGetErrorString(self, code: int) -> str:  # noqa: N802 - CUDA's name
+        return ERRORS[code]
+
+    def _result(self, code: int) -> int:
+        # API, cudaGetLastError: a thread keeps the error of any call until it is read. torch's binding does not read it
+        # (torch/csrc/cuda/shared/cudart.cpp), and its next kernel launch does (C10_CUDA_KERNEL_LAUNCH_CHECK).
+        if code:
+            self._thread.error = code
+        return code
+
+    def _touched(self, address: int, size_bytes: int) -> list[tuple[int, int, int]]:
+        ranges = [(first, first + size, flags) for first, (size, flags) in list(self.registered.items())]
+        return [one for one in ranges if one[0] < address + size_bytes and address < one[1]]
+
+    # --- work --------------------------------------------------------------------------------------------------------
+    def launch(self, name: str, arguments: tuple[Any, ...]) -> None:
+        """A kernel. Raises as torch does."""
+        self.call()
+        if code := self._thread.__dict__.pop("error", 0):
+            raise RuntimeError(f"CUDA error: {ERRORS[code]}")
+        is_merged = name in ("index_select", "index_copy_") and arguments[0].shape[1] > 1
+        if is_merged and "kernels over all layers raise" in self.faults:
+            raise RuntimeError("CUDA error: invalid configuration argument")
+
+    def copy(self, host: torch.Tensor, *, is_up: bool, gpu: int) -> Callable[[Any, Any], object] | None:
+        """A copy over the bus. Raises as torch does. Returns what a fault does in its place."""
+        self.call()
+        first, end = host.data_ptr(), host.data_ptr() + host.nbytes
+        touched = self._touched(first, host.nbytes)
+        if not touched:
+            return None
+        # A copy must lie within one registration, also if they are adjacent (LMCache, pull request 2413; vLLM 0.35,
+        # utils/host_memory.py:61). API, cudaHostRegisterReadOnly: the device does not write to such memory.
+        (left, right, flags), *_ = touched
+        faults = self.faults if self.faulty_gpus is None or gpu in self.faulty_gpus else ()
+        if first < left or right < end or (flags & READ_ONLY and not is_up) or "pinned copies raise" in faults:
+            raise RuntimeError("CUDA error: invalid argument\nCompile with `TORCH_USE_CUDA_DSA` to enable assertions.")
+        self.pinned_copies += 1
+        begins = first == left and bool(self._touched(first - 1, 1))
+        if "pinned copies do nothing" in faults or (begins and "copies that begin a registration are lost" in faults):
+            return lambda *_: None
+        if f"pinned {'uploads' if is_up else 'downloads'} flip a byte" in faults:
+            return lambda target, source: target.copy_(source)[-1:].bitwise_not_()
+        return None
+
+
+def _access(address: int) -> str:
+    """The permissions of the mapping at an address; empty if there is none."""
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        span, access, _ = line.split(maxsplit=2)
+        first, end = span.split("-")
+        if int(first, 16) <= address < int(end, 16):
+            return access
+    return ""
