@@ -237,8 +237,8 @@ def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROU
     )
     chain = space.chain(range(chunks * space.chunk_tokens))
     with Children() as children:
-        first, gossip = _start(children, "holder")
-        second, _ = _start(children, "reader", "--join", gossip)
+        first, gossip = start_agent(children, "holder")
+        second, _ = start_agent(children, "reader", "--join", gossip)
         with connect(first) as holder, connect(second) as reader:
             (spec,) = space.tensors.values()
             holder.put(space, {key: torch.rand(spec.shape) for key in chain}, pin=True)
@@ -248,7 +248,7 @@ def loopback_bytes_per_s(chunks: int = MEASURE_CHUNKS, rounds: int = MEASURE_ROU
     return chunks * space.chunk_bytes / statistics.median(times_s)
 
 
-def _start(children: Children, name: str, *flags: str) -> tuple[str, str]:
+def start_agent(children: Children, name: str, *flags: str) -> tuple[str, str]:
     """The socket and the gossip address of a new agent."""
     socket = str(children.folder / f"{name}.sock")
     ports = ("--mesh-port", "0", "--gossip-port", "0", "--http-port", "off", "--transports", "zmq")

@@ -25,7 +25,7 @@ from kvmesh.settings import (
     parse_size,
     socket_default,
 )
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.errors import KVMeshError, SettingsError
 
 if TYPE_CHECKING:
     from kvmesh.cli.doctor.checks import Finding
@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 Peer = Annotated[
     str | None,
     typer.Option(metavar="HOST:PORT", help="Check the way to the node with this gossip address, not this machine."),
+]
+Gpu = Annotated[
+    bool, typer.Option("--gpu", help="Check the bytes and the bandwidth of copies to and from each GPU instead.")
 ]
 
 
@@ -46,13 +49,18 @@ def doctor(
     gossip_port: GossipPort = str(GOSSIP_PORT_DEFAULT),
     memory: Memory = MEMORY_DEFAULT,
     huge_pages: HugePages = False,
+    gpu: Gpu = False,
     as_json: AsJson = False,
 ) -> int:
     """Say what is wrong on this machine, and what to do.
 
     The flags are the agent's: what is checked is whether an agent that is given the same would work.
     """
-    if peer is not None:
+    if gpu and peer is not None:
+        raise SettingsError("--gpu and --peer are separate checks: give one of them")
+    if gpu:
+        findings = _gpus()
+    elif peer is not None:
         findings = [*_probe(peer, key_file, label), *_speed(peer, agent)]
     else:
         from kvmesh.cli.doctor.checks import examine
@@ -74,6 +82,16 @@ def doctor(
         _print_findings(findings)
         print_line(f"{counted(counts['problem'], 'problem')}, {counted(counts['warning'], 'warning')}")
     return 1 if counts["problem"] else 0
+
+
+def _gpus() -> list[Finding]:
+    from kvmesh.cli.doctor.checks import Finding, version_of
+
+    if version_of("torch") is None:
+        return [Finding("gpus", "problem", "torch is not installed", "run it in the engine's environment")]
+    from kvmesh.cli.doctor.gpus import examine_gpus
+
+    return examine_gpus()
 
 
 def _probe(peer: str, key_file: Path | None, label: str) -> list[Finding]:

@@ -1,0 +1,78 @@
+"""``kvmesh doctor --gpu``: copies between each GPU and an agent's memory as vLLM's connector does, compares the bytes,
+and measures the bandwidth. It starts a small agent of its own, so a running one loses no chunk."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable
+from typing import Final
+
+import torch
+
+from kvmesh.cli.bench import start_agent
+from kvmesh.cli.doctor.checks import Finding
+from kvmesh.client import cuda
+from kvmesh.client.mesh import Mesh, connect
+from kvmesh.demo.children import Children
+from kvmesh.engines.vllm.gpu_check import CopyPair, Shape, wrong_bytes
+from kvmesh.transport.errors import KVMeshError
+
+SHAPE = Shape("70B, tensor-parallel 8", 80, 1, 512)
+"""Chunks of 10 MiB: each spans two registrations."""
+FORMS: Final = (("LBNHC", torch.bfloat16), ("BLHNC", torch.uint8))
+"""Layers outermost, and blocks outermost."""
+TIMED_CHUNKS: Final = 4
+ROUNDS: Final = 3
+"""All their chunks fit into the agent."""
+_REPORT = "please report this output, with that of nvidia-smi"
+
+
+def examine_gpus() -> list[Finding]:
+    """One finding for each GPU."""
+    if not torch.cuda.is_available():
+        why = "is built without CUDA" if torch.version.cuda is None and torch.version.hip is None else "sees no GPU"
+        advice = "run it in the engine's environment, and see what nvidia-smi and CUDA_VISIBLE_DEVICES say"
+        return [Finding("gpus", "problem", f"torch {torch.__version__} {why}", advice)]
+    with Children() as children, connect(start_agent(children, "gpu-check")[0]) as mesh:
+        return [_examine(mesh, index) for index in range(torch.cuda.device_count())]
+
+
+def _examine(mesh: Mesh, index: int) -> Finding:
+    name = f"gpu {index}"
+    try:
+        torch.cuda.set_device(index)
+        if wrong := sum(wrong_bytes(mesh, SHAPE, order, dtype) for order, dtype in FORMS):
+            return Finding(name, "problem", f"{wrong:,} wrong bytes", f"do not use kvmesh on this GPU, and {_REPORT}")
+        path = cuda.default_path(torch.device("cuda", index))
+        mesh.start_pinning(path, wait=True)
+        what = f"{torch.cuda.get_device_name(index)}: bytes are right; {_bandwidth(mesh)}"
+    except torch.cuda.OutOfMemoryError:
+        return Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 1 GiB there")
+    except (RuntimeError, KVMeshError) as error:
+        return Finding(name, "problem", str(error).partition("\n")[0], _REPORT)
+    if path.error:
+        what = f"{what}; copies are pageable: {path.error}"
+        return Finding(name, "warning", what, f"sharing works, but slower; {_REPORT}")
+    return Finding(name, "ok", what)
+
+
+def _bandwidth(mesh: Mesh) -> str:
+    pair = CopyPair(mesh, SHAPE, TIMED_CHUNKS)
+
+    def rate(call: Callable[[], None]) -> str:
+        times_s = []
+        for _ in range(ROUNDS):
+            pair.renew()
+            start = time.perf_counter()
+            call()
+            times_s.append(time.perf_counter() - start)
+        return f"{pair.size_bytes / statistics.median(times_s) / 1e9:.1f}"
+
+    try:
+        return (
+            f"up {rate(pair.load)} GB/s (plain pinned copy {rate(pair.plain_up)}), "
+            f"down {rate(pair.save)} GB/s (plain {rate(pair.plain_down)})"
+        )
+    finally:
+        pair.close()
