@@ -332,6 +332,65 @@ def test_a_worker_says_what_its_cache_is(tmp_path: Path) -> None:
     assert cache.layout.endswith("FullAttentionSpec block 16 cache auto")
 
 
+def spec_of(folder: Path, size: int, rank: int, spec: Any, *, heads: int = 4, draft: Any = None, **text: Any) -> Any:
+    """That of one worker of a model with so many KV heads. `text`: further fields of its configuration."""
+    config = config_of(folder, parallel_config__rank=rank, parallel_config__tensor_parallel_size=size)
+    config.model_config.get_total_num_kv_heads = lambda: heads
+    config.model_config.hf_text_config.to_dict = lambda: {"num_key_value_heads": heads, **text}
+    if draft is not None:
+        config.speculative_config = Fields(draft_model_config=Fields(get_total_num_kv_heads=lambda: draft))
+    [kind] = kinds_of(cache_config_of(spec))
+    pages = PagedCache([torch.zeros(8, getattr(spec, "num_kv_heads", 1), 16, 16)] * 2, 8)
+    return identity.worker_cache_spec(config, kind, pages, VERSION, "ANY", number=0)
+
+
+def test_replicated_heads_are_stored_once_and_shared_with_fewer_ranks(tmp_path: Path) -> None:
+    def spaces(size: int) -> list[bytes]:
+        specs = [spec_of(tmp_path, size, rank, attention(num_kv_heads=1)) for rank in range(size)]
+        return [space_of(one, "m", "r", "", 256).digest for one in specs]
+
+    assert len(set(spaces(4))) == 4
+    assert spaces(8) == [one for one in spaces(4) for _ in range(2)]
+
+
+@pytest.mark.parametrize(
+    ("spec", "model", "shard"),
+    [
+        (attention(num_kv_heads=1), {"heads": 8}, (5, 8)),
+        (attention(num_kv_heads=1), {"heads": 1}, (0, 1)),
+        (attention(num_kv_heads=2), {"heads": 16}, (5, 8)),
+        (attention(num_kv_heads=1, max_tp_shards=1), {"heads": 128}, (0, 1)),  # MLA, whatever is beside it
+        (state(), {"heads": 2}, (5, 8)),
+        (attention(num_kv_heads=1), {"heads": 2, "linear_num_key_value_heads": 32}, (1, 2)),
+        # Some layers have more heads than the model says, so their ranks differ:
+        (window(8, num_kv_heads=1), {"swa_num_key_value_heads": 8}, (5, 8)),
+        (attention(num_kv_heads=1), {"heads": 2, "num_global_key_value_heads": 4}, (2, 4)),
+        (attention(num_kv_heads=1), {"per_layer_config": {"3": {"num_key_value_heads": 8}}}, (5, 8)),
+        (attention(num_kv_heads=1), {"num_kv_heads_by_layer": [4, 8]}, (5, 8)),
+        (attention(num_kv_heads=1), {"block_configs": [{"attention": {"n_heads_in_group": 8}}]}, (5, 8)),
+        (attention(num_kv_heads=1), {"draft": 8}, (5, 8)),
+        (attention(num_kv_heads=1), {"heads": 3}, (5, 8)),
+    ],
+)
+def test_ranks_are_replicas_only_if_that_holds_for_every_layer(
+    tmp_path: Path, spec: Any, model: Any, shard: Any
+) -> None:
+    assert spec_of(tmp_path, 8, 5, spec, **model).shard == shard
+
+
+@pytest.mark.parametrize(("cache_dtype", "layouts"), [("fp8", 2), ("fp8_e4m3", 2), ("auto", 1)])
+def test_fp8_of_nvidia_and_of_amd_are_two_layouts(tmp_path: Path, cache_dtype: str, layouts: int) -> None:
+    config = config_of(tmp_path, cache_config__cache_dtype=cache_dtype)
+    [kind] = kinds_of(cache_config_of(attention()))
+    pages = Fields(device=torch.device("cuda", 0), layers=2, heads=4, head_bytes=1024)
+    found = {
+        identity.worker_cache_spec(config, kind, pages, VERSION, "TRITON_ATTN", number=0, fp8_dtype=fp8).layout
+        for fp8 in ("torch.float8_e4m3fn", "torch.float8_e4m3fnuz")
+    }
+    assert len(found) == layouts
+    assert layouts == 2 or found == {"vllm 0.35 TRITON_ATTN cuda FullAttentionSpec block 16 cache auto"}
+
+
 # --- chunks ----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("block", "wanted", "chunk"), [(16, None, 256), (128, None, 256), (96, None, 192), (400, None, 400), (16, 50, 48)]

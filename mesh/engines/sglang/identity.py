@@ -149,6 +149,8 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
     text += f" layers {getattr(pool, 'start_layer', 0)}-{getattr(pool, 'end_layer', None)}"
     if (states := getattr(pool, "temporal_dtype", None)) is not None:
         text += f" states {states}"
+    if "float8" in (cached := str(getattr(getattr(pool, "device_pool", None), "dtype", ""))):
+        text += f" {cached}"  # one --kv-cache-dtype is another format on MI300
     if config.pp_size > 1:
         text += f" stage {config.pp_rank}/{config.pp_size}"
     if config.attn_cp_size > 1:

@@ -159,12 +159,12 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                     chunk_blocks=self._chunk_tokens(kinds) // kind.spec.block_size,
                 )
                 backend = _backend(config, next(iter(own.values())))
-                replicas = getattr(cache_config, "kv_tp_replicas", 1)
                 specs.append(
                     identity.worker_cache_spec(
-                        config, kind, cache, vllm.__version__, backend, number=number, replicas=replicas
+                        config, kind, cache, vllm.__version__, backend, number=number,
+                        replicas=getattr(cache_config, "kv_tp_replicas", 1), fp8_dtype=_fp8_dtype(cache),
                     )
-                )
+                )  # fmt: skip
             self._connector_worker = MeshConnectorWorker(self._link, caches, config.parallel_config.rank)
             MeshConnectorMetadata.workers.add(self._connector_worker)
             self._cache_specs = specs
@@ -483,6 +483,14 @@ def _rows_of(kind: LayerKind, groups: Sequence[Any], kv_caches: dict[str, torch.
         return dict.fromkeys(kv_caches, 0)
     rows = {name: row for row, group in enumerate(kind.groups) for name in groups[group].layer_names}
     return {name: rows[name] for name in kv_caches if name in rows}
+
+
+def _fp8_dtype(cache: PagedCache) -> str:
+    if cache.gpu is None:
+        return ""
+    from vllm.platforms import current_platform
+
+    return str(current_platform.fp8_dtype())
 
 
 def _backend(config: Any, layer_name: str) -> str:

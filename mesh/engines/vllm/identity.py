@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import platform
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +47,8 @@ _FROM_FILES = frozenset(
     }
 )  # fmt: skip
 """The load formats whose weights come from the model's files."""
+_KV_HEADS = re.compile(r"^(?!linear_).*(key_value_heads|kv_heads?|head_kv|query_group|attention_groups)")
+"""Fields of a model's configuration. Those of linear attention describe recurrent states."""
 _RARE_SETTINGS = (
     ("model_config", "quantization_config"),
     ("model_config", "model_class_overrides"),
@@ -104,13 +108,23 @@ def chunk_tokens(block_tokens: int, wanted: int | None = None) -> int:
 
 
 def worker_cache_spec(
-    config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, backend: str, *, number: int, replicas: int
+    config: Any,
+    kind: LayerKind,
+    cache: PagedCache,
+    vllm_version: str,
+    backend: str,
+    *,
+    number: int,
+    replicas: int = 1,
+    fp8_dtype: str = "",
 ) -> WorkerCacheSpec:
     """Describes a worker's cache for layers of one kind, which has this `number`.
 
-    `backend`: the attention backend. `replicas`: how many workers hold the same heads. Raises `UnsupportedModelError`.
+    `backend`: the attention backend. `replicas`: how many workers hold the same heads of all layers, as vLLM counts.
+    `fp8_dtype`: what fp8 is on this platform. Raises `UnsupportedModelError`.
     """
     parallel, spec = config.parallel_config, kind.spec
+    replicas = max(replicas, _replicas(config, kind))
     stage, tensor_rank = divmod(parallel.rank, parallel.tensor_parallel_size)
     dtype = str(getattr(spec, "dtype", "")).removeprefix("torch.")
     if spec.block_size <= 0 or cache.heads * cache.head_bytes > getattr(spec, "page_size_bytes", 1 << 62):
@@ -125,7 +139,7 @@ def worker_cache_spec(
         head_bytes=cache.head_bytes,
         block_tokens=spec.block_size,
         dtype=dtype if dtype in DTYPE_BYTES else "uint8",
-        layout=_layout(config, kind, cache, vllm_version, backend),
+        layout=_layout(config, kind, cache, vllm_version, backend, fp8_dtype),
         sliceable=cache.heads == getattr(spec, "num_kv_heads", None),  # a recurrent state has no heads
         kind=number,
         groups=kind.groups,
@@ -134,12 +148,53 @@ def worker_cache_spec(
     )
 
 
-def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, backend: str) -> str:
+def _replicas(config: Any, kind: LayerKind) -> int:
+    """How many consecutive ranks of tensor parallelism hold the same heads of these layers.
+
+    vLLM says it only of MLA. Other attention is replicated if the model has fewer KV heads than ranks. The layers of
+    one model, and those of a draft model, may differ in their heads, and vLLM does not tell which has how many. So
+    ranks count as equal only if they are so for every number of KV heads in these configurations.
+    """
+    size: int = config.parallel_config.tensor_parallel_size
+    if size == 1 or kind.is_state:
+        return 1
+    if shards := getattr(kind.spec, "max_tp_shards", None):
+        return max(1, size // int(shards))
+    if getattr(kind.spec, "num_kv_heads", None) != 1:
+        return 1
+    draft = getattr(getattr(config, "speculative_config", None), "draft_model_config", None)
+    heads: list[Any] = []
+    for model in filter(None, (config.model_config, draft)):
+        text = getattr(model, "hf_text_config", None)
+        heads += [model.get_total_num_kv_heads(), *_kv_head_fields(text.to_dict() if text else {})]
+    if not all(isinstance(one, int) and one > 0 and size % one == 0 for one in heads):
+        return 1
+    return math.gcd(*(size // one for one in heads))
+
+
+def _kv_head_fields(value: Any, name: str = "") -> Iterator[Any]:
+    """The values of all fields of a configuration that count KV heads. 0 for one that gives them in another way."""
+    if isinstance(value, dict):
+        for key, one in value.items():
+            yield from _kv_head_fields(one, str(key))
+    elif isinstance(value, list):
+        for one in value:
+            yield from _kv_head_fields(one, name)
+    elif value is not None and _KV_HEADS.search(name):
+        yield value
+    elif value is not None and "heads_in_group" in name:
+        yield 0
+
+
+def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, backend: str, fp8_dtype: str) -> str:
     """Engine, backend and block format. It has vLLM's release, since a release may change the format without notice."""
     release = ".".join(vllm_version.split("+")[0].split(".")[:2])
     machine = platform.machine() if cache.device.type == "cpu" else cache.device.type
     cache_dtype, spec = config.cache_config.cache_dtype, kind.spec
     layout = f"vllm {release} {backend} {machine} {type(spec).__name__} block {spec.block_size} cache {cache_dtype}"
+    is_fp8 = "fp8" in cache_dtype or "float8" in str(getattr(spec, "dtype", ""))
+    if is_fp8 and machine == "cuda" and not kind.is_state:
+        layout += f" {fp8_dtype}"  # torch calls ROCm "cuda", too, and MI300 has another fp8
     if kind.reach is not None:
         layout += f" reach {kind.reach}"
     if hasattr(spec, "shapes"):  # of the tensors that a recurrent state has
