@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from kvmesh.discovery.limits import LABEL_BYTES_MAX, MAP_ENTRIES_MAX, NAME_BYTES_MAX
 from kvmesh.limits import ARENA_BYTES_DEFAULT, EXTENT_ALIGNMENT_BYTES
 from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
@@ -36,7 +37,6 @@ PROFILES = ("lan", "wan", "local", "memberlist-lan")
 """The names in `kvmesh.discovery.gossip.swim.profile`, which is not imported here."""
 TRANSPORTS = ("shm", "nixl", "zmq")
 """What can move chunks between two agents, in the order of preference. The last one always works."""
-RDMA_DEVICES = Path("/sys/class/infiniband")
 BULK = ("sealed", "clear")
 DISK_WRITES = ("asked", "all")
 CONTROLLER_MAP_ENTRIES = 10 * MAP_ENTRIES_MAX
@@ -75,13 +75,9 @@ def state_dir_default() -> Path:
 
 
 def transports_default() -> tuple[str, ...]:
-    """The default of ``--transports``: with NIXL only if there is RDMA. Over plain TCP it is slower than zmq, and UCX
-    does not check keys there."""
-    try:
-        rdma = any(RDMA_DEVICES.iterdir())
-    except OSError:
-        rdma = False
-    return TRANSPORTS if rdma else tuple(name for name in TRANSPORTS if name != "nixl")
+    """The default of ``--transports``: with NIXL only if an RDMA card is usable. Over plain TCP it is slower than zmq,
+    and UCX does not check keys there."""
+    return TRANSPORTS if has_rdma() else tuple(name for name in TRANSPORTS if name != "nixl")
 
 
 def name_default() -> str:
@@ -215,6 +211,7 @@ class AgentSettings(NodeSettings):
     """How long an agent that ends may write chunks of its memory to disk."""
     huge_pages: bool = False
     """Whether the arena is allocated from the host's pool of huge pages."""
+    nixl: NixlSettings = NIXL_DEFAULTS
 
     def __post_init__(self) -> None:
         # Not super(): a slotted dataclass is a second class, with which the zero-argument form does not work.

@@ -38,6 +38,7 @@ from kvmesh.transport.interface import (
     Want,
 )
 from kvmesh.transport.limits import COPY_THREADS, INSTANCE_BYTES, MIB
+from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings
 from kvmesh.transport.onesided.contract import OneSidedBackend
 from kvmesh.transport.onesided.holder import LeaseServer
 from kvmesh.transport.onesided.leases import LeaseReleaser
@@ -76,6 +77,7 @@ async def open_transport(
     handler: CallHandler,
     *,
     transports: Sequence[str] = BACKENDS,
+    nixl: NixlSettings = NIXL_DEFAULTS,
     access: Access | None = None,
     for_readers: CallHandler | None = None,
     insecure: bool = False,
@@ -100,7 +102,7 @@ async def open_transport(
     )
     try:
         if access is None or access.clear_bulk or is_loopback(host):
-            await transport.open_nixl(host)
+            await transport.open_nixl(host, nixl)
         elif "nixl" in transports:
             log.warning("NIXL is left out: it cannot seal chunks; on a closed network, --bulk clear allows it")
     except BaseException:
@@ -142,12 +144,12 @@ class MeshTransport(Transport):
         self._closing: asyncio.Task[None] | None = None
         lease_server.offer(self._backends)
 
-    async def open_nixl(self, host: str) -> None:
+    async def open_nixl(self, host: str, settings: NixlSettings) -> None:
         """Offer NIXL as well, if its package is installed and works. It can only read into the arena."""
         if "nixl" not in self._transports or self._region is None:
             return
         nixl = importlib.import_module(".nixl.nixl_backend", __package__)
-        backend: OneSidedBackend | None = await nixl.open_nixl(self._region, host)
+        backend: OneSidedBackend | None = await nixl.open_nixl(self._region, host, settings)
         if backend is not None:
             self._backends["nixl"] = backend
 

@@ -102,3 +102,4 @@ READ_GRACE_S: Final = 0.05
 NIXL_PROBE_BYTES: Final = 64
 """Bytes that are read from a new peer, to see whether it can be reached."""
 NIXL_START_S: Final = 20.0
+"""How long a NIXL process may take to start, beside the registration of the arena."""

@@ -21,6 +21,7 @@ from kvmesh.settings import (
     transports_default,
 )
 from kvmesh.transport.limits import GIB
+from kvmesh.transport.nixl.settings import NIXL_PLUGINS, NixlSettings
 
 MEMORY_DEFAULT = f"{ARENA_BYTES_DEFAULT // GIB}GiB"
 
@@ -64,6 +65,21 @@ def agent(
             help=f"What may move chunks to and from peers, the best first; {TRANSPORTS[-1]} always may.",
         ),
     ] = "",
+    nixl_plugin: Annotated[
+        str, flag("--nixl-plugin", metavar="NAME", help="NIXL's plug-in between hosts: ucx, or libfabric for AWS EFA.")
+    ] = NIXL_PLUGINS[0],
+    nixl_devices: Annotated[
+        str,
+        flag(
+            "--nixl-devices",
+            metavar="NAMES",
+            show_default="all",
+            help="The RDMA cards that UCX may use between hosts, for example mlx5_0:1,mlx5_1:1.",
+        ),
+    ] = "",
+    nixl_rails: Annotated[
+        int, flag("--nixl-rails", metavar="N", show_default="2", help="How many RDMA cards UCX may use for one read.")
+    ] = 0,
     engine_events: Annotated[
         list[str] | None,
         flag(
@@ -130,6 +146,7 @@ def agent(
         socket=socket or socket_default(),
         socket_group=socket_group,
         transports=parse_transports(transports) if transports else transports_default(),
+        nixl=NixlSettings(nixl_plugin, nixl_devices, nixl_rails),
         engine_events=tuple(engine_events or ()),
         engine_space=engine_space,
         engines=split_addresses(engine),

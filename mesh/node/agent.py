@@ -64,6 +64,7 @@ from kvmesh.store.store import Store
 from kvmesh.transport import backends
 from kvmesh.transport.errors import NamespaceError, SettingsError
 from kvmesh.transport.limits import GIB
+from kvmesh.transport.nixl.settings import rdma_cards
 from kvmesh.transport.zmq.lanes import lane_count
 
 EXPIRY_SWEEP_S: Final = 1.0
@@ -352,7 +353,10 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
     """An agent that runs on this loop until the block ends. `open_transport`: by default the backends of the
     settings."""
     if open_transport is None:
-        open_transport = functools.partial(backends.open_transport, transports=settings.transports)
+        open_transport = functools.partial(backends.open_transport, transports=settings.transports, nixl=settings.nixl)
+    for card, fault in rdma_cards().items():
+        if fault:
+            log.info("the RDMA card %s is not usable: %s", card, fault)
     check_free(settings.socket)  # before the ports, which a second agent on this host finds in use, too
     total_bytes = memory_now().total_bytes
     if settings.memory_bytes > total_bytes and not settings.huge_pages:  # these have a limit of their own

@@ -277,13 +277,14 @@ def test_gpus(driver: str, gpus: int, torch: str | None, status: str):
 @pytest.mark.parametrize(
     ("missing", "rdma", "status", "says"),
     [
-        ("no package", False, "note", "not installed, and not needed"),
-        (None, False, "note", "installed, and not needed"),
-        ("no package", True, "warning", "this host has RDMA, and no package"),
-        (None, True, "ok", "this host has RDMA"),
+        ("no package", {}, "note", "not installed, and not needed"),
+        (None, {}, "note", "installed, and not needed"),
+        ("no package", {"mlx5_0": ""}, "warning", "this host has RDMA, and no package"),
+        (None, {"mlx5_0": "", "mlx5_1": "no port is active"}, "ok", "has RDMA: mlx5_0; mlx5_1: no port is active"),
+        (None, {"mlx5_0": "no port is active"}, "warning", "bytes move by TCP; mlx5_0: no port is active"),
     ],
 )
-def test_nixl(missing: str | None, rdma: bool, status: str, says: str):
+def test_nixl(missing: str | None, rdma: dict[str, str], status: str, says: str):
     finding = checks.check_nixl(missing, rdma)
     assert finding.status == status
     assert says in finding.what

@@ -230,21 +230,6 @@ def test_the_state_is_kept_where_the_environment_says(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("devices", "expected"), [(("mlx5_0",), ("shm", "nixl", "zmq")), ((), ("shm", "zmq")), (None, ("shm", "zmq"))]
-)
-def test_nixl_is_used_unasked_only_where_there_is_rdma(
-    devices: tuple[str, ...] | None, expected: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    folder = tmp_path / "infiniband"
-    if devices is not None:
-        folder.mkdir()
-        for name in devices:
-            (folder / name).mkdir()
-    monkeypatch.setattr("kvmesh.settings.RDMA_DEVICES", folder)
-    assert AgentSettings().transports == expected
-
-
-@pytest.mark.parametrize(
     ("copied", "url"),
     [("http://x:1/", "http://x:1"), ("http://x:1/v1", "http://x:1"), ("http://x:1/v1/", "http://x:1"),
      ("https://x/team/v1", "https://x/team"), ("https://x/v10", "https://x/v10"),

@@ -382,7 +382,7 @@ def test_nixl_is_the_second_choice_and_takes_over(monkeypatch: pytest.MonkeyPatc
         mapped = MappedChunks(source)
         fake = FakeEnd(mapped)
 
-        async def open_nixl(region: Region, host: str) -> FakeEnd:
+        async def open_nixl(region: Region, host: str, settings: object) -> FakeEnd:
             assert host == "127.0.0.1"
             return fake
 

@@ -159,7 +159,7 @@ def test_an_offer_of_another_version_or_package_is_not_taken() -> None:
 
 def test_without_the_package_there_is_no_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(util, "find_spec", lambda name: None)
-    assert "pip install --no-deps nixl-cu12" in str(nixl.nixl_missing_reason())
+    assert "pip install --no-deps 'nixl-cu12>=1.5.1,<1.6'" in str(nixl.nixl_missing_reason())
 
     async def main() -> None:
         assert await nixl.open_nixl(Region(-1, 0, 1), "127.0.0.1") is None

@@ -1,4 +1,4 @@
-"""The process in which NIXL runs: ``python -m kvmesh.transport.nixl.child ROLE SOCKET ARENA BYTES LOOPBACK``.
+"""The process in which NIXL runs: ``python -m kvmesh.transport.nixl.child ROLE SOCKET ARENA BYTES LOOPBACK PLUGIN``.
 
     serve   registers the arena. NIXL's own thread answers peers' reads. Waits for the end of the socket.
     read    copies runs from peers' arenas into ours, as the agent asks (process_supervisor.py has the messages).
@@ -54,9 +54,9 @@ READ_BYTES: Final = 1 << 16
 
 
 class Nixl(NixlCalls):
-    """NIXL's agent with the UCX backend. As `NixlCalls`."""
+    """NIXL's agent with the backend of one plug-in. As `NixlCalls`."""
 
-    def __init__(self, own_thread: bool) -> None:
+    def __init__(self, own_thread: bool, plugin: str) -> None:
         found = installed()
         if found is None:
             raise ModuleNotFoundError("no package with NIXL's bindings is installed")
@@ -68,7 +68,7 @@ class Nixl(NixlCalls):
         config.useProgThread = own_thread
         config.pthrDelay = NIXL_SERVE_POLL_MS * 1000
         self._agent = self._bindings.nixlAgent(self.name, config)
-        self._backend = self._agent.createBackend("UCX", {})
+        self._backend = self._agent.createBackend(plugin.upper(), {})
 
     def register(self, address: int, size_bytes: int) -> None:
         """Let NIXL read and write this memory of the host."""
@@ -124,7 +124,7 @@ def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
         pause_s = NIXL_POLL_MIN_S if transfers.turn() else min(2 * pause_s, NIXL_POLL_MAX_S)
 
 
-def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str) -> None:
+def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str, plugin: str) -> None:
     """Run this process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # it is for the agent, which ends us
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # UCX aborts when a peer ends at the wrong moment
@@ -135,7 +135,7 @@ def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str) ->
     arena = syscalls.map_arena(int(arena_fd), size_bytes, writable=not only_read)
     base = np.frombuffer(arena, np.uint8).ctypes.data
     scratch = np.zeros(NIXL_PROBE_BYTES, np.uint8)
-    nixl = Nixl(own_thread=role == SERVE)
+    nixl = Nixl(own_thread=role == SERVE, plugin=plugin)
     nixl.register(base, size_bytes)
     if role == READ:
         nixl.register(scratch.ctypes.data, scratch.nbytes)

@@ -1,8 +1,8 @@
 """Reads through NIXL: from the holder's registered arena into ours, by the path that UCX finds between the two
 machines.
 
-    NixlBackend       this node's side: a serving process, which registers the arena and is named in the offer; and,
-                      from the first remote arena on, a reading process, which copies from all peers
+    NixlBackend       this node's side: a serving process, which registers the arena and is named in the offer; and a
+                      reading process, which registers it as well and copies from all peers
     NixlPeer          one peer, as one offer describes it; each reading process connects to it once
     NixlRemoteArena   one peer's arena, to copy from
     NixlTransfer      a list of runs under way; it exists until nothing of it can be written any more
@@ -27,8 +27,8 @@ The arena is host memory, and is registered as such. A node with an arena on a G
 handle instead of a memfd, register its address as VRAM_SEG with the number of the device, and put that number into its
 offers.
 
-The package is optional: ``pip install --no-deps nixl-cu12==1.5.1``. Its dependencies are torch, which kvmesh has, and,
-with the package ``nixl``, a second build for another CUDA.
+The package is optional, and `NIXL_INSTALL` installs it. Its dependencies are torch, which kvmesh has, and, with the
+package ``nixl``, a second build for another CUDA.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ from kvmesh.transport.nixl.process_supervisor import (
     TransferEnded,
     installed,
 )
+from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NIXL_INSTALL, NixlSettings
 from kvmesh.transport.onesided.contract import CopyRun, OneSidedBackend, RemoteArena, Transfer
 
 NIXL_RUNS_PER_MESSAGE: Final = 4096
@@ -84,28 +85,29 @@ def nixl_missing_reason() -> str | None:
     """Why reads through NIXL are not possible here; None if they may be."""
     if installed() is not None:
         return None
-    return "no package with NIXL's bindings is installed (pip install --no-deps nixl-cu12==1.5.1)"
+    return f"no package with NIXL's bindings is installed ({NIXL_INSTALL})"
 
 
-async def open_nixl(region: Region, host: str) -> NixlBackend | None:
+async def open_nixl(region: Region, host: str, settings: NixlSettings = NIXL_DEFAULTS) -> NixlBackend | None:
     """This node's backend, which serves `region`; None if NIXL is not installed or does not start, which is logged.
     NIXL's processes listen on loopback if `host`, the node's address, is loopback."""
     reason = nixl_missing_reason()
     if reason is not None:
         log.warning("nixl is not offered: %s", reason)
         return None
-    backend = NixlBackend(region, host)
+    backend = NixlBackend(region, host, settings)
     if not await backend.open():
         await backend.close()
         log.warning("NIXL is installed and does not start: reads go by other backends")
         return None
+    backend.reading.start()  # it takes minutes to register a large arena, which no read waits for
     return backend
 
 
 class NixlBackend(OneSidedBackend):
     """As `OneSidedBackend`. Make it with `open_nixl`."""
 
-    def __init__(self, region: Region, host: str) -> None:
+    def __init__(self, region: Region, host: str, settings: NixlSettings = NIXL_DEFAULTS) -> None:
         self.region = region
         self._offer = b""
         self._peers: dict[NixlOffer, NixlPeer] = {}
@@ -114,8 +116,10 @@ class NixlBackend(OneSidedBackend):
         self._up = asyncio.Event()
         """Set while a reading process takes messages. It stays set until all transfers of the process have ended."""
         self._connections = 0
-        self.serving = ProcessSupervisor(SERVE, region, host, self._serve, _ignore, self._stop_serving)
-        self.reading = ProcessSupervisor(READ, region, host, self._reading_starts, self._handle, self._reading_died)
+        self.serving = ProcessSupervisor(SERVE, region, host, self._serve, _ignore, self._stop_serving, settings)
+        self.reading = ProcessSupervisor(
+            READ, region, host, self._reading_starts, self._handle, self._reading_died, settings
+        )
 
     async def open(self) -> bool:
         """Start to serve, and wait a while for the first offer. Returns False if there will be none."""
@@ -124,7 +128,7 @@ class NixlBackend(OneSidedBackend):
             async with asyncio.timeout(NIXL_OPEN_S):
                 await self.serving.first.wait()
         except TimeoutError:
-            return True  # the machine is busy: the offer comes later
+            return True  # the arena is large or the machine is busy: the offer comes later
         return bool(self._offer)
 
     def offer(self) -> bytes:

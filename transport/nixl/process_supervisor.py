@@ -34,10 +34,13 @@ import msgspec
 from kvmesh.transport import syscalls
 from kvmesh.transport.access import is_loopback
 from kvmesh.transport.interface import Region
-from kvmesh.transport.limits import MIB, NIXL_START_S
+from kvmesh.transport.limits import GIB, MIB, NIXL_START_S
+from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
 
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
 """One message between an agent and its NIXL process."""
+NIXL_REGISTER_S_PER_GIB: Final = 2.0
+"""What a process may take to register the arena. Each of up to 8 cards pins every page, in 0.1 to 0.2 s for a GB."""
 NIXL_STEADY_S: Final = 10.0
 """If a process lived this long, the next one may start at once."""
 NIXL_RESTART_INTERVAL_MIN_S: Final = 0.05
@@ -136,23 +139,28 @@ def frame(message: ToChild | FromChild) -> bytes:
     return LENGTH.pack(len(body)) + body
 
 
-def environment(host: str) -> dict[str, str]:
-    """The child's environment. Variables of UCX and NIXL that the operator has set take precedence.
+def environment(host: str, settings: NixlSettings = NIXL_DEFAULTS) -> dict[str, str]:
+    """The child's environment. Variables of UCX and NIXL that the operator has set take precedence over ours,
+    and `settings` over both.
 
     UCX reads its variables when it is loaded. So they belong to the process and not to a call.
     """
     ours = {
         "UCX_ERROR_SIGNALS": "",  # no signal handler of UCX's: a child that crashes must end at once,
         "UCX_HANDLE_ERRORS": "none",  # without UCX's debugger or its endless wait
-        "UCX_LOG_LEVEL": "fatal",  # the agent logs lost peers itself
-        "NIXL_LOG_LEVEL": "FATAL",
+        "UCX_LOG_LEVEL": "warn",  # only they know why a card is not used, or memory is not registered
+        "NIXL_LOG_LEVEL": "WARN",
+        "UCX_LOG_FILE": "stderr",  # the agent's log, to which NIXL writes anyway
         "UCX_WARN_UNUSED_ENV_VARS": "n",
         "UCX_TCP_CONN_NB": "y",  # otherwise a host that does not answer blocks all peers
         "UCX_TCP_TX_SEG_SIZE": "64k",  # UCX sends 8 KiB at once by default; 64 KiB reach 2.2 times the throughput
     }
     if is_loopback(host):
         ours |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}  # otherwise UCX listens on every device
-    return {**ours, **os.environ}
+    elif has_rdma():
+        ours["UCX_TLS"] = "^tcp"  # if the cards do not reach a peer, zmq is faster than UCX's TCP
+    chosen = {"UCX_NET_DEVICES": "" if is_loopback(host) else settings.devices, "UCX_MAX_RMA_RAILS": settings.rails}
+    return {**ours, **os.environ, **{name: str(value) for name, value in chosen.items() if value}}
 
 
 class ProcessSupervisor:
@@ -167,8 +175,9 @@ class ProcessSupervisor:
         on_start: Callable[[ChildReady], None],
         on_message: Callable[[FromChild], None],
         on_death: Callable[[], None],
+        settings: NixlSettings = NIXL_DEFAULTS,
     ) -> None:
-        self._role, self._region, self._host = role, region, host
+        self._role, self._region, self._host, self._settings = role, region, host, settings
         self._on_start, self._on_message, self._on_death = on_start, on_message, on_death
         self._child: subprocess.Popen[bytes] | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -232,8 +241,9 @@ class ProcessSupervisor:
             log.warning("the NIXL process (%s) does not start: %s", self._role, error)
             return
         reader, writer = await asyncio.open_unix_connection(sock=ours)
+        start_s = NIXL_START_S + NIXL_REGISTER_S_PER_GIB * self._region.size_bytes / GIB
         try:
-            async with asyncio.timeout(NIXL_START_S):
+            async with asyncio.timeout(start_s):
                 ready = await self._message(reader)
             if isinstance(ready, ChildReady):
                 self._writer = writer
@@ -241,7 +251,11 @@ class ProcessSupervisor:
                 self.first.set()
             while True:
                 self._on_message(await self._message(reader))
-        except (asyncio.IncompleteReadError, ConnectionError, TimeoutError, msgspec.DecodeError, UnicodeDecodeError):
+        except TimeoutError:
+            log.warning(
+                "the NIXL process (%s) has not registered the arena in %.0f s: it starts again", self._role, start_s
+            )
+        except (asyncio.IncompleteReadError, ConnectionError, msgspec.DecodeError, UnicodeDecodeError):
             if not self._closing.is_set():
                 log.info("the NIXL process (%s, %s) is gone", self._role, self.pid)
         finally:
@@ -265,13 +279,14 @@ class ProcessSupervisor:
             self._region.fd,
             self._region.size_bytes,
             int(is_loopback(self._host)),
+            "ucx" if is_loopback(self._host) else self._settings.plugin,  # no other can be kept on loopback
         ]
         return subprocess.Popen(
             [sys.executable, "-P", "-m", "kvmesh.transport.nixl.child", *map(str, arguments)],
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,  # UCX and NIXL print to it
+            stdout=subprocess.DEVNULL,  # the agent's may be a JSON document
             pass_fds=(theirs.fileno(), self._region.fd),
-            env=environment(self._host),
+            env=environment(self._host, self._settings),
         )
 
     async def _reaped(self) -> None:

@@ -28,10 +28,11 @@ from typing import Any, Literal, Protocol
 from kvmesh.node.host import HostFacts, host_facts
 from kvmesh.node.memory import HugePages, huge_pages_now
 from kvmesh.sessions.socket_file import listens
-from kvmesh.settings import is_loopback, transports_default
+from kvmesh.settings import is_loopback
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, VersionMismatchError
 from kvmesh.transport.limits import GIB, MIB
+from kvmesh.transport.nixl.settings import NIXL_INSTALL, rdma_cards
 
 Status = Literal["ok", "note", "warning", "problem"]
 DESCRIPTORS_WANTED = 4096
@@ -112,7 +113,7 @@ def examine(
         check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], arena_bytes),
         check_descriptors(resource.getrlimit(resource.RLIMIT_NOFILE)[1]),
         check_gpus(facts, version_of("torch")),
-        check_nixl(nixl_missing_reason(), "nixl" in transports_default()),
+        check_nixl(nixl_missing_reason(), rdma_cards()),
     ]
 
 
@@ -396,15 +397,20 @@ def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
     return Finding("gpus", "ok", what)
 
 
-def check_nixl(missing: str | None, rdma: bool) -> Finding:
-    """Whether NIXL is installed, if there is RDMA. `missing`: why it cannot be used."""
-    if not rdma:
+def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
+    """Whether NIXL is installed and has a card, if there is RDMA. `missing`, and the values of `cards`: why it cannot
+    be used."""
+    if not cards:
         there = "not installed" if missing else "installed"
         return Finding("nixl", "note", f"{there}, and not needed: without RDMA bytes move by shared memory and TCP")
+    usable = [name for name, fault in cards.items() if not fault]
+    faults = "".join(f"; {name}: {fault}" for name, fault in cards.items() if fault)
+    if not usable:
+        advice = "see what ibv_devinfo says; a container needs /dev/infiniband and the capability IPC_LOCK"
+        return Finding("nixl", "warning", f"no RDMA card is usable, so bytes move by TCP{faults}", advice)
     if missing:
-        advice = "install it: pip install --no-deps nixl-cu12==1.5.1"
-        return Finding("nixl", "warning", f"this host has RDMA, and {missing}", advice)
-    return Finding("nixl", "ok", "installed, and this host has RDMA")
+        return Finding("nixl", "warning", f"this host has RDMA, and {missing}", f"install it: {NIXL_INSTALL}")
+    return Finding("nixl", "ok", f"installed, and this host has RDMA: {', '.join(usable)}{faults}")
 
 
 def _numbers(text: str) -> tuple[int, ...]:

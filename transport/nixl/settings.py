@@ -1,0 +1,75 @@
+"""What the operator chooses of NIXL, and which RDMA cards this process can use.
+
+Reads /sys and /dev at each call, and opens no device. Imports neither NIXL nor numpy: ``kvmesh --help`` imports this.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvmesh.transport.errors import SettingsError
+
+NIXL_INSTALL: Final = "pip install --no-deps 'nixl-cu12>=1.5.1,<1.6'"
+NIXL_PLUGINS: Final = ("ucx", "libfabric")
+SYS_CLASS = Path("/sys/class")
+VERBS_DEVICES = Path("/dev/infiniband")
+
+
+@dataclass(frozen=True, slots=True)
+class NixlSettings:
+    """How NIXL moves bytes between hosts. Raises `SettingsError` with the name of the flag."""
+
+    plugin: str = NIXL_PLUGINS[0]
+    devices: str = ""
+    """The cards, as ``UCX_NET_DEVICES`` names them. Empty: all."""
+    rails: int = 0
+    """How many cards may carry one read. 0: NIXL's default, which is 2."""
+
+    def __post_init__(self) -> None:
+        if self.plugin not in NIXL_PLUGINS:
+            raise SettingsError(f"--nixl-plugin {self.plugin!r}: use one of {', '.join(NIXL_PLUGINS)}")
+        if not re.fullmatch(r"([^\s,]+(,[^\s,]+)*)?", self.devices):
+            raise SettingsError(f"--nixl-devices {self.devices!r}: write for example mlx5_0:1,mlx5_1:1")
+        if self.rails < 0:
+            raise SettingsError(f"--nixl-rails {self.rails}: use 1 or more, or 0 for NIXL's default")
+        if self.plugin != "ucx" and (self.devices or self.rails):
+            raise SettingsError(f"--nixl-devices and --nixl-rails are for ucx: {self.plugin} chooses its cards itself")
+
+
+NIXL_DEFAULTS: Final = NixlSettings()
+
+
+def rdma_cards() -> dict[str, str]:
+    """The host's RDMA cards by name, each with the reason why this process cannot use it, or with "".
+
+    A container sees the host's cards in /sys, even without their devices. UCX wants a character device that it may read
+    and write (``uct_ib_device_is_accessible``).
+    """
+    verbs = {_read(path): VERBS_DEVICES / path.parent.name for path in SYS_CLASS.glob("infiniband_verbs/*/ibdev")}
+    return {card.name: _fault(card, verbs.get(card.name)) for card in sorted(SYS_CLASS.glob("infiniband/*"))}
+
+
+def has_rdma() -> bool:
+    """Whether this process can use an RDMA card."""
+    return "" in rdma_cards().values()
+
+
+def _fault(card: Path, device: Path | None) -> str:
+    if device is None:
+        return "the kernel module ib_uverbs is not loaded"
+    if not os.access(device, os.R_OK | os.W_OK) or not device.is_char_device():
+        return f"{device} is missing or not accessible"
+    if not any(_read(state).endswith(": ACTIVE") for state in card.glob("ports/*/state")):
+        return "no port is active"
+    return ""
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:
+        return ""
