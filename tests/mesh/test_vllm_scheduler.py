@@ -442,6 +442,7 @@ def test_the_process_that_names_images_has_imported_the_connector(tmp_path: Path
     inside = f"""
 import vllm.platforms
 from vllm.platforms.cpu import CpuPlatform
+CpuPlatform.check_and_update_config = lambda *_: None  # it looks for what was compiled
 vllm.platforms._current_platform = CpuPlatform()
 from vllm.config import KVTransferConfig
 from vllm.engine.arg_utils import EngineArgs
