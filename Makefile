@@ -49,20 +49,31 @@ SGLANG := sglang==0.5.23
 # The engines' own classes, in their environments, which find the files of kvmesh by their links.
 LINKS = $(shell cat .venv/lib/python3*/site-packages/__editable__.kvmesh-*.pth)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default tests/mesh/test_vllm_scheduler.py \
-	tests/mesh/test_vllm_encoder_hooks.py
+	tests/mesh/test_vllm_encoder_hooks.py $(wildcard tests/mesh/test_vllm_newest.py)
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/test_engine_sglang*.py
 # What the benchmarks are measured against: the packages, and what these and redis need of Debian.
 BASELINES := hiredis==3.5.0 mooncake-transfer-engine-non-cuda==0.3.13.post1
 BASELINES_DEBIAN := redis-server redis-tools libjemalloc2 liblzf1 libatomic1 libibverbs1 libnl-3-200 libnl-route-3-200 \
 	libnuma1 nginx libpcre2-8-0
 
-.PHONY: help setup demo hosts test coverage test-transformers test-vllm test-sglang test-newest nightly check sim fuzz soak bench clean distclean
+.PHONY: help setup demo demo-conda hosts test coverage test-transformers test-vllm test-vllm-classes test-sglang \
+	test-newest test-newest-transformers test-newest-vllm test-newest-sglang nightly check sim fuzz soak bench clean distclean
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
 demo: $(MADE)/demo $(MADE)/package ## two engines share a real model's KV cache, on this machine
 	@echo "==> demo: a controller, three agents and two engines on loopback" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/kvmesh demo $(ARGS)
+
+# conda-forge's Python lacks system calls that others have (transport/syscalls.py).
+ifeq ($(shell command -v micromamba),)
+demo-conda:
+	@echo "==> demo-conda: skipped, since micromamba is not installed" >&2
+else
+demo-conda: $(MADE)/conda $(MADE)/package ## the demo on conda-forge's Python, if micromamba is installed
+	@echo "==> demo-conda: the demo on conda-forge's $$(.venv/conda/bin/python --version)" >&2
+	@KVMESH_CACHE="$(CURDIR)/.cache" .venv/conda/bin/python -m kvmesh.cli demo $(ARGS)
+endif
 
 # -s: the tests tell what happens. They need root, and say what else is missing.
 hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces: a cut cable, another address, another key
@@ -95,21 +106,33 @@ ifeq ($(strip $(ARGS)),)
 	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES)
 endif
 
+test-vllm-classes: $(MADE)/vllm $(MADE)/package ## the connectors under vLLM's own scheduler, without a model
+	@echo "==> test-vllm-classes: $(VLLM)" >&2
+	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES) $(ARGS)
+
 test-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend on SGLang's own classes
 	@echo "==> test-sglang: $(SGLANG)" >&2
 	@PYTHONPATH="$(LINKS)" $(SGLANG_CLASSES) $(ARGS)
 
 # What a release renames is seen here first. Of vLLM and SGLang only the Python code is installed: what they need, and what
 # is compiled for a GPU, is that of the releases above, or not used.
-test-newest: $(MADE)/vllm $(MADE)/sglang $(MADE)/package ## the newest transformers, vLLM and SGLang, as far as they run without a GPU
-	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_NEWEST=transformers
-	@rm -rf .venv/newest
-	@for engine in vllm sglang; do $(PIP) install --no-deps --target ".venv/newest/$$engine" "$$engine"; done
-	@echo "==> test-newest: $$(ls .venv/newest/*/ | grep dist-info | xargs)" >&2
-	@PYTHONPATH="$(LINKS):.venv/newest/vllm" $(VLLM_CLASSES)
-	@PYTHONPATH="$(LINKS):.venv/newest/sglang" $(SGLANG_CLASSES)
+test-newest: test-newest-transformers test-newest-vllm test-newest-sglang ## the next three
 
-nightly: coverage test-vllm test-sglang test-newest soak ## what takes too long for each change: run it once a day, and before a release
+test-newest-transformers: ## the engine's tests on the newest transformers
+	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_NEWEST=transformers
+
+test-newest-vllm: $(MADE)/vllm $(MADE)/package ## the connectors under the scheduler of the newest vLLM
+	@$(call install-newest,vllm)
+	@PYTHONPATH="$(LINKS):.venv/newest/vllm" $(VLLM_CLASSES) $(ARGS)
+
+test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend on the classes of the newest SGLang
+	@$(call install-newest,sglang)
+	@PYTHONPATH="$(LINKS):.venv/newest/sglang" $(SGLANG_CLASSES) $(ARGS)
+
+install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .venv/newest/$(1) $(1); \
+	echo "==> $@: $$(basename .venv/newest/$(1)/*.dist-info .dist-info)" >&2
+
+nightly: coverage demo-conda test-vllm test-sglang test-newest soak ## what takes too long for each change: run it once a day, and before a release
 
 check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
 	@echo "==> check: ruff" >&2
@@ -217,6 +240,17 @@ $(MADE)/other-transformers: $(MADE)/dev
 	@flock .venv/.lock .venv/other/bin/python -m pip --disable-pip-version-check --quiet --quiet install --upgrade \
 		--constraint <(echo '$(TORCH)') '$(TRANSFORMERS_NEWEST)'
 	@echo '$(filter transformers==%,$(TRANSFORMERS_NEWEST))' > $@
+
+# The release of Python that .venv has, so that it can use the packages there.
+$(MADE)/conda: $(MADE)/demo
+	@echo "==> set-up: conda-forge's Python (about 50 MB the first time)" >&2
+	@rm -rf .venv/conda
+	@release=$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_python_version())'); \
+		micromamba create --quiet --yes --root-prefix "$(CURDIR)/.venv/mamba" --prefix "$(CURDIR)/.venv/conda" \
+			--override-channels --channel conda-forge "python=$$release" >&2; \
+		site="lib/python$$release/site-packages"; \
+		echo "import site; site.addsitedir('$(CURDIR)/.venv/$$site')" > ".venv/conda/$$site/beside.pth"
+	@touch $@
 
 # In an environment of its own: it pins torch, and brings a hundred packages. It finds kvmesh through a link. What is
 # removed again is built for CUDA; without it vLLM runs, with it it does not start.
