@@ -19,11 +19,12 @@ import sys
 from pathlib import Path
 from typing import Final
 
-# From the kernel's headers linux/memfd.h, linux/fcntl.h and linux/mempolicy.h: the same on all architectures.
+# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h and mman.h: the same on all architectures.
 MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_HUGETLB = 1, 2, 4
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 MPOL_DEFAULT, MPOL_INTERLEAVE = 0, 3
+MADV_POPULATE_READ = 22
 
 NUMBERS: Final = {
     "x86_64": {"memfd_create": 319, "pidfd_open": 434, "mbind": 237, "set_mempolicy": 238, "get_mempolicy": 239},

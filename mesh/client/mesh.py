@@ -156,6 +156,7 @@ class Mesh(ClusterClient):
             sums: list[Callable[[], int]] = []
             try:
                 for key, offset in new:
+                    summed.map_pages(offset, space.chunk_bytes)
                     tensors.write(tensors.views(arena, offset, space), chunks[key])
                     sums.append(start_checksum(summed.view(offset, space.chunk_bytes)))
             finally:

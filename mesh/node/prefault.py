@@ -10,12 +10,15 @@ event loop needs, such as Python's. It ends with the agent, when all is allocate
 
 from __future__ import annotations
 
+import contextlib
+import mmap
 import os
 import sys
 from typing import Final
 
 from kvmesh.node.memory import memory_now
 from kvmesh.transport.limits import MIB
+from kvmesh.transport.syscalls import MADV_POPULATE_READ
 
 PREFAULT_STEP_BYTES: Final = 16 * MIB
 """Some milliseconds of work."""
@@ -33,10 +36,14 @@ def prefault(arena: int, size_bytes: int, agent: int) -> bool:
         memory = memory_now()
         if memory.available_bytes < PREFAULT_STEP_BYTES + memory.total_bytes // PREFAULT_SPARED_SHARE:
             return False
+        step_bytes = min(PREFAULT_STEP_BYTES, size_bytes - offset)
         try:
-            os.posix_fallocate(arena, offset, min(PREFAULT_STEP_BYTES, size_bytes - offset))
+            os.posix_fallocate(arena, offset, step_bytes)
         except OSError:
             return False
+        # The kernel zeroes a page at its first use. After that it can map many with one fault (`Arena.map_pages`).
+        with contextlib.suppress(OSError), mmap.mmap(arena, step_bytes, offset=offset) as step:  # from Linux 5.14 on
+            step.madvise(MADV_POPULATE_READ)
     return True
 
 

@@ -15,12 +15,16 @@ import contextlib
 import errno
 import os
 from concurrent.futures import ThreadPoolExecutor
+from typing import Final
 
 import numpy as np
 
 from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
+
+FAULT_AROUND_BYTES: Final = 64 * 1024
+"""What Linux maps with one read fault, by default."""
 
 
 class Arena:
@@ -70,6 +74,12 @@ class Arena:
         """The bytes of one extent, without a copy."""
         assert 0 <= offset <= self.size_bytes - size_bytes
         return self._bytes[offset : offset + size_bytes]
+
+    def map_pages(self, offset: int, size_bytes: int) -> None:
+        """Map the pages of an extent before they are written. The first write to each takes a page fault, which costs
+        four times as much as copying the page. A read maps its neighbours too."""
+        if size_bytes >= 2 * FAULT_AROUND_BYTES:
+            np.frombuffer(self.view(offset, size_bytes), np.uint8)[::FAULT_AROUND_BYTES].max()
 
     def close(self) -> None:
         """Unmap. If views are still alive, the mapping is removed with the last of them."""
