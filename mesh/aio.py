@@ -102,6 +102,8 @@ class AsyncMesh:
     last_gets = _as_coroutine(client.Mesh.last_gets)
     top = _as_coroutine(client.Mesh.top)
     tell_load = _as_coroutine(client.Mesh.tell_load)
+    report_request = _as_coroutine(client.Mesh.report_request)
+    peers_prefill_rate = _as_coroutine(client.Mesh.peers_prefill_rate)
     nodes = _as_coroutine(client.Mesh.nodes)
     map = _as_coroutine(client.Mesh.map)
     stats = _as_coroutine(client.Mesh.stats)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 from itertools import groupby
 from typing import Annotated
@@ -38,6 +39,7 @@ from kvmesh.cli.output import (
     printable,
 )
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
+from kvmesh.protocol.reasons import SOURCES
 from kvmesh.transport.errors import SettingsError
 
 
@@ -55,7 +57,7 @@ def explain(
     model: ModelName = None,
     space: SpaceFile = None,
     last: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Show the last N gets of the node's engines instead.")
+        int | None, typer.Option(metavar="N", min=1, help="Show the last N requests of the node's engines instead.")
     ] = None,
     deadline: Annotated[
         float, typer.Option(metavar="SECONDS", min=0, help="How long the get would wait.")
@@ -82,6 +84,7 @@ def explain(
       deadline               it did not arrive in time
       no_room                this node's memory is full of chunks in use
       damaged                its bytes did not match its checksum
+      late                   it was stored after the engine's last lookup
     """
     if last is not None:
         if tokens or space or model or text is not None:
@@ -236,7 +239,8 @@ def _show_gets(document: Document, *, as_json: bool) -> int:
     if as_json:
         print_json(document)
     elif document["gets"]:
-        print_table(GET_COLUMNS, document["gets"])
+        are_requests = all(get.get("prompt_tokens") for get in document["gets"])
+        print_table(REQUEST_COLUMNS if are_requests else GET_COLUMNS, document["gets"])
     else:
         print_note(f"no engine of {document['node']} has asked for anything yet")
     return 0 if document["gets"] else 1
@@ -255,7 +259,24 @@ GET_COLUMNS = (
 )
 
 
+def _tokens(source: str, request: Document) -> str:
+    return human_count(request["prompt_tokens"][source])
+
+
+REQUEST_COLUMNS = (
+    GET_COLUMNS[0],
+    Column("pid", lambda request: str(request["engine_pid"]), number=True, wide=True),
+    Column("call", lambda request: request["kind"], wide=True),
+    *(Column(source, functools.partial(_tokens, source), number=True) for source in SOURCES),
+    Column("load", lambda request: human_duration(request["took_s"] or None), number=True),
+    GET_COLUMNS[-1],
+)
+"""The prompt tokens of each request by source."""
+
+
 def _why_no_more(get: Document) -> str:
+    if not get["model"]:
+        return "the engine has no namespace yet: see its log"
     if not get["chunks"] and "chunk_tokens" in get:  # an older agent does not send it
         return f"shorter than a chunk of {get['chunk_tokens']} tokens"
     return ", ".join(_why_not(miss, f":{human_count(miss['chunks'])}") for miss in get["misses"]) or NOTHING

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import functools
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,6 +25,7 @@ from kvmesh.cli.output import (
     print_table,
     table,
 )
+from kvmesh.protocol.reasons import SOURCES
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -36,6 +38,7 @@ class By(enum.StrEnum):
     """The kinds of rows that *top* has."""
 
     NODE = "node"
+    SOURCE = "source"
     SAVED = "saved"
     DISK = "disk"
     KEPT = "kept"
@@ -46,8 +49,8 @@ def top(
     by: Annotated[
         By,
         typer.Option(
-            help="A row for each node, for each of the prefixes that save most, for the disks of each node, or for "
-            "each label for which chunks are kept for a time."
+            help="A row for each node, for its prompt tokens by source, for each of the prefixes that save most, for "
+            "the disks of each node, or for each label for which chunks are kept for a time."
         ),
     ] = By.NODE,
     once: Annotated[bool, typer.Option("--once", help="Print the table once, as into a pipe.")] = False,
@@ -55,9 +58,10 @@ def top(
 ) -> int:
     """Follow what the mesh saves its engines, until Ctrl-C.
 
-    "hits" and "misses" are chunks that engines asked for, "in" and "out" the bytes of chunks that moved between nodes;
-    on a terminal, these two are by second. "saved" is the time that engines did not compute. Of disks, "to write" are
-    the chunks that only memory has so far, and "a day" says how often a disk is written full.
+    "cached" is the hit rate that clients see: the share of prompt tokens that came from the engine's own cache, from
+    memory, a disk or a peer. "loaded" and "misses" are chunks, "in" and "out" the bytes of chunks that moved between
+    nodes; on a terminal, these two are by second. "saved" is the prefill time that loads saved. Of disks, "to write"
+    are the chunks that only memory has so far, and "a day" says how often a disk is written full.
     """
 
     def read() -> Document:
@@ -95,7 +99,8 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
 
 NODE_COLUMNS = (
     Column("node", name=True),
-    Column("hits", number=True),
+    Column("cached", number=True),
+    Column("loaded", number=True),
     Column("misses", name=True),
     Column("in", number=True),
     Column("out", number=True),
@@ -104,10 +109,23 @@ NODE_COLUMNS = (
 )
 NO_ROWS = {
     By.NODE: "no agent is there",
+    By.SOURCE: "no engine has reported a request yet",
     By.SAVED: "no get has found anything yet",
     By.DISK: "no agent has a disk: kvmesh agent --disk",
     By.KEPT: "nothing is kept for a time: kvmesh pin --keep",
 }
+
+
+def _tokens(source: str, node: Document) -> str:
+    return human_count(node["prompt_tokens"].get(source, 0))
+
+
+SOURCE_COLUMNS = (
+    Column("node", lambda node: node["name"], name=True),
+    Column("requests", lambda node: human_count(node["requests"]), number=True),
+    Column("cached", lambda node: _cached(node), number=True),
+    *(Column(source, functools.partial(_tokens, source), number=True) for source in SOURCES),
+)
 DISK_COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
     Column("state", lambda node: ", ".join(sorted({disk["state"] for disk in node["disk"]["disks"]})), name=True),
@@ -138,6 +156,8 @@ def _table(
     """The columns and rows. `before`: the nodes as they were `seconds` ago, to show rates in place of sums."""
     if by is By.SAVED:
         return PREFIX_COLUMNS, document["prefixes"]
+    if by is By.SOURCE:
+        return SOURCE_COLUMNS, [node for node in document["nodes"] if node.get("requests")]
     if by is By.DISK:
         return DISK_COLUMNS, [node for node in document["nodes"] if node.get("disk")]
     if by is By.KEPT:
@@ -151,7 +171,7 @@ def _table(
 
 def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: float) -> list[str]:
     if not node["answers"]:
-        return [node["name"], NOTHING, "does not answer", *[NOTHING] * 4]
+        return [node["name"], NOTHING, NOTHING, "does not answer", *[NOTHING] * 4]
     missed = sorted(node["missed_chunks"].items(), key=lambda item: -item[1])
 
     def moved(name: str) -> str:
@@ -162,6 +182,7 @@ def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: fl
 
     return [
         node["name"],
+        _cached(node),
         human_count(node["local_chunks"] + node["fetched_chunks"]),
         ", ".join(f"{reason}:{human_count(chunks)}" for reason, chunks in missed if chunks) or "0",
         moved("bytes_in"),
@@ -169,6 +190,12 @@ def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: fl
         _share(node["held_bytes"], node["memory_bytes"]),
         human_age(node["saved_prefill_s"]),
     ]
+
+
+def _cached(node: Document) -> str:
+    tokens = node.get("prompt_tokens") or {}
+    total = sum(tokens.values())
+    return f"{100 * (1 - tokens.get('computed', 0) / total):.1f}%" if total else NOTHING
 
 
 def _share(used_bytes: int, size_bytes: int) -> str:

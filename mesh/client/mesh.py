@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from kvmesh.client.cuda import CopyPath
     from kvmesh.client.tensors import Value
     from kvmesh.client.warm import Document, Warmed
+    from kvmesh.protocol.reasons import Reason
 
 ReplyT = TypeVar("ReplyT", bound=protocol.Message)
 
@@ -185,6 +186,7 @@ class Mesh(ClusterClient):
         part: Part | None = None,
         prefill_tokens_per_s: float | None = None,
         verify: bool = True,
+        is_reported: bool = False,
     ) -> Hit:
         """The longest run of chunks from the front of `chain` that can be here within `deadline_s` seconds.
 
@@ -193,6 +195,7 @@ class Mesh(ClusterClient):
         `part`: fetch and return only this part of each chunk (`space.part(…)`).
         `prefill_tokens_per_s`: how fast you compute. Chunks that would take longer to fetch are not fetched.
         `verify`: check each chunk's checksum before you get its view (at some 25 GB/s).
+        `is_reported`: it loads for a request that you report with `report_request`, which is counted in its place.
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
@@ -219,6 +222,7 @@ class Mesh(ClusterClient):
                     self._lease_s,
                     prefill_tokens_per_s,
                     None if part is None else _numbers(part.slice),
+                    is_reported,
                 )
             )
             # The agent is working meanwhile.
@@ -410,6 +414,41 @@ class Mesh(ClusterClient):
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
         with self._connection() as connection:
             connection.send(protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, known, url))
+
+    def report_request(
+        self,
+        space: Namespace | None,
+        chains: Sequence[Sequence[bytes]],
+        *,
+        prompt_tokens: int,
+        engine_tokens: int = 0,
+        loaded_tokens: int = 0,
+        load_s: float = 0.0,
+        reason: str = "",
+        part: Part | None = None,
+        is_warm_up: bool = False,
+        prefill_tokens_per_s: float | None = None,
+    ) -> None:
+        """For engines, once for each request, when its prefill begins. ``kvmesh top``, ``explain --last`` and the
+        metrics show it, and it ends retention hints that last until the next use.
+
+        `chains`: the prompt's keys in `space`, then those of other shards and kinds of layers. The engine's own cache
+        had the first `engine_tokens`, and the next `loaded_tokens` were loaded in `load_s` seconds, as this `part` of
+        their chunks. `reason`: why no more was loaded, as in `Hit.missing`; empty: the agent finds out.
+        `is_warm_up`: nobody waits for the request, so it is listed and not counted.
+        """
+        with self._connection(space) as connection:
+            report = protocol.RequestReport(
+                connection.next_id(), space.id_bytes if space else b"", [protocol.pack_keys(one) for one in chains],
+                None if part is None else _numbers(part.slice), prompt_tokens, engine_tokens, loaded_tokens,
+                min(load_s, DEADLINE_MAX_S), cast("Reason | None", reason or None), is_warm_up, prefill_tokens_per_s,
+            )  # fmt: skip
+            self._call(connection, report, protocol.CountReply)
+
+    def peers_prefill_rate(self, space: Namespace) -> float | None:
+        """The prefill rate, in tokens a second, of other nodes that hold chunks of `space`; None if none is known."""
+        rate: float | None = self._ask(queries.PeersRateQuery(space.id_bytes))["prefill_tokens_per_s"]
+        return rate
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of `keys` this node holds, by their indexes, and what it has evicted since: ``{"epoch", "seq", "held",

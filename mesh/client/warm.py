@@ -194,6 +194,7 @@ class Warmer:
         label = self._label or name[-LABEL_CHARS_MAX:].encode(errors="replace").decode()  # a file's name may be no text
         hint = {"until_used": False, "label": label}
         body["kv_transfer_params"] = {"kvmesh": hint | ({"keep_s": self._keep_s} if self._keep_s else {})}
+        body["kv_transfer_params"]["kvmesh_warm"] = True  # beside the hint, in which older engines refuse new fields
         if "messages" not in body and "prompt" not in body:
             self.done.failed[name] = "it has neither messages nor a prompt"
             return None

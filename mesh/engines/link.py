@@ -7,7 +7,6 @@ further failure doubles the interval, up to a bound. Any thread may use a link.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import threading
 import time
@@ -43,6 +42,8 @@ class LoadedChunks:
     """The bytes that came from other nodes."""
     reason: str = ""
     """Why it ended: see `Hit.reason`."""
+    missing: str = ""
+    """The same as in `Hit.missing`; empty after an error, and if nothing is missing."""
     error: KVMeshError | None = None
 
 
@@ -100,6 +101,7 @@ class AgentLink:
                     loaded.count += 1
                     del view  # its lease ends with it
                 loaded.fetched, loaded.bytes_moved, loaded.reason = hit.fetched, hit.bytes_moved, hit.reason
+                loaded.missing = next(iter(hit.missing), "")
         except LeaseError as error:
             # This process was stopped meanwhile, so other chunks may have been copied.
             loaded = LoadedChunks(reason=str(error), error=error.with_traceback(None))
@@ -108,11 +110,6 @@ class AgentLink:
             # Its traceback would keep the last view, and so its lease.
             loaded.reason, loaded.error = str(error), error.with_traceback(None)
         return loaded
-
-    def report_short_prompt(self, space: Namespace) -> None:
-        """Let `kvmesh explain --last` show that a prompt was shorter than a chunk, and so nothing was found."""
-        with contextlib.suppress(KVMeshError), self.use() as mesh:
-            mesh.lookup(space, (), deadline_s=0.0, decides=True)
 
     def close(self) -> None:
         """Close the connection for good. Every later use raises `AgentUnavailableError`."""

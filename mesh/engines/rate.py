@@ -36,13 +36,19 @@ class PrefillRate:
         self.tokens_per_s = tokens_per_s
         self._deadline_s = deadline_s
         self._tokens_longest = 0
+        self._is_assumed = False
+
+    def assume(self, tokens_per_s: float | None) -> None:
+        """Use the rate of other engines until the first prefill is measured."""
+        if self.tokens_per_s is None:
+            self._is_assumed, self.tokens_per_s = True, tokens_per_s
 
     def observe(self, tokens: int, seconds: float) -> None:
         """A prefill of `tokens` tokens took `seconds`, up to the first new token."""
         if tokens < _RATE_SAMPLE_TOKENS_MIN or seconds <= 0:
             return
-        if self.tokens_per_s is None:
-            self.tokens_per_s = tokens / seconds
+        if self.tokens_per_s is None or self._is_assumed:
+            self._is_assumed, self.tokens_per_s = False, tokens / seconds
             return
         self._tokens_longest = max(self._tokens_longest, tokens)
         share = _RATE_NEW_SHARE * tokens / self._tokens_longest

@@ -140,6 +140,8 @@ class FetchDriver:
             flight = self._flights[index]
             flight.is_from_disk = read.is_from_disk
             chunk = store.commit(read, flight.key, read.checksums[index])
+            if chunk is not None:
+                chunk.fetched_from = "disk" if read.is_from_disk else "peer"
             self._table.land(flight, chunk or store.get(flight.key))
 
     def _start(self, action: StartRead) -> None:

@@ -48,10 +48,10 @@ from kvmesh.queries.chunk_facts import ChunkFacts
 from kvmesh.queries.gpu_cache import GpuChange
 from kvmesh.queries.gpu_events import EngineEvents
 from kvmesh.queries.labels import Labels
+from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.directory import Directory
 from kvmesh.sessions.held_chunks import HeldChunks
 from kvmesh.sessions.listener import Listener
-from kvmesh.sessions.session import AgentContext
 from kvmesh.sessions.socket_file import check_free
 from kvmesh.settings import AgentSettings, parse_disk, parse_url
 from kvmesh.store.arena import Arena

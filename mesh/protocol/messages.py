@@ -27,6 +27,7 @@ import msgspec
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESSION_SPACES_MAX
+from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import (
     AgentUnavailableError,
     CallerError,
@@ -35,7 +36,7 @@ from kvmesh.transport.errors import (
     NamespaceError,
     ProtocolError,
 )
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, KEY_BYTES, MIB
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S, KEY_BYTES, MIB
 
 AGENT_FRAME_BYTES_MAX: Final = 4 * MIB
 """The longest message on the unix socket. The bytes of chunks are not sent there: they are in the arena."""
@@ -125,6 +126,8 @@ class GetRequest(Message, frozen=True, tag="get"):
     """How fast the engine computes. Chunks that would take longer to fetch than to compute are not fetched."""
     part: tuple[Count, Count, Count, Count] | None = None
     """Only this slice of each chunk: offset, run, stride (bytes), number of runs."""
+    is_reported: bool = False
+    """A `RequestReport` follows, which is listed and counted in its place."""
 
 
 class WatchRequest(Message, frozen=True, tag="watch"):
@@ -221,6 +224,22 @@ class LoadReport(Message, frozen=True, tag="load"):
     """The namespaces of the models that it serves, as JSON, by the models' names in requests."""
     url: Annotated[str, msgspec.Meta(max_length=URL_LENGTH_MAX)] = ""
     """Where it takes requests. Empty: the agent's settings say it."""
+
+
+class RequestReport(Message, frozen=True, tag="request"):
+    """The prefill of a request begins: see `Mesh.report_request`. Answered by `CountReply`."""
+
+    space_id: bytes
+    """Empty if the engine does not know its namespace yet."""
+    chains: list[bytes]
+    part: tuple[Count, Count, Count, Count] | None
+    prompt_tokens: Count
+    engine_tokens: Count
+    loaded_tokens: Count
+    load_s: Annotated[float, msgspec.Meta(ge=0, le=DEADLINE_MAX_S)]
+    reason: Reason | None
+    is_warm_up: bool
+    prefill_tokens_per_s: float | None
 
 
 class QueryRequest(Message, frozen=True, tag="query"):
@@ -325,6 +344,7 @@ Request = (
     | KeepRequest
     | DeleteRequest
     | LoadReport
+    | RequestReport
     | QueryRequest
 )
 Reply = (

@@ -110,6 +110,12 @@ class LoadQuery(_Query, frozen=True, tag="load"):
     """How busy the engines of this node are."""
 
 
+class PeersRateQuery(_Query, frozen=True, tag="peers_rate"):
+    """The prefill rate of other nodes that hold chunks of this namespace. Only a client sends it, to its agent."""
+
+    space_id: bytes
+
+
 class PrefetchQuery(_Query, frozen=True, tag="prefetch"):
     """An engine of this node will soon get a chain: start to fetch what peers hold of it. The namespace as JSON."""
 
@@ -149,6 +155,7 @@ ClusterQuery = (
     | UsageQuery
     | TopQuery
     | LoadQuery
+    | PeersRateQuery
     | PrefetchQuery
     | StatsQuery
     | ChangesQuery

@@ -6,6 +6,10 @@
 from __future__ import annotations
 
 import enum
+from typing import Final
+
+SOURCES: Final = ("engine", "memory", "disk", "peer", "computed")
+"""Where prompt tokens come from: the engine's own prefix cache, this node's memory or disk, a peer, or prefill."""
 
 
 class Reason(enum.StrEnum):
@@ -27,6 +31,8 @@ class Reason(enum.StrEnum):
     """The arena is full of chunks that are in use, pinned or being written, or too many fetches are under way."""
     DAMAGED = "damaged"
     """Its bytes did not match its checksum."""
+    LATE = "late"
+    """It was stored after the engine's last lookup, or that was not answered in time. Never the reason of a get."""
 
 
 _OLDER: dict[str, str] = {

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import functools
 import math
+import statistics
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -33,6 +34,8 @@ from kvmesh.routing.loads import EngineLoads, NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.route import RouteQueryHandler
 from kvmesh.transport.errors import CallerError
+
+RATE_PEERS_MAX: Final = 5
 
 Later = Callable[[], Coroutine[Any, Any, bytes]]
 """Asks other nodes, and returns the answer."""
@@ -104,6 +107,8 @@ class QueryHandler:
                 return functools.partial(_document, self._top.document)
             case queries.LoadQuery():
                 return msgspec.json.encode(self.load()) if self.prefetch is not None else self._all_models
+            case queries.PeersRateQuery():
+                return functools.partial(_document, functools.partial(self._peers_rate, query.space_id))
             case queries.PrefetchQuery():
                 if self.prefetch is None:
                     raise CallerError("only an agent fetches chunks")
@@ -164,6 +169,15 @@ class QueryHandler:
             NodeLoad(serves={name: one for agent in agents for name, one in agent.models.items()})
         )
 
+    async def _peers_rate(self, space_id: bytes) -> dict[str, Any]:
+        """The median prefill rate of the nodes that hold most of a namespace."""
+        spaces = self._discovery.map.summary().namespaces
+        held = next((Counter(space.held) for space in spaces if space.namespace_id == space_id), Counter())
+        del held[self._discovery.identity.name]
+        loads = await self.route.loads([name for name, _ in held.most_common(RATE_PEERS_MAX)]) if held else {}
+        rates = [load.prefill_tokens_per_s for load in loads.values() if load.prefill_tokens_per_s]
+        return {"prefill_tokens_per_s": statistics.median(rates) if rates else None}
+
     def gets(self, count: int) -> dict[str, Any]:
         """The last gets of this node's engines, the newest first."""
         self._check_for_engines()
@@ -196,6 +210,8 @@ class QueryHandler:
             prefixes,
             stats.get("disk"),
             store["kept_for"],
+            gets["requests"],
+            gets["prompt_tokens"],
         )
 
     def tell_label(self, chain: Sequence[bytes], label: str) -> None:

@@ -1,10 +1,13 @@
 """What the engines of one node get from the mesh: counters, the last gets, and the prefixes that save most.
 
-A get costs this a few additions. Most engines first make a *lookup*, and get only the chunks that it found. So the
-chunks that such a lookup did not find count as missed, too.
+vLLM and `MeshModel` report each *request* once, when its prefill begins. Its prompt tokens are counted by their source,
+its row is listed, and its misses and the time that it saved are counted. The gets that load it count only as chunks.
 
-The saved time is the time of computing, less the time that the engine waited. A tensor-parallel engine gets each chunk
-once for each of its shards, so each shard saves its share. Runs on the agent's loop.
+For other engines each get is listed and counted. Most first make a *lookup*, and get only the chunks that it found. So
+the chunks that such a lookup did not find count as missed, too. A tensor-parallel engine gets each chunk once for each
+of its shards, so each shard saves its share.
+
+The saved time is the time of computing, less the time that the engine waited. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from kvmesh.fetch.events import FetchRequest
-from kvmesh.protocol.reasons import Reason
+from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss
 from kvmesh.transport.limits import KEY_BYTES
 
@@ -32,7 +35,7 @@ Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class GetRecord(msgspec.Struct):
-    """One get or lookup, and what it gave."""
+    """One request, get or lookup, and what it gave."""
 
     kind: str
     engine: int
@@ -47,6 +50,8 @@ class GetRecord(msgspec.Struct):
     bytes_moved: int
     misses: Sequence[Miss]
     chunk_tokens: int
+    prompt_tokens: dict[str, int] | None = None
+    """Of a request, by source."""
 
     def document(self, now: float) -> dict[str, Any]:
         """The record as JSON."""
@@ -62,6 +67,7 @@ class GetRecord(msgspec.Struct):
             "fetched": self.fetched,
             "bytes_moved": self.bytes_moved,
             "misses": [miss.document(now) for miss in self.misses],
+            "prompt_tokens": self.prompt_tokens,
         }
 
 
@@ -100,6 +106,9 @@ class NodeUsage(msgspec.Struct):
     """What is not written yet, and the state of each disk, as in *stats*."""
     kept_for: dict[str, int] = {}
     """Bytes that are kept for a time, by label."""
+    requests: int = 0
+    prompt_tokens: dict[str, int] = {}
+    """Of these requests, by source. Empty: the node does not count them."""
 
 
 class Usage:
@@ -109,6 +118,7 @@ class Usage:
         self._counts: Counter[str] = Counter()
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
+        self._prompt_tokens: Counter[str] = Counter()
         self._last: deque[GetRecord] = deque(maxlen=GETS_REMEMBERED_MAX)
         self._prefixes: dict[bytes, Prefix] = {}
 
@@ -117,16 +127,36 @@ class Usage:
     ) -> None:
         """A get has ended. `shards`: how many processes of the engine share the prompt. `rate`: its prefill rate."""
         self._last.append(get)
-        counts, found = self._counts, get.found
-        counts["gets"] += 1
-        counts["local_chunks"] += found - get.fetched
-        counts["fetched_chunks"] += get.fetched
+        self.count_chunks(get.found, get.fetched)
         self._miss(get.misses)
-        if not found:
+        if get.found:
+            share = wanted.size_bytes / wanted.chunk_bytes / shards
+            self._save(get, keys, wanted, share * _saved_s(get.found * wanted.chunk_tokens, get.took_s, rate))
+
+    def count_chunks(self, found: int, fetched: int) -> None:
+        """What a get gave."""
+        counts = self._counts
+        counts["gets"] += 1
+        counts["local_chunks"] += found - fetched
+        counts["fetched_chunks"] += fetched
+
+    def count_request(
+        self, request: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, rate: float | None
+    ) -> None:
+        """The prefill of a request begins. One of ``kvmesh warm`` is only listed: nobody waits for it."""
+        self._last.append(request)
+        if request.kind == "warm":
             return
-        share = wanted.size_bytes / wanted.chunk_bytes / shards
-        tokens = found * wanted.chunk_tokens * share
-        saved_s = max(0.0, tokens / rate - get.took_s * share) if rate else 0.0
+        tokens = request.prompt_tokens
+        assert tokens is not None
+        self._counts.update(("requests", "lookups"))
+        self._prompt_tokens.update(tokens)
+        self._miss(request.misses)
+        if request.found and (loaded := tokens["memory"] + tokens["disk"] + tokens["peer"]):
+            self._save(request, keys, wanted, _saved_s(loaded, request.took_s, rate))
+
+    def _save(self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, saved_s: float) -> None:
+        found = get.found
         self._saved_s += saved_s
         prefix = self._prefixes.get(keys[found - 1])
         if prefix is None:
@@ -145,14 +175,15 @@ class Usage:
 
     def stats(self) -> dict[str, Any]:
         """The counters."""
-        names = ("gets", "lookups", "local_chunks", "fetched_chunks")
+        names = ("requests", "gets", "lookups", "local_chunks", "fetched_chunks")
         return {name: self._counts[name] for name in names} | {
             "missed_chunks": {reason.value: self._missed[reason] for reason in Reason},
+            "prompt_tokens": {source: self._prompt_tokens[source] for source in SOURCES},
             "saved_prefill_s": round(self._saved_s, 6),
         }
 
     def last(self, count: int, now: float) -> list[dict[str, Any]]:
-        """The last gets and lookups, the newest first."""
+        """The last requests, gets and lookups, the newest first."""
         return [get.document(now) for get, _ in zip(reversed(self._last), range(count), strict=False)]
 
     def prefixes(self, count: int) -> list[Prefix]:
@@ -162,3 +193,7 @@ class Usage:
     def _miss(self, misses: Sequence[Miss]) -> None:
         for miss in misses:
             self._missed[miss.reason] += miss.chunks
+
+
+def _saved_s(tokens: int, waited_s: float, rate: float | None) -> float:
+    return max(0.0, tokens / rate - waited_s) if rate else 0.0

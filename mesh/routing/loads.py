@@ -8,6 +8,7 @@ candidate, and is not asked again for `SILENT_S`, so that prompts do not wait fo
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Collection, Mapping
 from statistics import fmean
@@ -94,6 +95,12 @@ class EngineLoads:
                 table[engine] = value, now
                 if len(table) > ENGINES_MAX:
                     del table[next(iter(table))]
+
+    def tell_rate(self, engine: int, now: float, rate: float | None) -> float | None:
+        """Record the prefill rate that comes with a call, which may be any number. Returns it if it is one."""
+        rate = rate if rate and 0 < rate < math.inf else None  # NaN is neither
+        self.tell(engine, now, rate=rate)
+        return rate
 
     def ended(self, engine: int) -> None:
         """A process has closed its last connection. Its models count only as long as no other one serves them."""

@@ -70,6 +70,13 @@ class HeldChunks:
         if self._disk is not None:
             self._disk.got(chain)
 
+    def requested(self, chain: Sequence[bytes]) -> None:
+        """A request has this chain. That is a use of its chunks, also if the engine's own cache supplies them."""
+        self.got(chain)
+        self._store.touch(chain)
+        if self._disk is not None:
+            self._disk.asked(chain)
+
     def prolong(self, key: bytes, *, pinned: bool, expires_s: float | None = None) -> bool:
         """See `Store.prolong`. Whether this node has the chunk."""
         is_in_memory = self._store.prolong(key, pinned=pinned, expires_s=expires_s)

@@ -16,7 +16,8 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from kvmesh.sessions.session import AgentContext, Session
+from kvmesh.sessions.context import AgentContext
+from kvmesh.sessions.session import Session
 from kvmesh.sessions.socket_file import SocketFile
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import ACCEPT_RETRY_S

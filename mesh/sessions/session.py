@@ -13,35 +13,25 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import itertools
 import logging
-import math
 import os
 import socket
 import time
-from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, cast
 
-from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.events import FetchRequest
-from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.limits import AGENT_HELLO_TIMEOUT_S, AGENT_PROTOCOL_VERSION
 from kvmesh.protocol import messages as protocol
 from kvmesh.queries.misses import Miss
-from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.queries.usage import GetRecord
 from kvmesh.sessions.arguments import chain_of, checked_space, slice_of
-from kvmesh.sessions.directory import Directory
+from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, lease_local, progress_message
-from kvmesh.sessions.held_chunks import HeldChunks
-from kvmesh.store.arena import Arena
-from kvmesh.store.client_leases import ClientLease, ClientLeaseTable
-from kvmesh.store.inspector import Inspector
-from kvmesh.store.store import Store
+from kvmesh.sessions.requests import count_request
+from kvmesh.store.client_leases import ClientLease
 from kvmesh.transport.errors import (
     AgentUnavailableError,
     CallerError,
@@ -63,31 +53,6 @@ SESSION_BACKLOG_BYTES_MAX: Final = 16 * MIB
 
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class AgentContext:
-    """What all sessions of an agent share."""
-
-    node: str
-    epoch: int
-    arena: Arena
-    store: Store
-    leases: ClientLeaseTable
-    inspector: Inspector
-    fetcher: Fetcher
-    directory: Directory
-    answers: QueryHandler
-    held: HeldChunks
-    on_space: Callable[[Namespace], list[str]]
-    """Called for each namespace that a session opens. Returns what will keep its chunks from being found."""
-    disk: DiskTier | None = None
-    connections: Counter[int] = field(default_factory=Counter)
-    """By the client's process."""
-    gpu_fallbacks: dict[int, str] = field(default_factory=dict)
-    """By the client's process: why it copies to and from its GPU as pageable."""
-    numbers: Iterator[int] = field(default_factory=itertools.count)
-    """For the next sessions."""
 
 
 class Session(asyncio.Protocol):
@@ -281,6 +246,9 @@ class Session(asyncio.Protocol):
                     url=request.url,
                 )
                 return None
+            case protocol.RequestReport():
+                space = self._space(request.space_id) if request.space_id else None
+                return protocol.CountReply(request.id, count_request(self._context, self._engine, space, request))
             case protocol.QueryRequest():
                 answer = self._context.answers.answer(request.body)
                 if isinstance(answer, bytes):
@@ -390,9 +358,7 @@ class Session(asyncio.Protocol):
         part: Slice | None = None,
     ) -> FetchRequest:
         """What to fetch for a request. The request also says how fast its engine computes, and nothing else does."""
-        rate = request.prefill_tokens_per_s
-        rate = rate if rate and 0 < rate < math.inf else None  # NaN is neither
-        self._context.answers.engines.tell(self._engine, now, rate=rate)
+        rate = self._context.answers.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
         # A client may send any number as its deadline.
         within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
         return FetchRequest.of(space, now + within_s, rate, part)
@@ -434,7 +400,7 @@ class Session(asyncio.Protocol):
         if complete:
             lease.found = held
             self._send(progress_message(request.id, held, part, final=True))
-            self._count(space, keys, wanted, now, len(keys))
+            self._count(space, request.is_reported, keys, wanted, now, len(keys))
             if not held:  # an empty chain: no release will follow
                 self._done(lease)
         else:
@@ -444,7 +410,7 @@ class Session(asyncio.Protocol):
                 context.fetcher,
                 context.answers.misses,
                 self._send,
-                functools.partial(self._end_get, space),
+                functools.partial(self._end_get, space, request.is_reported),
                 lease,
                 with_parents(keys),
                 by_key(held, keys, part),
@@ -454,17 +420,19 @@ class Session(asyncio.Protocol):
             lease.busy = True
             pending.begin()
 
-    def _end_get(self, space: Namespace, pending: PendingGet) -> None:
+    def _end_get(self, space: Namespace, is_reported: bool, pending: PendingGet) -> None:
         self._gets.discard(pending)
         pending.lease.busy, pending.lease.found = False, pending.chunks
         self._count(
-            space, pending.keys, pending.request, pending.began_s, pending.found, pending.fetched, pending.misses
-        )
+            space, is_reported, pending.keys, pending.request, pending.began_s, pending.found, pending.fetched,
+            pending.misses,
+        )  # fmt: skip
         self._done(pending.lease)
 
     def _count(
         self,
         space: Namespace,
+        is_reported: bool,
         keys: Sequence[bytes],
         wanted: FetchRequest,
         began_s: float,
@@ -473,6 +441,12 @@ class Session(asyncio.Protocol):
         misses: Sequence[Miss] = (),
     ) -> None:
         """Count a get that is over. The client has its answer already."""
+        if self._context.disk is not None:
+            self._context.disk.asked(() if is_reported else keys)  # a request counts once
+            self._context.disk.touch(keys[:found])
+        if is_reported:
+            self._context.answers.usage.count_chunks(found, fetched)
+            return
         took_s, moved = time.monotonic() - began_s, fetched * wanted.size_bytes
         got = GetRecord(
             "get",
@@ -490,9 +464,6 @@ class Session(asyncio.Protocol):
         answers = self._context.answers
         rate = wanted.prefill_tokens_per_s or answers.engines.rate(began_s)
         answers.usage.count_get(got, keys, wanted, space.shard[1], rate)
-        if self._context.disk is not None:
-            self._context.disk.asked(keys)
-            self._context.disk.touch(keys[:found])
 
     def _done(self, lease: ClientLease) -> None:
         """End a lease if nothing is leased by it any more, and nothing will be."""

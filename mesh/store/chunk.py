@@ -39,6 +39,8 @@ class Chunk(msgspec.Struct, eq=False):
     """When it came here, in seconds since 1970."""
     maker: str = ""
     """Who brought it: an engine's process, or a node."""
+    fetched_from: str = ""
+    """Where it came from ("peer" or "disk"), from its fetch until the first request that loads it is counted."""
     reads: int = 0
     leases: int = 0
     doomed: bool = False

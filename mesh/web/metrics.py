@@ -32,6 +32,7 @@ class MetricSpec(NamedTuple):
 
 
 METRICS: Final = (
+    MetricSpec("prompt_tokens_total", "Prompt tokens of requests, by source", "gets.prompt_tokens", "source"),
     MetricSpec("gets_total", "Gets of this node's engines", "gets.gets"),
     MetricSpec("found_chunks_total", "Chunks that gets gave, by where they were", "gets", "source", "local fetched"),
     MetricSpec("missed_chunks_total", "Chunks that engines asked for and did not get", "gets.missed_chunks", "reason"),

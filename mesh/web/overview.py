@@ -19,6 +19,7 @@ import msgspec
 from kvmesh.discovery import ClusterMap, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.queries import ClusterQuery, NodesQuery, TopQuery
+from kvmesh.protocol.reasons import SOURCES
 
 NODES_SHOWN_MAX: Final = 256
 NAMESPACES_SHOWN_MAX: Final = 32
@@ -85,8 +86,10 @@ def overview(
         prefixes[prefix["namespace_id"]].append(_prefix(prefix, names, cluster))
     spaces = sorted(summary.namespaces, key=lambda space: -space.totals.size_bytes)
     missed: Counter[str] = Counter()
+    tokens = Counter(dict.fromkeys(SOURCES, 0))
     for node in used.values():
         missed.update(node["missed_chunks"])
+        tokens.update({source: node["prompt_tokens"].get(source, 0) for source in SOURCES})
     indexes = {name: index for index, name in enumerate(names)}
     moves = [
         {"source": indexes[source], "target": indexes[target], "bytes_per_s": round(rate)}
@@ -105,6 +108,7 @@ def overview(
         ],
         "moves": moves,
         "missed_chunks": missed,
+        "prompt_tokens": tokens,
     }
 
 
@@ -114,6 +118,7 @@ def _node(node: Document, used: Document | None) -> dict[str, Any]:
     if used is None:
         return document
     names = ("memory_bytes", "held_bytes", "local_chunks", "fetched_chunks", "saved_prefill_s")
+    document["prompt_tokens"] = {source: used["prompt_tokens"].get(source, 0) for source in SOURCES}
     return document | {name: used[name] for name in names} | {"missed_chunks": sum(used["missed_chunks"].values())}
 
 

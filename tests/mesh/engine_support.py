@@ -115,6 +115,7 @@ class HitStandIn:
         self.bytes_moved = sum(view.nbytes for view in views[len(views) - fetched :])
         self.count = len(views)
         self.reason = "complete"
+        self.missing = ()
         self.fail_at = fail_at
         self.ran_out = False
         self.released = False
@@ -160,9 +161,8 @@ class MeshStandIn:
         space: Namespace,
         chain: Sequence[bytes],
         *,
-        deadline_s: float,
+        deadline_s: float = 0.5,
         prefill_tokens_per_s: float | None = None,
-        decides: bool = False,
     ) -> Any:
         if self.error is not None:
             raise self.error
@@ -170,7 +170,13 @@ class MeshStandIn:
         return type("Lookup", (), {"local": found, "chunks": found + self.promised})()
 
     def get(
-        self, space: Namespace, chain: Sequence[bytes], *, deadline_s: float, prefill_tokens_per_s: float | None = None
+        self,
+        space: Namespace,
+        chain: Sequence[bytes],
+        *,
+        deadline_s: float,
+        prefill_tokens_per_s: float | None = None,
+        is_reported: bool = False,
     ) -> HitStandIn:
         if self.error is not None:
             raise self.error
@@ -186,6 +192,9 @@ class MeshStandIn:
         self.hits.append(HitStandIn(views, min(self.fetched, len(views)), self.fail_at))
         self.hits[-1].ran_out = self.ran_out
         return self.hits[-1]
+
+    def report_request(self, *_: Any, **__: Any) -> None:
+        """It counts nothing."""
 
     def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]]) -> Any:
         if self.error is not None:

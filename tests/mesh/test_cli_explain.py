@@ -12,7 +12,6 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Whitespace
 
 import kvmesh
-from kvmesh.engines.link import AgentLink
 from kvmesh.protocol.reasons import Reason
 from tests.mesh.cli_fakes import SPACE, Cli
 from tests.support.agents import LocalAgents
@@ -142,9 +141,9 @@ def test_the_disks_of_all_nodes(cli: Cli, agents: LocalAgents, tmp_path: Path) -
 def test_a_prompt_that_is_shorter_than_a_chunk_is_shown(cli: Cli, agents: LocalAgents) -> None:
     agents.start("a")
     with kvmesh.connect(agents.directory / "a.sock") as mesh:
-        AgentLink(lambda: mesh, mesh=mesh).report_short_prompt(OURS)
+        mesh.report_request(OURS, [[]], prompt_tokens=5)
     ran = cli("explain", "--last", "20", *at(agents, "a"))
-    assert f"shorter than a chunk of {OURS.chunk_tokens} tokens" in ran.out
+    assert f"shorter than a chunk of {OURS.chunk_tokens} tokens" in " ".join(ran.out.split())
 
 
 def test_the_top_names_a_node_that_is_silent(cli: Cli, agents: LocalAgents) -> None:

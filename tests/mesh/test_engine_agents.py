@@ -45,7 +45,11 @@ def test_a_prompt_computed_on_a_is_fetched_on_b_and_then_local(tmp_path: Path) -
             # The next turn of the same conversation: it begins with the prompt and the answer.
             turn = torch.cat([computed.sequences, prompt(CHUNK, seed=4)], dim=1)
             wait_until(lambda: longest_run(mesh, at_b.space.chain(turn[0])) >= 6, 10.0, "the answer is known too")
+            rows = mesh.last_gets()["gets"]
             followed = at_b.generate(turn, max_new_tokens=NEW, do_sample=False)
+    assert [(row["kind"], row["misses"]) for row in rows] == [("request", [])] * 2
+    sources = [{source: n for source, n in row["prompt_tokens"].items() if n} for row in rows]
+    assert sources == [{"memory": 6 * CHUNK, "computed": 3}, {"peer": 6 * CHUNK, "computed": 3}]
     assert computed.mesh_error is fetched.mesh_error is local.mesh_error is None
     assert (computed.tokens_reused, fetched.tokens_reused, local.tokens_reused) == (0, 6 * CHUNK, 6 * CHUNK)
     assert (fetched.tokens_fetched, local.tokens_fetched) == (6 * CHUNK, 0)

@@ -102,7 +102,7 @@ class Arena(Shelf):
         yield self.place[:]
 
     fetched = bytes_moved = 0
-    reason = ""
+    reason = missing = ""
 
 
 def saved(shelf: Shelf) -> set[int]:

@@ -38,6 +38,9 @@ class _Base:
         self._kv_cache_config = kv_cache_config
         self._kv_cache_manager: Any = None
 
+    def bind_connector_metadata(self, metadata: Any) -> None:
+        self._connector_metadata = metadata
+
 
 class _Stats:
     def __init__(self, data: dict[str, Any] | None = None) -> None:
@@ -122,9 +125,9 @@ class Engine:
     def step(self, scheduled: dict[str, int]) -> set[str]:
         """One step; the requests whose loads have ended."""
         plan = self.scheduler.build_connector_meta(Fields(num_scheduled_tokens=scheduled))
-        self.worker._connector_metadata = pickle.loads(pickle.dumps(plan))
-        self.worker.handle_preemptions(self.worker._connector_metadata)
-        self.worker.start_load_kv(None)
+        plan = pickle.loads(pickle.dumps(plan))
+        self.worker.handle_preemptions(plan)
+        self.worker.bind_connector_metadata(plan)  # transfers begin here, before the forward pass
         _, loaded = self.worker.get_finished(set())
         assert not self.worker.get_block_ids_with_load_errors()
         meta = pickle.loads(pickle.dumps(self.worker.build_connector_worker_meta()))
@@ -234,8 +237,7 @@ def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     for name, (arguments, answer) in hooks.items():
         assert getattr(engine.scheduler, name)(*arguments) == answer, name
     assert engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})).plan.tokens == 0
-    engine.worker._connector_metadata = engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={}))
-    engine.worker.start_load_kv(None)
+    engine.worker.bind_connector_metadata(engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})))
     assert engine.worker.get_finished(set()) == (None, None)
     assert engine.worker.get_block_ids_with_load_errors() == set()
     assert engine.worker.build_connector_worker_meta() is None

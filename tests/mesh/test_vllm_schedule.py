@@ -13,7 +13,7 @@ from hypothesis import settings
 
 from kvmesh.engines.vllm import hints
 from kvmesh.engines.vllm import scheduler as planning
-from kvmesh.engines.vllm.lookups import EngineLoad
+from kvmesh.engines.vllm.reports import EngineLoad
 from tests.mesh import vllm_fixtures
 from tests.mesh.vllm_fixtures import Start, text
 from tests.mesh.vllm_pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
@@ -200,11 +200,11 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
     def fail() -> dict[str, Any]:
         raise ValueError("an adapter's configuration is being written")
 
-    engine.lookups._serves = fail
+    engine.planner._reporter._serves = fail
     for _ in range(8):
-        engine.lookups.report_load(EngineLoad(0, None))
+        engine.planner._reporter.send(EngineLoad(0))
     wait_until(lambda: caplog.text.count("failed by an error of kvmesh") == 8, 10, "all were taken")
-    engine.lookups._serves = dict
+    engine.planner._reporter._serves = dict
     engine.answer(text(50))
 
 

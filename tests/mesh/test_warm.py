@@ -94,7 +94,10 @@ def test_what_was_computed_is_not_computed_again(mesh: Mesh, engine: Engine) -> 
     first = next(one for one in engine.requests() if "document 0" in json.dumps(one))
     assert first["messages"][0] == {"role": "system", "content": "You help."}
     assert (first["model"], first["max_tokens"]) == ("m", 1)
-    assert first["kv_transfer_params"] == {"kvmesh": {"keep_s": 60, "label": "0.txt", "until_used": False}}
+    assert first["kv_transfer_params"] == {
+        "kvmesh": {"keep_s": 60, "label": "0.txt", "until_used": False},
+        "kvmesh_warm": True,
+    }
     stored(mesh, engine)
     again = mesh.warm(engine.url, texts(5), system="You help.")
     assert (again.computed, again.skipped) == (2, 3)

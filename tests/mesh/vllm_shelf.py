@@ -35,6 +35,9 @@ class Shelf:
         self.answers.set()
         self.takes.set()
         self.gets: list[tuple[bytes, ...]] = []
+        self.prefetches: list[tuple[bytes, ...]] = []
+        self.requests: list[dict[str, Any]] = []
+        self.lookups = 0
         self.puts: list[bytes] = []
         self.loads: list[int] = []
         """What the agent was told of the queue."""
@@ -43,6 +46,7 @@ class Shelf:
 
     def lookup(self, space: Namespace, chain: Sequence[bytes], *, each: bool = False, **_: Any) -> Any:
         self.answers.wait(20)
+        self.lookups += 1
         there = [key in self.chunks for key in chain]
         found = [*there, False].index(False)
         fetch_s = [0.0 if one else math.inf for one in there]
@@ -82,6 +86,16 @@ class Shelf:
     ) -> None:
         self.loads.append(queue_tokens)
 
+    def report_request(self, space: Namespace | None, chains: Sequence[Sequence[bytes]], **report: Any) -> None:
+        self.requests.append(report)
+
+    def peers_prefill_rate(self, space: Namespace) -> None:
+        """It has no peers."""
+
+    def prefetch(self, space: Namespace, chain: Sequence[bytes]) -> int:
+        self.prefetches.append(tuple(chain))
+        return len(chain)
+
     def stats(self) -> dict[str, Any]:
         return {"node": "shelf"}
 
@@ -100,7 +114,7 @@ class Shelf:
 
 class _Hit:
     fetched = bytes_moved = 0
-    reason = "deadline"
+    reason, missing = "deadline", ("deadline",)
 
     def __init__(self, shelf: Shelf, space: Namespace, keys: list[bytes], part: Part | None, trouble: str) -> None:
         self._shelf, self._space, self._part, self._trouble = shelf, space, part, trouble

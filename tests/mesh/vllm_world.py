@@ -181,7 +181,7 @@ class Engine:
 
     def close(self) -> None:
         """End its threads."""
-        self.lookups.close()
+        self.planner.close()
         for mover in self.movers:
             mover.close()
 

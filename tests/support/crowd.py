@@ -115,7 +115,7 @@ class Crowd:
                 "get", 1, space.model, 0.0, 0.01, len(keys), found, found // 2, 0, misses, space.chunk_tokens
             )
             for _ in range(gets):
-                node.usage.count_get(got, keys, wanted, 1)
+                node.usage.count_get(got, keys, wanted, 1, wanted.prefill_tokens_per_s)
 
     def move(self, moves: int, size_bytes: int) -> None:
         """So many nodes get something from another one."""

@@ -58,7 +58,8 @@ class PrefixLoader:
     computed first.
 
     `chains`: for each row the keys of the chunks that may be reused.
-    `deadline_s`: for all rows together. `prefill_tokens_per_s`: as for `Mesh.get`.
+    `deadline_s`: for all rows together. `prefill_tokens_per_s`: as for `Mesh.get`. `is_reported`: the rows are
+    requests, and `report` will be called.
     """
 
     def __init__(
@@ -70,19 +71,22 @@ class PrefixLoader:
         *,
         deadline_s: float,
         prefill_tokens_per_s: float | None,
+        is_reported: bool = False,
     ) -> None:
         self.loaded = LoadResult((0,) * len(rows))
         self.space = space
         self._geometry = geometry
         self._rows = rows
         self._width = rows[0].padding + len(rows[0].tokens)
-        self._chains = chains
+        self._chains = self._whole_chains = chains
+        self._is_reported = is_reported
         self._until = time.monotonic() + deadline_s
         self._rate = prefill_tokens_per_s
         self._buffer: torch.Tensor | None = None
         self._columns: defaultdict[bytes, list[tuple[int, int]]] = defaultdict(list)
         """For each chunk the rows that have it, with the column where it begins."""
-        self._absent: set[bytes] = set()
+        self._absent: dict[bytes, str] = {}
+        """The first chunk that each get did not give, and why."""
 
     def load(self, link: AgentLink) -> None:
         """Copy the chunks that the agent behind `link` has, or can have in time."""
@@ -120,6 +124,21 @@ class PrefixLoader:
         )
         return computed + len(self._rows) * (self._width - columns)
 
+    def report(self, link: AgentLink, load_s: float) -> None:
+        """Tell the agent what each row has reused. Call it before the computed chunks are published."""
+        if self.loaded.errors:
+            return
+        with contextlib.suppress(KVMeshError), link.use() as mesh:
+            for row, chain, reused in zip(self._rows, self._whole_chains, self.loaded.reused, strict=True):
+                used = reused // self.space.chunk_tokens
+                reason = self._absent.get(chain[used], "") if used < len(chain) else ""
+                if not reason and used < len(chain) and mesh.lookup(self.space, chain[used : used + 1]).chunks:
+                    chain = chain[:used]  # the mesh has more, and this call could not use it: that is no miss
+                mesh.report_request(
+                    self.space, [chain], prompt_tokens=len(row.tokens), loaded_tokens=reused, load_s=load_s,
+                    reason=reason, prefill_tokens_per_s=self._rate,
+                )  # fmt: skip
+
     def _plan(self, keys: Set[bytes]) -> int:
         """How many columns to fill before `generate`, if the chunks `keys` are available.
 
@@ -148,9 +167,7 @@ class PrefixLoader:
         with link.use() as mesh:
             for chain in self._chains:
                 if chain and chain[-1] not in expected:  # a key stands for all chunks before it, too
-                    found = mesh.lookup(
-                        self.space, chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate, decides=True
-                    )
+                    found = mesh.lookup(self.space, chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate)
                     expected.update(chain[: found.chunks])
         columns = self._plan(expected)
         self.loaded.is_useless = bool(expected) and not columns
@@ -175,9 +192,10 @@ class PrefixLoader:
             lambda index, view: self._copy(rest[index], view),
             deadline_s=self._left_s,
             prefill_tokens_per_s=self._rate,
+            is_reported=self._is_reported,
         )
         self.loaded.keys.update(rest[: loaded.count])
-        self._absent.update(rest[loaded.count : loaded.count + 1])
+        self._absent.update(dict.fromkeys(rest[loaded.count : loaded.count + 1], loaded.missing))
         self.loaded.tokens_fetched += loaded.fetched * self.space.chunk_tokens
         self.loaded.bytes_moved += loaded.bytes_moved
         if loaded.error is not None:

@@ -199,6 +199,7 @@ class MeshModel:
         computed = loader.fill(self.model, cache)
         output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
         self._rate.observe(computed, clock.at - start - load_s)
+        loader.report(self._link, load_s)
         finished = self._finished(rows, _sequences(output), kwargs)
         published = publish(self._link, self._identity, loader.space, finished, cache, loader.loaded)
         reason = _NEW_PROMPT if loader.loaded.is_useless and not any(loader.loaded.reused) else None
@@ -286,7 +287,6 @@ class MeshModel:
         """Load, and check meanwhile whether the weights have changed: loading mostly waits."""
         loader = self._loader(rows)
         if max(len(row.tokens) for row in rows) <= self._identity.space.chunk_tokens:
-            self._link.report_short_prompt(self._identity.space)
             return loader
         with ThreadPoolExecutor(1) as thread:
             changed = thread.submit(self._identity.update_if_weights_changed)
@@ -297,7 +297,7 @@ class MeshModel:
 
     def _loader(self, rows: Sequence[Row], space: Namespace | None = None) -> PrefixLoader:
         """A loader for the beginning of the prompts, without their last token."""
-        space = space or self._identity.space
+        is_request, space = space is None, space or self._identity.space
         chains = [chain_of(space, row.tokens[:-1]) for row in rows]
         states = self._identity.states
         make = PrefixLoader if states is None else partial(StateLoader, states)
@@ -308,6 +308,7 @@ class MeshModel:
             chains,
             deadline_s=self.deadline_s(sum(map(len, chains)) * space.chunk_tokens),
             prefill_tokens_per_s=self._rate.break_even_tokens_per_s,
+            is_reported=is_request,
         )
 
     def _finished(self, rows: Sequence[Row], sequences: torch.Tensor, kwargs: dict[str, Any]) -> list[Row]:

@@ -58,7 +58,7 @@ class StateLoader(PrefixLoader):
         """Load the last state that the mesh has, and drop the chunks after it."""
         with link.use() as mesh:
             self._known = mesh.lookup(
-                self.space, self._chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate, decides=True
+                self.space, self._chain, deadline_s=self._left_s, prefill_tokens_per_s=self._rate
             ).chunks
             names = [self._states.key_of(key) for key in self._chain[: self._known]]
             there = mesh.lookup(self._states, names, deadline_s=self._left_s, each=True).there if names else ()
@@ -73,7 +73,7 @@ class StateLoader(PrefixLoader):
             named = view if isinstance(view, Mapping) else dict.fromkeys(self._states.tensors, view)
             self._state = {part: state.to(self._geometry.device, copy=True) for part, state in named.items()}
 
-        loaded = link.load(self._states, [name], copy, deadline_s=self._left_s)
+        loaded = link.load(self._states, [name], copy, deadline_s=self._left_s, is_reported=self._is_reported)
         self.loaded.bytes_moved += loaded.bytes_moved
         if loaded.error is not None:
             raise loaded.error

@@ -11,6 +11,8 @@ not import vLLM, and are tested without it:
     scheduler   scheduler.py    which requests wait for which blocks, step by step
                 saves.py        which blocks are saved, and when the workers may read them
                 lookups.py      asks the agent, in threads of its own
+                refresher.py    asks again for requests that wait
+                reports.py      tells the agent of the load, of each request, and of what to keep
                 spaces.py       the namespaces, by tenant and adapter
                 identity.py     what a cache's bytes depend on
                 kinds.py        the kinds of layers, and what each needs of a prompt

@@ -192,19 +192,20 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
-        """Called before each step, and before its forward pass is launched."""
-        super().bind_connector_metadata(connector_metadata)
-        if self._connector_worker is not None:
-            self._connector_worker.note_model_work()
+        """Called before each step, and before its forward pass is launched: start its loads and saves.
 
-    @safe(lambda: None)
-    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        """Start this step's loads and saves. They go on while the model computes."""
-        metadata = self._connector_metadata
-        if isinstance(metadata, MeshConnectorMetadata):
-            self._must_report_caches |= metadata.plan.wants_cache_specs
+        They go on while the model computes. vLLM calls `start_load_kv` only after the forward pass, and without a GPU
+        that is a whole step later.
+        """
+        super().bind_connector_metadata(connector_metadata)
+        if isinstance(connector_metadata, MeshConnectorMetadata):
+            self._must_report_caches |= connector_metadata.plan.wants_cache_specs
             if self._connector_worker is not None:
-                self._connector_worker.start_kv_transfers(metadata.plan)
+                self._connector_worker.note_model_work()
+                self._connector_worker.start_kv_transfers(connector_metadata.plan)
+
+    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        """Does nothing: see `bind_connector_metadata`."""
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing: a request is scheduled only when its load has ended."""
@@ -296,12 +297,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         if self._was_reset:
             self._change_revision()
         self._connector_scheduler = MeshConnectorScheduler(
-            LookupClient(
-                self._link,
-                caches,
-                functools.partial(self._spaces.served, identity.served_names(config)),
-                settings.get("engine_url", ""),
-            ),
+            LookupClient(self._link, caches),
             pool,
             list(caches.values()),
             chunk_tokens=chunk_tokens,
@@ -311,6 +307,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             saves=self._kv_transfer_config.is_kv_producer,
             deadline_s=settings.get("deadline_s"),
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
+            serves=functools.partial(self._spaces.served, identity.served_names(config)),
+            url=settings.get("engine_url", ""),
         )
 
     @safe(lambda: None)

@@ -45,3 +45,9 @@ def hint_of(request: Any) -> Hint | None:
 def _warn(error: str) -> None:
     """Once for each kind of mistake."""
     log.warning('kvmesh ignores the "kvmesh" of a request\'s "kv_transfer_params": %s', error)
+
+
+def is_warm_up(request: Any) -> bool:
+    """Whether ``kvmesh warm`` has sent this request."""
+    params = getattr(request, "kv_transfer_params", None)
+    return isinstance(params, dict) and params.get("kvmesh_warm") is True

@@ -1,9 +1,9 @@
 """Asks the agent which chunks of a prompt the mesh has, in threads beside the scheduler.
 
 vLLM's scheduler runs between two steps of the model, so all requests wait for what it waits for. Therefore threads of
-our own compute the keys and ask the agent. Between two steps the scheduler waits for results at most
-`ENGINE_LOOKUP_WAIT_S` in all; an agent answers from memory in a fifth of that. It looks again at the next step. If a
-result takes longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
+our own compute the keys and ask the agent. Between two steps the scheduler waits for results about a millisecond in
+all (`scheduler`); an agent answers from memory in a fifth of that. It looks again at the next step. If a result takes
+longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
 """
 
 from __future__ import annotations
@@ -11,20 +11,22 @@ from __future__ import annotations
 import hashlib
 import itertools
 import logging
+import math
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.hints import Hint
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
+from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
@@ -32,8 +34,6 @@ ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
 ENGINE_SHARDINGS_S: Final = 10.0
 """The greatest age of the list of tensor-parallel sizes in the cluster."""
-ENGINE_TELL_S: Final = 3.0
-"""How often an idle engine reports its models. Its agent forgets engines that report nothing."""
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
@@ -57,6 +57,8 @@ class PrefixLookup:
     lookahead_tokens: int
     """See `chain_of`."""
     asked_at: float
+    prefetches: bool = False
+    """The agent is to start fetching what can be loaded."""
     done: threading.Event = field(default_factory=threading.Event)
     # The result, complete once `done` is set:
     by_cache: dict[CacheId, Namespace] = field(default_factory=dict)
@@ -69,134 +71,85 @@ class PrefixLookup:
     """How many of them are in this node."""
     writer_tp_size: int | None = None
     """The tensor-parallel size of the engine that stored them; None: our own."""
+    reason: str = ""
+    """Why no more can be loaded, if that is due to other shards or kinds of layers than the first."""
 
-
-class EngineLoad(NamedTuple):
-    """How busy the engine is."""
-
-    queue_tokens: int
-    """The tokens of running and waiting requests that are not computed yet."""
-    prefill_tokens_per_s: float | None
-
-
-class Keeping(NamedTuple):
-    """A request has ended and said something of its chunks."""
-
-    chains: Sequence[Sequence[bytes]]
-    """Their keys in the caches of all workers."""
-    hint: Hint
+    def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
+        """The same question, with the namespaces and the keys that are known."""
+        return PrefixLookup(
+            self.tokens, self.media, self.spaces, self.rate, self.wants_load, self.lookahead_tokens, now, prefetches,
+            by_cache=self.by_cache, chains=dict(self.chains),
+        )  # fmt: skip
 
 
 class LookupClient:
     """Answers lookups in threads of its own. `caches`: those of all workers, full attention first."""
 
-    def __init__(
-        self,
-        link: AgentLink,
-        caches: dict[CacheId, WorkerCacheSpec],
-        serves: Callable[[], dict[str, Namespace]] = dict,
-        url: str = "",
-    ) -> None:
-        """For routers: `serves` gives the models of this engine by their names in requests, and `url` is where it takes
-        them."""
-        self._link = link
+    def __init__(self, link: AgentLink, caches: dict[CacheId, WorkerCacheSpec]) -> None:
+        self.link = link
         self._caches = caches
-        self._serves = serves
-        self._url = url
         self.nodes: dict[int, str] = {}
         """For each worker, by rank, the name of its agent. In an engine of several hosts it may not be ours."""
-        self._queue: queue.SimpleQueue[PrefixLookup | EngineLoad | Keeping | None] = queue.SimpleQueue()
-        self._load = EngineLoad(0, None)
-        """The last one that was reported."""
+        self._queue: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
         self._tp_sizes: tuple[float, dict[tuple[Any, ...], set[int]]] = (-ENGINE_SHARDINGS_S, {})
-        for number in range(ENGINE_LOOKUP_THREADS):
-            threading.Thread(target=self._run, args=(number == 0,), name="kvmesh-lookups", daemon=True).start()
+        for _ in range(ENGINE_LOOKUP_THREADS):
+            threading.Thread(target=self._run, name="kvmesh-lookups", daemon=True).start()
 
     def submit(self, lookup: PrefixLookup) -> None:
         """Have a thread answer it."""
         self._queue.put(lookup)
-
-    def keep(self, keeping: Keeping) -> None:
-        """Have a thread tell the agent what a request has said of its chunks."""
-        self._queue.put(keeping)
-
-    def report_load(self, load: EngineLoad) -> None:
-        """Have a thread report to the agent how busy the engine is."""
-        self._load = load
-        self._queue.put(load)
 
     def close(self) -> None:
         """End the threads. This does not wait for them, since the agent may hang."""
         for _ in range(ENGINE_LOOKUP_THREADS):
             self._queue.put(None)
 
-    def _run(self, is_first: bool) -> None:
-        if is_first:
-            self._connect()
-        while (work := self._next(ENGINE_TELL_S if is_first else None)) is not None:
+    def _run(self) -> None:
+        while (lookup := self._queue.get()) is not None:
             try:
-                self._do(work)
+                self._answer(lookup)
             except (KVMeshError, OSError) as error:
-                log.debug("the agent was not asked or told: %s", error)
+                log.debug("the agent was not asked: %s", error)
             except Exception:
-                log.exception("asking or telling the agent failed by an error of kvmesh; the engine goes on without it")
-            if isinstance(work, PrefixLookup):
-                work.done.set()
-
-    def _do(self, work: PrefixLookup | EngineLoad | Keeping) -> None:
-        if isinstance(work, PrefixLookup):
-            self._answer(work)
-            return
-        with self._link.use() as mesh:
-            if isinstance(work, EngineLoad):
-                mesh.tell_load(*work, serves=self._serves(), url=self._url)
-                return
-            for chain in work.chains:
-                mesh.keep(chain, work.hint.keep_s, until_used=work.hint.until_used, label=work.hint.label)
-
-    def _next(self, timeout_s: float | None) -> PrefixLookup | EngineLoad | Keeping | None:
-        try:
-            return self._queue.get(timeout=timeout_s)
-        except queue.Empty:
-            return self._load
-
-    def _connect(self) -> None:
-        """Connect before the first request, which should not wait for that, and log the result."""
-        try:
-            with self._link.use() as mesh:
-                node = mesh.stats()["node"]
-            log.info("kvmesh shares this engine's cache through agent %s at %s", node, mesh.socket)
-        except KVMeshError as error:
-            log.warning("kvmesh shares nothing until an agent is there; requests are computed meanwhile (%s)", error)
+                log.exception("asking the agent failed by an error of kvmesh; the engine goes on without it")
+            lookup.done.set()
 
     def _answer(self, lookup: PrefixLookup) -> None:
-        spaces = lookup.spaces()
+        spaces = lookup.by_cache or lookup.spaces()
         length = min((len(_chain(lookup, space)) for space in spaces.values()), default=0)
         lookup.by_cache = spaces  # now that all keys are known
-        if not lookup.wants_load:
+        if not lookup.wants_load or not length:
             return
-        if not length:
-            lookup.done.set()  # the scheduler need not wait for this
-            self._link.report_short_prompt(next(iter(spaces.values())))
-            return
-        with self._link.use() as mesh:
+        with self.link.use() as mesh:
             best = self._count_loadable(mesh, lookup, None)
             if best[0] < length:
                 sizes = self._other_tp_sizes(mesh, next(iter(spaces.values())))
                 others = [self._count_loadable(mesh, lookup, size) for size in sizes]
                 best = max([best, *others], key=lambda found: found[0])
-        lookup.loadable_chunks, lookup.local_chunks, lookup.writer_tp_size = best
+            lookup.loadable_chunks, lookup.local_chunks, lookup.writer_tp_size, lookup.reason = best
+            if lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks:
+                self._prefetch(mesh, lookup)
 
-    def _count_loadable(self, mesh: Any, lookup: PrefixLookup, tp_size: int | None) -> tuple[int, int, int | None]:
+    def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
+        """Start to fetch what the workers of this node will load. A prefetch takes whole chunks only."""
+        for cache, source, node in self._sources(lookup, lookup.writer_tp_size):
+            if source.byte_range is None and node in ("", mesh.node):
+                needed = cache.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)
+                mesh.prefetch(source.space, source.keys[needed.start : needed.stop])
+
+    def _count_loadable(
+        self, mesh: Mesh, lookup: PrefixLookup, tp_size: int | None
+    ) -> tuple[int, int, int | None, str]:
         """How many chunks there are for every worker, if engines of this tensor-parallel size stored them.
 
-        Returns the last three fields of a `PrefixLookup`.
+        Returns the last four fields of a `PrefixLookup`.
         """
         sources = self._sources(lookup, tp_size)
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
         chunks = local = len(sources[0][1].keys) if sources else 0
         deadline_s, rate = lookup.rate.deadline_s(chunks * chunk_tokens), lookup.rate.break_even_tokens_per_s
         times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
+        offered: list[int] = []
         for cache, source, node in sources:
             needs_end = cache.reach is not None
             found = mesh.lookup(
@@ -205,7 +158,6 @@ class LookupClient:
                 deadline_s=deadline_s,
                 part=source.part,
                 prefill_tokens_per_s=rate,
-                decides=tp_size is None and not needs_end,
                 each=True,
                 node=node,
             )
@@ -213,10 +165,17 @@ class LookupClient:
             chunks = chunks if needs_end else min(chunks, found.chunks)
             if not needs_end or cache.kind == 0:  # all layers of a model may have a window
                 local = min(local, found.local)
+            offered.append(chunks)
             if not chunks:
-                return 0, 0, tp_size
-        chunks = chunks_worth_loading(_costs_s(times, chunks, chunk_tokens), chunk_tokens, rate, deadline_s)
-        return chunks, min(local, chunks), tp_size
+                break
+        costs_s = _costs_s(times, chunks, chunk_tokens)
+        chunks = chunks_worth_loading(costs_s, chunk_tokens, rate, deadline_s)
+        reason = ""  # the agent knows why the first source ends
+        if min(costs_s[chunks:], default=math.inf) < math.inf:
+            reason = Reason.DEADLINE if rate is None else Reason.SLOWER_THAN_COMPUTING
+        elif offered and chunks < offered[0]:
+            reason = Reason.ABSENT
+        return chunks, min(local, chunks), tp_size, reason
 
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice, str]]:
         """All slices that must be there, each once for each node that needs it: workers with equal heads share them.
@@ -229,6 +188,10 @@ class LookupClient:
             node = self.nodes.get(cache.rank, "")
             found |= {(one.space.digest, one.byte_range, node): (cache, one, node) for one in slices}
         return list(found.values())
+
+    def all_slices(self, lookup: PrefixLookup) -> list[HeadSlice]:
+        """The slices of all workers, each chain once, as the lookup has found them."""
+        return list({one.space.digest: one for _, one, _ in self._sources(lookup, lookup.writer_tp_size)}.values())
 
     def head_slices(self, lookup: PrefixLookup, cache_id: CacheId, tp_size: int | None) -> tuple[HeadSlice, ...]:
         """Where the heads of a worker come from, if engines of this tensor-parallel size stored them."""

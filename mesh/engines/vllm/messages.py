@@ -164,6 +164,10 @@ class StepReport:
     """For each save, by `job_id`, how many workers have ended it."""
     partial_loads: dict[str, int] = field(default_factory=dict)
     """For each load that brought less than was offered, by request: how many of its chunks are good, from the front."""
+    load_reasons: dict[str, str] = field(default_factory=dict)
+    """For these loads: why, as in `Hit.missing`."""
+    load_s: dict[str, float] = field(default_factory=dict)
+    """For each load that has ended, by request: how long it took."""
     counts: Counter[str] = field(default_factory=Counter)
     """See `stats`."""
     cache_specs: dict[int, Sequence[WorkerCacheSpec] | str] = field(default_factory=dict)
@@ -176,6 +180,9 @@ class StepReport:
         self.completed_saves.update(other.completed_saves)
         for request_id, chunks in other.partial_loads.items():
             self.partial_loads[request_id] = min(chunks, self.partial_loads.get(request_id, chunks))
+        self.load_reasons |= other.load_reasons
+        for request_id, took_s in other.load_s.items():
+            self.load_s[request_id] = max(took_s, self.load_s.get(request_id, 0.0))
         self.counts.update(other.counts)
         self.cache_specs |= other.cache_specs
         self.nodes |= other.nodes

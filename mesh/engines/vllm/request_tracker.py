@@ -25,6 +25,10 @@ class RequestTracker:
     spaces: FindSpaces
     lookup: PrefixLookup | None = None
     """The last one. None after an error, and after the weights may have changed: nothing more is saved."""
+    newer: PrefixLookup | None = None
+    """A repetition of it that has not taken its place yet (`refresher`)."""
+    considered_at: float = 0.0
+    """When vLLM last asked what can be loaded."""
     preemptions_at_lookup: int = 0
     """How often the request had been preempted at the last lookup."""
     # Loading:
@@ -34,9 +38,17 @@ class RequestTracker:
     """The chunks that did arrive in a partial load were offered once more."""
     offered_from: int = 0
     """The tokens that vLLM had itself at the last offer."""
+    loaded_from: int | None = None
+    """The same for its load; None if there was none, or if vLLM has discarded it."""
+    load_s: float = 0.0
+    """How long the workers took for its loads."""
+    load_reason: str = ""
+    """Why its last load was partial, or why there was none."""
     announced_chunks: int = 0
     """How many chunks, from the front, are candidates for cache events."""
     # Saving:
+    is_kept: bool = False
+    """It has a `keep_s`, which holds only for this node's copies. So it saves also what peers have."""
     preemptions_at_start: int = -1
     """How often the request had been preempted when it last began to run: for the first time, or again after a
     preemption."""
@@ -48,3 +60,8 @@ class RequestTracker:
     """How many chunks, from the front, need no save any more."""
     pending_saves: list[int] = field(default_factory=list)
     """Saves, by `job_id`, that wait for the output of their step."""
+
+    def adopt_newer(self) -> None:
+        """Use the repeated lookup, if it is done."""
+        if self.newer is not None and self.newer.done.is_set():
+            self.lookup, self.newer = self.newer, None

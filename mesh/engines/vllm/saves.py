@@ -27,6 +27,7 @@ from typing import Protocol
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.lookups import chain_of
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, SaveJob, WorkerCacheSpec
+from kvmesh.engines.vllm.refresher import LOOKUP_FRESH_S
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import ROOT_KEY
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -175,7 +176,7 @@ class SavePlanner:
             return
         chunks = min(computed, request.num_tokens - lookup.lookahead_tokens) // self._chunk_tokens
         chunks = min(chunks, CHAIN_CHUNKS_MAX)
-        first = tracker.saved_chunks = max(tracker.saved_chunks, 0 if tracker.bypass else lookup.loadable_chunks)
+        first = tracker.saved_chunks = max(tracker.saved_chunks, _held_chunks(tracker))
         if chunks > first:
             self._extend_keys(tracker, chunks)
             tracker.saved_chunks = chunks
@@ -200,14 +201,14 @@ class SavePlanner:
         assert lookup is not None
         keys = tracker.keys[savers[0].id][chunks]
         others = [other.keys for other in self._active.values() if keys[0] in other.keys and not other.is_cancelled]
-        if any(keys[-1] in other for other in others):
+        if not tracker.is_kept and any(keys[-1] in other for other in others):
             return  # another request saves the same chunks
         save.keys = keys
         slices = {
             cache.rank: HeadSlice(lookup.by_cache[cache.id], tracker.keys[cache.id][chunks], None, (0, cache.heads))
             for cache in savers
         }
-        deadline_s = self._rate.deadline_s(len(keys) * self._chunk_tokens)
+        deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(len(keys) * self._chunk_tokens)
         job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, self._rate.break_even_tokens_per_s)
         self._watch(job_id, save.block_ids)
         self._active[job_id], self._new[job_id] = save, job
@@ -240,6 +241,15 @@ class SavePlanner:
                 tokens = tracker.request.all_token_ids[first : last + ahead]
                 parent = keys[-1] if keys else ROOT_KEY
                 keys += chain_of(space, tokens, tracker.media, parent=parent, first=first, ahead=ahead)
+
+
+def _held_chunks(tracker: RequestTracker) -> int:
+    """How many chunks of a request, from the front, need no save. A lookup from before the request waited says nothing:
+    the mesh may have lost them, and the workers find out."""
+    lookup = tracker.lookup
+    if lookup is None or tracker.bypass or tracker.considered_at - lookup.asked_at > LOOKUP_FRESH_S:
+        return 0
+    return lookup.local_chunks if tracker.is_kept else lookup.loadable_chunks
 
 
 def _savers(caches: Iterable[WorkerCacheSpec]) -> dict[int, list[WorkerCacheSpec]]:

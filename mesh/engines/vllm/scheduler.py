@@ -3,7 +3,7 @@
 The methods have the names of vLLM's hooks that call them:
 
     on_new_request                a new request: asks the mesh, in another thread
-    get_num_new_matched_tokens    how many tokens could be loaded; None while that is not known
+    get_num_new_matched_tokens    how many tokens could be loaded; None while that is not known. See `refresher`
     update_state_after_alloc      vLLM has blocks for them: a load
     build_connector_meta          one step: its loads, and a save for each chunk that was completed
     update_connector_output       what the workers have ended
@@ -17,7 +17,7 @@ These rules keep answers right; those for saves are in `saves`:
   layers, vLLM can continue only at the planned position, so it discards the whole load. Then the chunks that did arrive
   are offered once more.
 
-Runs in the scheduler's thread, and waits only for lookups, at most `ENGINE_LOOKUP_WAIT_S` between two steps.
+Runs in the scheduler's thread, and waits only for lookups: see `ENGINE_LOOKUP_WAIT_S`.
 """
 
 from __future__ import annotations
@@ -31,15 +31,23 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.hints import hint_of
-from kvmesh.engines.vllm.lookups import EngineLoad, FindSpaces, Keeping, LookupClient, Media, PrefixLookup
+from kvmesh.engines.vllm.hints import hint_of, is_warm_up
+from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, Media, PrefixLookup
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, LoadJob, LoadPart, StepPlan, StepReport, WorkerCacheSpec
+from kvmesh.engines.vllm.refresher import LookupRefresher
+from kvmesh.engines.vllm.reports import EngineLoad, Keeping, Reporter, ScheduledRequest
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
+from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol.reasons import Reason
 
 ENGINE_LOOKUP_WAIT_S: Final = 0.001
 """How long the scheduler may wait for the agent between two steps, for all requests together."""
+ENGINE_STEP_SHARE: Final = 0.02
+ENGINE_LOOKUP_WAIT_S_MAX: Final = 0.02
+"""After a long step it may wait for this share of the step's time, up to this bound: a lookup that misses the wait
+costs its request a whole step, or its hit."""
 ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
 """If the agent has not answered by then, the prompt is computed. `ENGINE_LOOKUP_SHARE` may allow more time."""
 ENGINE_LOOKUP_SHARE: Final = 0.1
@@ -73,10 +81,12 @@ class MeshConnectorScheduler:
         saves: bool = True,
         deadline_s: float | None = None,
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
+        serves: Callable[[], dict[str, Namespace]] = dict,
+        url: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`ahead`: see `chain_of`. `loads`, `saves`: whether this engine loads and saves. `add_candidate` gets each
-        chunk of a request: its index and its key."""
+        chunk of a request: its index and its key. `serves`, `url`: see `Reporter`."""
         self._lookups = lookups
         self._caches = caches
         self._chunk_tokens = chunk_tokens
@@ -91,27 +101,35 @@ class MeshConnectorScheduler:
         self._wants_loads, self._wants_saves = loads, saves
         self._rate = PrefillRate(deadline_s=deadline_s)
         self._step_timer = StepTimer(self._rate)
+        self._refresher = LookupRefresher(lookups.submit, len(caches))
         self.counts: Counter[str] = Counter()
         """See `stats`."""
         self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens)
         self._add_candidate = add_candidate
         self._clock = clock
         self._requests: dict[str, RequestTracker] = {}
+        self._waiting: dict[str, RequestTracker] = {}
+        """Those that have neither run nor loaded yet, the oldest first."""
         self._loads: dict[str, LoadJob] = {}
         """By request, until all workers have ended the load."""
         self._new_loads: list[LoadJob] = []
         self._partial_loads: dict[str, int] = {}
         """For each load that some worker has ended early, by request: how many of its chunks are good."""
         self._step = 0
-        self._may_wait_s = ENGINE_LOOKUP_WAIT_S
+        self._planned_at, self._waited_s = time.monotonic(), 0.0
+        """When the last step was planned, and how long lookups were waited for since."""
         self._report_load_at = 0.0
         self._late: PrefixLookup | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
+        self._reporter = Reporter(lookups.link, self._rate, serves, url)
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
         """A new request. Another thread calls `spaces`."""
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
+        tracker.is_kept = (hint := hint_of(request)) is not None and bool(hint.keep_s)
+        if self._wants_loads:
+            self._waiting[request.request_id] = tracker
         self._look_up(tracker)
 
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> int | None:
@@ -121,6 +139,10 @@ class MeshConnectorScheduler:
             return 0
         if tracker.preemptions_at_lookup != request.num_preemptions:
             self._look_up(tracker)  # it has lost its blocks, and has more tokens than before
+        tracker.considered_at = self._clock()
+        self._refresher.refresh(tracker, tracker.considered_at)
+        if tracker.newer is not None and self._wait_for(tracker.newer):
+            tracker.adopt_newer()
         lookup = tracker.lookup
         assert lookup is not None
         if not lookup.done.is_set() and not self._wait_for(lookup):
@@ -129,7 +151,7 @@ class MeshConnectorScheduler:
             if not hangs and self._clock() - lookup.asked_at < timeout_s:
                 return None
             self._late = self._late if hangs else lookup
-            tracker.bypass = True
+            tracker.bypass, tracker.load_reason = True, Reason.LATE
             self.counts["late_lookups"] += 1
             return 0
         tokens = lookup.loadable_chunks * self._chunk_tokens - computed
@@ -178,6 +200,8 @@ class MeshConnectorScheduler:
         self._loads[request.request_id] = load
         self._new_loads.append(load)
         self.counts["loads"] += 1
+        self._waiting.pop(request.request_id, None)
+        tracker.loaded_from, tracker.load_reason = first, ""
         for cache in self._caches:
             part = parts[cache.kind]
             part.slices[cache.rank] = tuple(
@@ -201,6 +225,7 @@ class MeshConnectorScheduler:
         if chunks is not None:
             end = min(end, chunks * self._chunk_tokens + self._ahead)
         tokens, now = request.all_token_ids[:end], self._clock()
+        tracker.newer = None
         tracker.lookup = PrefixLookup(
             tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, self._ahead, now
         )
@@ -208,11 +233,10 @@ class MeshConnectorScheduler:
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
         """Wait for a lookup, as long as there is time between two steps. Returns whether it is done."""
-        if self._may_wait_s <= 0:
-            return False
         start = time.monotonic()
-        is_done = lookup.done.wait(self._may_wait_s)
-        self._may_wait_s -= time.monotonic() - start
+        share_s = min(ENGINE_STEP_SHARE * (start - self._planned_at), ENGINE_LOOKUP_WAIT_S_MAX)
+        is_done = lookup.done.wait(max(0.0, max(ENGINE_LOOKUP_WAIT_S, share_s) - self._waited_s))
+        self._waited_s += time.monotonic() - start
         return is_done
 
     def _is_being_loaded(self, tracker: RequestTracker, computed: int) -> bool:
@@ -235,7 +259,7 @@ class MeshConnectorScheduler:
         """
         for tracker in self._requests.values():
             tracker.bypass = True
-            tracker.lookup = None
+            tracker.lookup = tracker.newer = None
 
     # --- saving ----------------------------------------------------------------------------------------------------
     def build_connector_meta(
@@ -256,11 +280,9 @@ class MeshConnectorScheduler:
                 left = tracker.request.num_tokens - tracker.request.num_computed_tokens
                 decoded += computes if left <= 1 else max(0, computes - left)
                 if tracker.preemptions_at_start != tracker.request.num_preemptions:
-                    tracker.preemptions_at_start = tracker.request.num_preemptions
-                    tracker.cached_tokens = tracker.request.num_computed_tokens
-                    tracker.saved_chunks = 0  # the mesh may have lost them while the request waited
-                    self._saves.drop_pending_saves(tracker)
+                    self._begin_running(tracker)
                 self._save(tracker, functools.partial(block_ids_of, request_id), computes, states.get(request_id, ()))
+        self._refresher.refresh_head(self._waiting.values(), self._clock())
         if self._clock() >= self._report_load_at:
             self._report_load()
         self._step += 1
@@ -269,11 +291,35 @@ class MeshConnectorScheduler:
             self._step_timer.planned(self._step, tokens, self._clock(), decoded=decoded)
         plan = StepPlan(self._step, tokens, self._new_loads, *self._saves.take_new())
         self._new_loads = []
-        self._may_wait_s = ENGINE_LOOKUP_WAIT_S
+        self._planned_at, self._waited_s = time.monotonic(), 0.0
         return plan
+
+    def _begin_running(self, tracker: RequestTracker) -> None:
+        """The request is computed from this step on: for the first time, or after a preemption."""
+        is_first = tracker.preemptions_at_start < 0
+        tracker.preemptions_at_start = tracker.request.num_preemptions
+        tracker.cached_tokens = tracker.request.num_computed_tokens
+        tracker.saved_chunks = 0  # the mesh may have lost them while the request waited
+        self._saves.drop_pending_saves(tracker)
+        self._waiting.pop(tracker.request.request_id, None)
+        if is_first:
+            self._report_request(tracker)
+
+    def _report_request(self, tracker: RequestTracker) -> None:
+        """Tell the agent where the tokens of a prompt come from."""
+        lookup, cached = tracker.lookup, tracker.cached_tokens
+        own = cached if tracker.loaded_from is None else min(cached, tracker.loaded_from)
+        self._reporter.send(
+            ScheduledRequest(
+                functools.partial(self._lookups.all_slices, lookup) if lookup is not None else list,
+                tracker.request.num_tokens, own, cached - own, tracker.load_s,
+                tracker.load_reason or (lookup.reason if lookup is not None else ""), is_warm_up(tracker.request),
+            )
+        )  # fmt: skip
 
     def request_finished(self, request: Any, block_ids: BlockIds) -> None:
         """The request has ended in some way. It still has its blocks."""
+        self._waiting.pop(request.request_id, None)
         tracker = self._requests.pop(request.request_id, None)
         if tracker is not None:
             self._save(tracker, lambda: block_ids)
@@ -291,13 +337,13 @@ class MeshConnectorScheduler:
             space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
             for cache_id, space in lookup.by_cache.items()
         }
-        self._lookups.keep(Keeping([chain for chain in chains.values() if chain], hint))
+        self._reporter.send(Keeping([chain for chain in chains.values() if chain], hint))
 
     def _report_load(self) -> None:
         """Tell the agent how busy this engine is. Routers ask it."""
         requests = [tracker.request for tracker in self._requests.values()]
         queue_tokens = sum(max(request.num_tokens - request.num_computed_tokens, 0) for request in requests)
-        self._lookups.report_load(EngineLoad(queue_tokens, self._rate.tokens_per_s))
+        self._reporter.send(EngineLoad(queue_tokens))
         self._report_load_at = self._clock() + ENGINE_LOAD_INTERVAL_S
 
     def _save(
@@ -308,6 +354,7 @@ class MeshConnectorScheduler:
         states: BoundaryStates = (),
     ) -> None:
         """Save the chunks that were completed, and record those that the next step completes with `computes` tokens."""
+        tracker.adopt_newer()
         lookup = tracker.lookup
         if self._wants_saves:
             try:
@@ -343,6 +390,12 @@ class MeshConnectorScheduler:
             self._lookups.nodes.update(report.nodes)
             self._saves.count_completed(report.completed_saves)
             self.counts += report.counts
+            for request_id, took_s in report.load_s.items():
+                if (tracker := self._requests.get(request_id)) is not None:
+                    tracker.load_s = max(tracker.load_s, took_s)
+            for request_id, reason in report.load_reasons.items():
+                if (tracker := self._requests.get(request_id)) is not None:
+                    tracker.load_reason = reason
             for request_id, good in report.partial_loads.items():
                 self._partial_loads[request_id] = min(good, self._partial_loads.get(request_id, good))
         for request_id in loaded:
@@ -353,6 +406,7 @@ class MeshConnectorScheduler:
     def close(self) -> None:
         """Ask the agent nothing more."""
         self._lookups.close()
+        self._reporter.close()
 
     @property
     def has_active_saves(self) -> bool:
@@ -371,6 +425,8 @@ class MeshConnectorScheduler:
         self.counts["short_loads"] += 1
         if tracker is None:
             return
+        if not load.reports_invalid_blocks or not good:
+            tracker.loaded_from = None
         good += tracker.offered_from // self._chunk_tokens
         if load.reports_invalid_blocks or tracker.retried or tracker.bypass or not good:
             tracker.bypass = True  # else it would be offered the same again, for ever

@@ -39,6 +39,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.fetch.price import chunks_worth_loading
+from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import KVMeshError
 
 ENGINE_LOAD_THREADS: Final = 4
@@ -191,6 +192,7 @@ class MeshConnectorWorker:
         parts = {kind: part for kind, part in load.parts.items() if kind in self._caches}
         with self._lock:
             self._report.counts += counts
+            self._report.load_s[load.request_id] = counts["load_us"] / 1e6
             if any(good.get(kind, 0) < part.chunks for kind, part in parts.items()):
                 front = [good.get(kind, 0) for kind, part in parts.items() if not part.is_all_or_nothing]
                 self._report.partial_loads[load.request_id] = min(front, default=0)
@@ -229,10 +231,14 @@ class MeshConnectorWorker:
             return 0
         # The lookup has priced the chunks of all workers together, so only the deadline counts here.
         deadline_s = max(0.0, until - time.monotonic())
-        loaded = self._link.load(source.space, source.keys, copy, deadline_s=deadline_s, part=source.part)
+        loaded = self._link.load(
+            source.space, source.keys, copy, deadline_s=deadline_s, part=source.part, is_reported=True
+        )
         counts["fetched_bytes"] += loaded.bytes_moved
         if loaded.count < part.chunks:
             log.info("the mesh gave %d of %d chunks: %s", loaded.count, part.chunks, loaded.reason)
+            with self._lock:
+                self._report.load_reasons[load.request_id] = loaded.missing or Reason.HOLDER_GONE
         return loaded.count
 
     def _save(self, save: SaveJob, cancelled: threading.Event, wait_for_model: Callable[[], object]) -> None:

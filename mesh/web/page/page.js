@@ -15,6 +15,14 @@ const REASONS = {
   deadline: "They did not arrive in time.",
   no_room: "All memory was taken by chunks in use.",
   damaged: "Their checksum was wrong.",
+  late: "Stored after the engine's last lookup.",
+};
+const SOURCES = {
+  engine: "The engine's own prefix cache.",
+  memory: "This node's memory.",
+  disk: "This node's disk.",
+  peer: "Fetched from another node.",
+  computed: "Prefilled.",
 };
 
 const $ = (id) => document.getElementById(id);
@@ -31,6 +39,8 @@ const time = (value) => scaled(value, [[1, "s"], [60, "min"], [3600, "h"], [8640
 const isSilent = (node) => node.memory_bytes === undefined;
 const found = (node) => node.local_chunks + node.fetched_chunks;
 const wanted = (node) => found(node) + node.missed_chunks;
+const prompted = ({ prompt_tokens: tokens = {} }) => Object.values(tokens).reduce((total, one) => total + one, 0);
+const cached = (node) => prompted(node) - (node.prompt_tokens?.computed ?? 0);
 
 let shown; // the document
 // Rows of the map: {kind, name, title, facts, held: by node, says: held in words, and one of the two below}.
@@ -87,7 +97,8 @@ function put(element, text, className = "") {
   if (element.className !== className) element.className = className;
 }
 
-function drawFigures({ nodes, nodes_total, moves }) {
+function drawFigures({ nodes, nodes_total, moves, prompt_tokens }) {
+  const tokens = prompted({ prompt_tokens });
   const sum = (value) => nodes.reduce((total, node) => total + (value(node) || 0), 0);
   const silent = nodes.filter(isSilent).length;
   const [held, memory, asked] = [sum((node) => node.held_bytes), sum((node) => node.memory_bytes), sum(wanted)];
@@ -95,7 +106,9 @@ function drawFigures({ nodes, nodes_total, moves }) {
     ["Nodes", count(nodes_total), silent ? `${count(silent)} silent` : "all answer"],
     ["Chunks held", count(sum((node) => node.chunks)), bytes(sum((node) => node.bytes))],
     ["Memory in use", `${percent(held, memory)} %`, `of ${bytes(memory)}`],
-    ["Chunks found", asked ? `${percent(sum(found), asked)} %` : "–", `of ${count(asked)}`],
+    tokens
+      ? ["Hit rate", `${percent(cached({ prompt_tokens }), tokens)} %`, `of ${count(tokens)} prompt tokens`]
+      : ["Chunks found", asked ? `${percent(sum(found), asked)} %` : "–", `of ${count(asked)}`],
     ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "of engines"],
     ["Moving now", `${bytes(moves.reduce((total, move) => total + move.bytes_per_s, 0))}/s`, "between nodes"],
   ];
@@ -113,9 +126,10 @@ function rowsOf({ nodes, namespaces }) {
   };
   const inUse = (number, node) => `uses ${number} % of its ${bytes(node.memory_bytes)}`;
   const gave = (number, node) => `gave its engines ${number} % of ${chunks(wanted(node))}`;
+  const hit = (number, node) => `had ${number} % of ${count(prompted(node))} prompt tokens cached`;
   const all = [
     share("Memory in use, %", (node) => node.held_bytes, (node) => node.memory_bytes, inUse),
-    share("Chunks found, %", found, wanted, gave),
+    nodes.some(prompted) ? share("Hit rate, %", cached, prompted, hit) : share("Chunks found, %", found, wanted, gave),
   ];
   if (prompt) all.push({ ...prompt, held: nodes.map((node) => prompt.runs[node.name] ?? 0) });
   for (const { model, fields, id, held, prefixes, ...space } of namespaces) {
@@ -204,7 +218,10 @@ function draw() {
   rows = rowsOf(shown);
   drawFigures(shown);
   drawMap(shown);
-  const missed = Object.entries(missed_chunks).filter(([, number]) => number).sort((one, other) => other[1] - one[1]);
+  const largest = (counts) => Object.entries(counts).filter(([, n]) => n).sort((one, other) => other[1] - one[1]);
+  const source = ([name, number]) => [name, number, `${percent(number, prompted(shown))} %`, SOURCES[name]];
+  drawBars("sources", largest(shown.prompt_tokens).map(source), "No engine has reported a request.");
+  const missed = largest(missed_chunks);
   const reasons = missed.map(([name, number]) => [name.replaceAll("_", " "), number, count(number), REASONS[name]]);
   drawBars("misses", reasons, "No chunk was missed.");
   const flows = moves.slice(0, 10).map(({ source, target, bytes_per_s: rate }) => {

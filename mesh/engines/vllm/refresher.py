@@ -1,0 +1,64 @@
+"""Repeats the lookups of requests that wait in vLLM's queue.
+
+Under load a request waits for seconds. Meanwhile other engines store its prefix, or the mesh evicts it. So its lookup
+is repeated when vLLM is about to schedule it and the answer is stale, and from time to time while it is near the head
+of the queue. The latter also prefetches, so that the transfer overlaps the wait.
+
+A request never loses its turn for a repeated lookup: until the new answer is there, the old one counts. Runs in the
+scheduler's thread, and never waits.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvmesh.engines.vllm.lookups import PrefixLookup
+from kvmesh.engines.vllm.request_tracker import RequestTracker
+
+LOOKUP_FRESH_S: Final = 0.025
+"""An older answer is stale for a request that is scheduled."""
+QUEUE_HEAD_REQUESTS: Final = 8
+QUEUE_HEAD_INTERVAL_S: Final = 0.25
+REFRESH_CALLS_PER_S: Final = 200.0
+"""Calls to the agent, of which a lookup makes one for each worker and kind of layers. Each takes some 0.2 ms of the
+scheduler's process."""
+REFRESH_BURST: Final = 32.0
+"""Lookups at once. Half of them are kept for requests that are being scheduled."""
+
+
+class LookupRefresher:
+    """The repeated lookups of one engine. `calls`: how many one lookup makes."""
+
+    def __init__(self, submit: Callable[[PrefixLookup], None], calls: int) -> None:
+        self._submit = submit
+        self._lookups_per_s = REFRESH_CALLS_PER_S / calls
+        self._allowance = REFRESH_BURST
+        self._counted_at = 0.0
+
+    def refresh(self, tracker: RequestTracker, now: float) -> None:
+        """vLLM is about to schedule this request."""
+        self._refresh(tracker, now, LOOKUP_FRESH_S, 0.0, prefetches=False)
+
+    def refresh_head(self, waiting: Iterable[RequestTracker], now: float) -> None:
+        """These requests stay in the queue for another step, the oldest first."""
+        for tracker in itertools.islice(waiting, QUEUE_HEAD_REQUESTS):
+            tracker.adopt_newer()
+            lookup = tracker.lookup
+            has_more = lookup is not None and not lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks
+            self._refresh(tracker, now, 0.0 if has_more else QUEUE_HEAD_INTERVAL_S, REFRESH_BURST / 2, prefetches=True)
+
+    def _refresh(self, tracker: RequestTracker, now: float, age_s: float, spared: float, *, prefetches: bool) -> None:
+        tracker.adopt_newer()
+        lookup = tracker.lookup
+        if lookup is None or tracker.newer is not None or tracker.bypass or not lookup.done.is_set():
+            return
+        if now - lookup.asked_at < age_s or (lookup.by_cache and not any(lookup.chains.values())):
+            return
+        self._allowance = min(REFRESH_BURST, self._allowance + (now - self._counted_at) * self._lookups_per_s)
+        self._counted_at = now
+        if self._allowance >= spared + 1:
+            self._allowance -= 1
+            tracker.newer = lookup.again(now, prefetches=prefetches)
+            self._submit(tracker.newer)

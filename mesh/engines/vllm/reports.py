@@ -1,0 +1,137 @@
+"""What the scheduler side tells the agent: how busy the engine is, where each prompt came from, and what to keep.
+
+One thread sends all of it, in order: the report of a request ends earlier retention hints for its chunks, so it must
+arrive before the request's own hint.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from kvmesh.client.mesh import Mesh
+from kvmesh.engines.link import AgentLink
+from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.hints import Hint
+from kvmesh.engines.vllm.messages import HeadSlice
+from kvmesh.keys.namespace import Namespace
+from kvmesh.transport.errors import KVMeshError
+
+ENGINE_TELL_S: Final = 3.0
+"""How often an idle engine reports its models. Its agent forgets engines that report nothing."""
+PEERS_RATE_INTERVAL_S: Final = 1.0
+"""How often an engine without a prefill rate asks for that of its peers."""
+
+log = logging.getLogger("vllm.kvmesh")
+
+
+class EngineLoad(NamedTuple):
+    """How busy the engine is."""
+
+    queue_tokens: int
+    """The tokens of running and waiting requests that are not computed yet."""
+
+
+class Keeping(NamedTuple):
+    """A request has ended and said something of its chunks."""
+
+    chains: Sequence[Sequence[bytes]]
+    """Their keys in the caches of all workers."""
+    hint: Hint
+
+
+class ScheduledRequest(NamedTuple):
+    """The prefill of a request begins. See `Mesh.report_request`."""
+
+    slices: Callable[[], Sequence[HeadSlice]]
+    """Its chunks for all workers; none if its namespaces are not known yet."""
+    prompt_tokens: int
+    engine_tokens: int
+    loaded_tokens: int
+    load_s: float
+    reason: str
+    is_warm_up: bool
+
+
+Report = EngineLoad | Keeping | ScheduledRequest
+
+
+class Reporter:
+    """Sends the reports of one engine."""
+
+    def __init__(
+        self, link: AgentLink, rate: PrefillRate, serves: Callable[[], dict[str, Namespace]], url: str
+    ) -> None:
+        """For routers: `serves` gives the models of this engine by their names in requests, and `url` is where it takes
+        them."""
+        self._link = link
+        self._rate = rate
+        self._serves = serves
+        self._url = url
+        self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
+        self._load = EngineLoad(0)
+        self._ask_peers_at = 0.0
+        threading.Thread(target=self._run, name="kvmesh-reports", daemon=True).start()
+
+    def send(self, report: Report) -> None:
+        """Have the thread tell the agent."""
+        self._queue.put(report)
+
+    def close(self) -> None:
+        """End the thread. This does not wait for it, since the agent may hang."""
+        self._queue.put(None)
+
+    def _run(self) -> None:
+        self._connect()
+        while (report := self._next()) is not None:
+            try:
+                with self._link.use() as mesh:
+                    self._send(mesh, report)
+            except (KVMeshError, OSError) as error:
+                log.debug("the agent was not told: %s", error)
+            except Exception:
+                log.exception("telling the agent failed by an error of kvmesh; the engine goes on without it")
+
+    def _next(self) -> Report | None:
+        try:
+            report = self._queue.get(timeout=ENGINE_TELL_S)
+        except queue.Empty:
+            return self._load
+        if isinstance(report, EngineLoad):
+            self._load = report
+        return report
+
+    def _send(self, mesh: Mesh, report: Report) -> None:
+        if isinstance(report, Keeping):
+            for chain in report.chains:
+                mesh.keep(chain, report.hint.keep_s, until_used=report.hint.until_used, label=report.hint.label)
+        elif isinstance(report, EngineLoad):
+            served = self._serves()
+            self._ask_peers(mesh, next(iter(served.values()), None))
+            mesh.tell_load(report.queue_tokens, self._rate.tokens_per_s, serves=served, url=self._url)
+        else:
+            fields = report._asdict()
+            slices = fields.pop("slices")()
+            space, part = (slices[0].space, slices[0].part) if slices else (None, None)
+            self._ask_peers(mesh, space)
+            chains = [one.keys for one in slices]
+            mesh.report_request(space, chains, part=part, prefill_tokens_per_s=self._rate.tokens_per_s, **fields)
+
+    def _ask_peers(self, mesh: Mesh, space: Namespace | None) -> None:
+        """An engine that has only loaded so far has not measured a prefill."""
+        if self._rate.tokens_per_s is None and space is not None and time.monotonic() >= self._ask_peers_at:
+            self._rate.assume(mesh.peers_prefill_rate(space))
+            self._ask_peers_at = time.monotonic() + PEERS_RATE_INTERVAL_S
+
+    def _connect(self) -> None:
+        """Connect before the first request, which should not wait for that, and log the result."""
+        try:
+            with self._link.use() as mesh:
+                node = mesh.stats()["node"]
+            log.info("kvmesh shares this engine's cache through agent %s at %s", node, mesh.socket)
+        except KVMeshError as error:
+            log.warning("kvmesh shares nothing until an agent is there; requests are computed meanwhile (%s)", error)

@@ -1,0 +1,44 @@
+"""What all sessions of an agent share."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from kvmesh.disk.tier import DiskTier
+from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.keys.namespace import Namespace
+from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.sessions.directory import Directory
+from kvmesh.sessions.held_chunks import HeldChunks
+from kvmesh.store.arena import Arena
+from kvmesh.store.client_leases import ClientLeaseTable
+from kvmesh.store.inspector import Inspector
+from kvmesh.store.store import Store
+
+
+@dataclass(slots=True)
+class AgentContext:
+    """The parts of one agent, and what it knows of its clients."""
+
+    node: str
+    epoch: int
+    arena: Arena
+    store: Store
+    leases: ClientLeaseTable
+    inspector: Inspector
+    fetcher: Fetcher
+    directory: Directory
+    answers: QueryHandler
+    held: HeldChunks
+    on_space: Callable[[Namespace], list[str]]
+    """Called for each namespace that a session opens. Returns what will keep its chunks from being found."""
+    disk: DiskTier | None = None
+    connections: Counter[int] = field(default_factory=Counter)
+    """By the client's process."""
+    gpu_fallbacks: dict[int, str] = field(default_factory=dict)
+    """By the client's process: why it copies to and from its GPU as pageable."""
+    numbers: Iterator[int] = field(default_factory=itertools.count)
+    """For the next sessions."""

@@ -1,0 +1,84 @@
+"""An engine's report of one request: where the tokens of its prompt came from, and why the rest was not loaded.
+
+The engine knows how many tokens its own cache had, and how many it loaded. The agent knows how the loaded chunks came
+here: the first request that uses a chunk after a fetch or a prefetch counts it for the peer or the disk, and later ones
+for memory. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.keys.namespace import Namespace, part_key
+from kvmesh.protocol.messages import RequestReport
+from kvmesh.protocol.reasons import SOURCES, Reason
+from kvmesh.queries.misses import Miss, MissReasons
+from kvmesh.queries.usage import GetRecord
+from kvmesh.sessions.arguments import chain_of, slice_of
+from kvmesh.sessions.context import AgentContext
+from kvmesh.store.store import Store
+from kvmesh.transport.errors import CallerError
+from kvmesh.transport.limits import DEADLINE_MAX_S
+
+
+def count_request(context: AgentContext, engine: int, space: Namespace | None, report: RequestReport) -> int:
+    """Count the report of the process `engine`. Returns how many chunks of the prompt were not computed."""
+    answers, now = context.answers, time.monotonic()
+    cached = report.engine_tokens + report.loaded_tokens
+    if cached > report.prompt_tokens:
+        raise CallerError(f"{cached} tokens of a prompt of {report.prompt_tokens} cannot be cached")
+    chains = [chain_of(blob) for blob in report.chains]
+    rate = answers.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
+    keys = chains[0] if chains and space is not None else ()
+    wanted = FetchRequest(b"", 1, 1, now)
+    if space is not None:
+        wanted = FetchRequest.of(space, now + DEADLINE_MAX_S, rate, slice_of(space, report.part))
+    for chain in chains:
+        context.held.requested(chain)
+    found = min(cached // wanted.chunk_tokens, len(keys))
+    tokens = _tokens_by_source(context.store, report, keys, wanted)
+    misses = _misses(context.fetcher, answers.misses, keys, found, wanted, report.reason)
+    fetched = -(-tokens["peer"] // wanted.chunk_tokens)
+    record = GetRecord(
+        "warm" if report.is_warm_up else "request", engine, "" if space is None else space.model, now, report.load_s,
+        len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
+    )  # fmt: skip
+    answers.usage.count_request(record, keys, wanted, rate or answers.engines.rate(now))
+    return found
+
+
+def _tokens_by_source(
+    store: Store, report: RequestReport, keys: Sequence[bytes], wanted: FetchRequest
+) -> dict[str, int]:
+    """The tokens of the prompt, for each of `SOURCES`."""
+    size, first, end = wanted.chunk_tokens, report.engine_tokens, report.engine_tokens + report.loaded_tokens
+    tokens = dict.fromkeys(SOURCES, 0)
+    tokens.update(engine=first, memory=end - first, computed=report.prompt_tokens - end)
+    for index in range(first // size, min(len(keys), -(-end // size)) if end > first else 0):
+        chunk = store.get(keys[index]) or (wanted.part and store.get(part_key(keys[index], wanted.part)))
+        if chunk and chunk.fetched_from:
+            loaded = min(end, (index + 1) * size) - max(first, index * size)
+            tokens[chunk.fetched_from] += loaded
+            tokens["memory"] -= loaded
+            chunk.fetched_from = ""
+    return tokens
+
+
+def _misses(
+    fetcher: Fetcher, reasons: MissReasons, keys: Sequence[bytes], found: int, wanted: FetchRequest, told: Reason | None
+) -> list[Miss]:
+    """Why the chunks from `found` on were computed. `told`: the engine's reason, if its load failed, or if it knows of
+    other shards and layers."""
+    if found >= len(keys):
+        return []
+    estimate = fetcher.estimate(keys[found:], wanted)
+    is_here = not estimate.missing or estimate.missing[0] > 0
+    # Nobody has another shard or kind of layers; or the request's own save has overtaken its report.
+    if estimate.chunks and (told is Reason.ABSENT or (told is None and is_here)):
+        return [Miss(Reason.ABSENT, len(keys) - found)]
+    if told is Reason.LATE and not estimate.chunks:  # an answer in time would not have helped
+        told = None
+    return reasons.find(keys, found, told or (Reason.LATE if estimate.chunks else estimate.reason), wanted.space_id)
