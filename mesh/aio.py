@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from kvmesh.client import mesh as client
+from kvmesh.client.engine_client import check_terms
 from kvmesh.client.hit import Hit
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
@@ -121,7 +122,7 @@ class AsyncMesh:
         verify: bool = True,
     ) -> AsyncIterator[Hit]:
         """As `kvmesh.Mesh.get`. The hit has its last report already."""
-        client.check_terms(deadline_s, prefill_tokens_per_s)
+        check_terms(deadline_s, prefill_tokens_per_s)
         asked_s = time.monotonic()
 
         def get_all() -> Hit:
