@@ -30,9 +30,12 @@ def test_each_gpu_is_checked_by_itself(cli, monkeypatch):
     runtime = late_gpu.install(monkeypatch, gpus=3)
     runtime.faults, runtime.faulty_gpus = {"pinned downloads flip a byte"}, {1}
     found = findings(cli, 0)
-    assert [(one["name"], one["status"]) for one in found] == [("gpu 0", "ok"), ("gpu 1", "warning"), ("gpu 2", "ok")]
-    assert all("bytes are right; up " in one["what"] and "GB/s (plain pinned copy " in one["what"] for one in found)
-    assert found[1]["what"].endswith("copies are pageable: the self-test found wrong bytes after a copy from the GPU")
+    statuses = [(one["name"], one["status"]) for one in found[::3]]
+    assert statuses == [("gpu 0", "ok"), ("gpu 1", "warning"), ("gpu 2", "ok")]
+    assert [one["name"] for one in found if " GB/s; a plain pinned copy: " in one["what"]] == [
+        f"gpu {index} {way}" for index in range(3) for way in ("up", "down")
+    ]
+    assert found[3]["what"].endswith("copies are pageable: the self-test found wrong bytes after a copy from the GPU")
     assert not runtime.threads_on_gpu_0
 
 

@@ -29,35 +29,36 @@ _REPORT = "please report this output, with that of nvidia-smi"
 
 
 def examine_gpus() -> list[Finding]:
-    """One finding for each GPU."""
+    """For each GPU: whether its bytes are right, and its bandwidth up and down."""
     if not torch.cuda.is_available():
         why = "is built without CUDA" if torch.version.cuda is None and torch.version.hip is None else "sees no GPU"
         advice = "run it in the engine's environment, and see what nvidia-smi and CUDA_VISIBLE_DEVICES say"
         return [Finding("gpus", "problem", f"torch {torch.__version__} {why}", advice)]
     with Children() as children, connect(start_agent(children, "gpu-check")[0]) as mesh:
-        return [_examine(mesh, index) for index in range(torch.cuda.device_count())]
+        return [finding for index in range(torch.cuda.device_count()) for finding in _examine(mesh, index)]
 
 
-def _examine(mesh: Mesh, index: int) -> Finding:
+def _examine(mesh: Mesh, index: int) -> list[Finding]:
     name = f"gpu {index}"
     try:
         torch.cuda.set_device(index)
         if wrong := sum(wrong_bytes(mesh, SHAPE, order, dtype) for order, dtype in FORMS):
-            return Finding(name, "problem", f"{wrong:,} wrong bytes", f"do not use kvmesh on this GPU, and {_REPORT}")
+            return [Finding(name, "problem", f"{wrong:,} wrong bytes", f"do not use kvmesh on this GPU; {_REPORT}")]
         path = cuda.default_path(torch.device("cuda", index))
         mesh.start_pinning(path, wait=True)
-        what = f"{torch.cuda.get_device_name(index)}: bytes are right; {_bandwidth(mesh)}"
+        rates = [Finding(f"{name} {way}", "note", what) for way, what in _bandwidth(mesh).items()]
     except torch.cuda.OutOfMemoryError:
-        return Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 1 GiB there")
+        return [Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 1 GiB there")]
     except (RuntimeError, KVMeshError) as error:
-        return Finding(name, "problem", str(error).partition("\n")[0], _REPORT)
-    if path.error:
-        what = f"{what}; copies are pageable: {path.error}"
-        return Finding(name, "warning", what, f"sharing works, but slower; {_REPORT}")
-    return Finding(name, "ok", what)
+        return [Finding(name, "problem", str(error).partition("\n")[0], _REPORT)]
+    what = f"{torch.cuda.get_device_name(index)}: bytes are right"
+    if not path.has_passed():
+        what = f"{what}, but copies are pageable: {path.error or 'the self-test could not run'}"
+        return [Finding(name, "warning", what, f"sharing works, but slower; {_REPORT}"), *rates]
+    return [Finding(name, "ok", what), *rates]
 
 
-def _bandwidth(mesh: Mesh) -> str:
+def _bandwidth(mesh: Mesh) -> dict[str, str]:
     pair = CopyPair(mesh, SHAPE, TIMED_CHUNKS)
 
     def rate(call: Callable[[], None]) -> str:
@@ -70,9 +71,9 @@ def _bandwidth(mesh: Mesh) -> str:
         return f"{pair.size_bytes / statistics.median(times_s) / 1e9:.1f}"
 
     try:
-        return (
-            f"up {rate(pair.load)} GB/s (plain pinned copy {rate(pair.plain_up)}), "
-            f"down {rate(pair.save)} GB/s (plain {rate(pair.plain_down)})"
-        )
+        ways = {"up": (pair.load, pair.plain_up), "down": (pair.save, pair.plain_down)}
+        return {
+            way: f"{rate(ours)} GB/s; a plain pinned copy: {rate(plain)} GB/s" for way, (ours, plain) in ways.items()
+        }
     finally:
         pair.close()

@@ -19,8 +19,8 @@ const REASONS = {
 };
 const SOURCES = {
   engine: "The engine's own prefix cache.",
-  memory: "This node's memory.",
-  disk: "This node's disk.",
+  memory: "The memory of the engine's node.",
+  disk: "The disk of the engine's node.",
   peer: "Fetched from another node.",
   computed: "Prefilled.",
 };
