@@ -4,6 +4,8 @@ python -m benchmarks                             a table for each
 python -m benchmarks --json                      one document with all figures, each with its benchmark's name
 python -m benchmarks --markdown [--from FILE]    the table of docs/performance.md, from a run or a saved document
 python -m benchmarks --write docs/performance.md [--from FILE]      … put where that page has it
+
+`benchmarks.serving` takes too long to be among them: ``make bench-serving`` runs it.
 """
 
 from __future__ import annotations

@@ -1,0 +1,30 @@
+"""``vllm bench serve``, once for each line of the input: a JSON list of its flags. Prints a line when a run has ended.
+
+A script for vLLM's interpreter. It stays alive between runs, since its imports take as long as a run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+
+
+def main() -> None:
+    """Run until the input ends. All that vLLM prints goes to stderr."""
+    with os.fdopen(os.dup(1), "w") as replies:
+        os.dup2(2, 1)
+        from vllm.benchmarks import serve
+        from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+        parser = FlexibleArgumentParser()
+        serve.add_cli_args(parser)
+        for line in sys.stdin:
+            result = serve.main(parser.parse_args(json.loads(line)))
+            sys.stdout.flush()
+            summary = {name: value for name, value in result.items() if isinstance(value, int | float)}
+            print(json.dumps(summary), file=replies, flush=True)
+
+
+if __name__ == "__main__":
+    main()

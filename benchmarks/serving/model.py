@@ -1,0 +1,37 @@
+"""The benchmark's model: a random Llama of 4 layers, with SmolLM2's tokenizer. Its KV cache takes 8 KiB a token."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from kvmesh.demo.model import REPOSITORY, cache_folder
+
+
+def small_model() -> Path:
+    """The model's folder. The first call makes it, and downloads the tokenizer."""
+    folder = cache_folder() / "random-llama-4x256"
+    if folder.is_dir():
+        return folder
+    import huggingface_hub
+    import torch
+    import transformers
+
+    library: Any = transformers  # it has few types
+    try:
+        tokenizer = library.AutoTokenizer.from_pretrained(REPOSITORY, cache_dir=cache_folder() / "huggingface/hub")
+    finally:
+        huggingface_hub.close_session()
+    config = library.LlamaConfig(
+        vocab_size=len(tokenizer), hidden_size=256, intermediate_size=1024, num_hidden_layers=4,
+        num_attention_heads=4, num_key_value_heads=4, max_position_embeddings=8192, initializer_range=0.1,
+        bos_token_id=tokenizer.bos_token_id, eos_token_id=tokenizer.eos_token_id,
+    )  # fmt: skip
+    with tempfile.TemporaryDirectory(dir=folder.parent) as scratch, torch.random.fork_rng():
+        torch.manual_seed(1)
+        made = Path(scratch) / "model"
+        library.LlamaForCausalLM(config).save_pretrained(made)
+        tokenizer.save_pretrained(made)
+        made.rename(folder)  # an interrupted call leaves no half of a model
+    return folder

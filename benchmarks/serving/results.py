@@ -1,0 +1,139 @@
+"""The result of one run, its file, and the numbers that follow from it. Starts nothing."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from benchmarks.figures import percentile
+from benchmarks.serving.workloads import WORKLOADS
+
+SYSTEMS = {
+    "none": "no connector",
+    "kvmesh": "kvmesh, round robin",
+    "kvmesh-router": "kvmesh, router",
+    "lmcache": "LMCache P2P",
+    "mooncake": "Mooncake Store",
+}
+CHUNK_TOKENS = 256
+KILLED_NODE = "n0"
+
+
+@dataclass(slots=True)
+class Request:
+    """One request. Times count from the start of the run's first."""
+
+    node: str
+    start_s: float
+    token_times_s: list[float] = field(default_factory=list)
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    ideal_tokens: int = 0
+    reason: str = ""
+    """Why the router chose the node."""
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Run:
+    """One workload with one seed on one system."""
+
+    system: str
+    workload: str
+    seed: int
+    machine: dict[str, Any]
+    scale: float = 1.0
+    skipped: str | None = None
+    """Why there are no requests."""
+    requests: list[Request] = field(default_factory=list)
+    cpu_s: dict[str, float] = field(default_factory=dict)
+    """By process."""
+    wall_s: float = 0.0
+    """With the preparation."""
+    killed_after: int | None = None
+    """How many requests were sent before the agent of `KILLED_NODE` was killed."""
+    top_before: dict[str, Any] | None = None
+    top: dict[str, Any] | None = None
+    explain: dict[str, Any] = field(default_factory=dict)
+    counters: dict[str, float] = field(default_factory=dict)
+    """By how much vLLM's counters grew."""
+    client: dict[str, Any] = field(default_factory=dict)
+    """The client's own summary. Its TTFT includes the wait for a previous turn."""
+
+    def path(self, folder: Path) -> Path:
+        """The run's file."""
+        return folder / f"{self.workload}.{self.seed}.{self.system}.run.json"
+
+    def save(self, folder: Path) -> None:
+        """Write the file, or replace it."""
+        scratch = self.path(folder).with_suffix(".tmp")
+        scratch.write_bytes(msgspec.json.encode(self))
+        scratch.replace(self.path(folder))
+
+    def summary(self) -> dict[str, Any]:
+        """The run's row. Shares are percent of the prompt tokens of the requests that succeeded."""
+        good = [request for request in self.requests if not request.error]
+        row: dict[str, Any] = {"system": self.system, "workload": self.workload, "seed": self.seed, "scale": self.scale}
+        row |= {"ok": len(good), "failed": len(self.requests) - len(good), "skipped": self.skipped}
+        if not good:
+            return row | {"skipped": self.skipped or f"all {len(self.requests)} requests failed"}
+        percent = 100 / sum(request.prompt_tokens for request in good)
+        ttft_s = [request.token_times_s[0] - request.start_s for request in good]
+        itl_s = [b - a for request in good for a, b in itertools.pairwise(request.token_times_s)] or [0.0]
+        engines_s = sum(seconds for name, seconds in self.cpu_s.items() if name.startswith("engine"))
+        later = [] if self.killed_after is None else self.requests[self.killed_after :]
+        kept = sum(request.node == KILLED_NODE and not request.error for request in later)
+        counted, cached = top_tokens(self.top_before, self.top) or (0, 0)
+        return row | {
+            "cached_percent": percent * sum(request.cached_tokens for request in good),
+            "ideal_percent": percent * sum(request.ideal_tokens for request in good),
+            "ideal_chunks_percent": percent * CHUNK_TOKENS * sum(one.ideal_tokens // CHUNK_TOKENS for one in good),
+            "top_percent": 100 * cached / counted if counted else None,
+            "requests_per_s": len(good) / max(request.token_times_s[-1] for request in good),
+            "ttft_p50_ms": 1e3 * percentile(ttft_s, 0.5),
+            "ttft_p99_ms": 1e3 * percentile(ttft_s, 0.99),
+            "itl_p50_ms": 1e3 * percentile(itl_s, 0.5),
+            "itl_p99_ms": 1e3 * percentile(itl_s, 0.99),
+            "engines_cpu_s": engines_s,
+            "helpers_cpu_s": sum(self.cpu_s.values()) - engines_s,
+            "killed_node_percent": 100 * kept / len(later) if later else None,
+            "load": self.machine["load"],
+        }
+
+
+def load_runs(folder: Path) -> list[Run]:
+    """The saved runs, by workload, seed and system."""
+    runs = [msgspec.json.decode(path.read_bytes(), type=Run) for path in folder.glob("*.run.json")]
+    return sorted(runs, key=lambda run: ([*WORKLOADS].index(run.workload), run.seed, [*SYSTEMS].index(run.system)))
+
+
+def ideal_tokens(prompts: Sequence[Sequence[int]]) -> list[int]:
+    """For each prompt its longest prefix in an earlier one: what one cache without bound or delay would supply. An
+    engine always computes the last token."""
+    tree: dict[int, Any] = {}
+    found = []
+    for prompt in prompts:
+        branch, known = tree, 0
+        for token in prompt:
+            known += token in branch
+            branch = branch.setdefault(token, {})
+        found.append(min(known, max(0, len(prompt) - 1)))
+    return found
+
+
+def top_tokens(before: dict[str, Any] | None, after: dict[str, Any] | None) -> tuple[int, int] | None:
+    """The prompt tokens that agents counted between two documents of ``top``, and the cached ones among them. None if
+    the documents have no such counts."""
+    total = computed = 0
+    for sign, top in ((-1, before), (1, after)):
+        counts = [node["prompt_tokens"] for node in (top or {}).get("nodes", ()) if node.get("prompt_tokens")]
+        if not counts:
+            return None
+        total += sign * sum(sum(by_source.values()) for by_source in counts)
+        computed += sign * sum(by_source["computed"] for by_source in counts)
+    return total, total - computed

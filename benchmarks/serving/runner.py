@@ -1,0 +1,159 @@
+"""Runs the chosen workloads on the chosen systems, with as few starts as it can, and saves each run as it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.figures import machine
+from benchmarks.serving.processes import RunError, child_environment
+from benchmarks.serving.proxy import Proxy, parse_exchanges
+from benchmarks.serving.results import Run, top_tokens
+from benchmarks.serving.systems import DEPLOYMENTS, Deployment, Installation
+from benchmarks.serving.workloads import WORKLOADS, ClientPlan, client_plan
+from kvmesh import KVMeshError
+
+TOP_TIMEOUT_S = 3.0
+"""How long the agents' counts may lag behind the last response."""
+TOP_QUIET_S = 0.6
+EXPLAIN_ROWS = 1000
+
+
+class Client:
+    """The process of `client.py`. It starts at once, so that its imports overlap the engines' start."""
+
+    def __init__(self, installation: Installation, log: Path) -> None:
+        self._model, self._log = installation.model, log
+        command = [str(installation.python), "-P", str(Path(__file__).with_name("client.py"))]
+        with log.open("a") as file:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file, env=child_environment(), text=True
+            )
+
+    async def run(self, proxy: Proxy, plan: ClientPlan) -> dict[str, Any]:
+        """Send the plan's requests through the proxy. Returns the client's summary."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        flags = ["--model=m", f"--tokenizer={self._model}", "--ignore-eos", "--temperature=0", "--disable-tqdm"]
+        flags += ["--request-id-prefix=request-", "--extra-body", '{"return_token_ids": true}', *plan.flags]
+        async with proxy.serving() as url:
+            print(json.dumps([*flags, f"--base-url={url}"]), file=self._process.stdin, flush=True)
+            try:
+                line = await asyncio.to_thread(self._process.stdout.readline)
+            except asyncio.CancelledError:
+                self._process.kill()  # or the thread would read on
+                raise
+        if not line:
+            raise RunError(f"the client has exited: see {self._log}")
+        return dict(json.loads(line))
+
+    def close(self) -> None:
+        """End the process."""
+        with contextlib.suppress(BrokenPipeError), self._process:
+            self._process.kill()
+
+
+def plan_runs(systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[int], scale: float) -> list[Run]:
+    """The runs to make. Those that share servers alternate, so that a change of the machine's speed hits both."""
+    here = machine()
+    return [
+        Run(system, workload, seed, here, scale)
+        for seed in seeds
+        for workload in workloads
+        for system in systems
+        if workload != "kill" or system == "kvmesh-router"
+    ]
+
+
+def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path) -> bool:
+    """Measure and save the runs. Returns whether none of them broke; one that did ends no other deployment."""
+    groups: dict[tuple[type[Deployment], int], list[Run]] = {}
+    for run in runs:
+        lacks_trace = run.workload == "agent" and trace is None
+        run.skipped = "it needs --trace FILE" if lacks_trace else installation.missing(run.system)
+        if run.skipped is None:
+            kind = DEPLOYMENTS[run.system]
+            groups.setdefault((kind, WORKLOADS[run.workload].pool_mib * kind.has_fixed_pool), []).append(run)
+        elif not run.path(out).exists():
+            run.save(out)
+    if not groups:
+        return True
+    with contextlib.closing(Client(installation, out / "client.log")) as client:
+        order = sorted(groups.values(), key=lambda group: [*DEPLOYMENTS].index(group[0].system))
+        results = [_run_group(group, installation, client, trace, out) for group in order]
+    return all(results)
+
+
+def _run_group(runs: list[Run], installation: Installation, client: Client, trace: Path | None, out: Path) -> bool:
+    """The runs of one deployment."""
+    first, started_s, done = runs[0], time.monotonic(), 0
+    with tempfile.TemporaryDirectory(prefix="serving") as name:  # a short path, for sockets
+        scratch, pool_mib = Path(name), WORKLOADS[first.workload].pool_mib
+        deployment = DEPLOYMENTS[first.system](installation, pool_mib, scratch, out / "logs" / first.system)
+        try:
+            deployment.start()
+            _say(f"{first.system}: started in {time.monotonic() - started_s:.0f} s")
+            for run in runs:
+                _measure(
+                    run, deployment, client, client_plan(WORKLOADS[run.workload], run.seed, run.scale, trace, scratch)
+                )
+                run.save(out)
+                done += 1
+                row = run.summary()
+                outcome = row["skipped"] or f"{row['cached_percent']:.1f} % cached, {row['failed']} failed"
+                _say(f"{run.system}, {run.workload}, seed {run.seed}: {outcome}, in {run.wall_s:.0f} s")
+        except (RunError, KVMeshError, OSError, subprocess.CalledProcessError) as error:
+            _say(f"{first.system}: {error}")
+            for run in runs[done:]:
+                Run(run.system, run.workload, run.seed, run.machine, run.scale, f"it failed: {error}").save(out)
+        finally:
+            deployment.close()
+    return done == len(runs)
+
+
+def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan) -> None:
+    """Fill in `run`."""
+    started_s, processes = time.monotonic(), deployment.processes
+    targets = deployment.prepare(WORKLOADS[run.workload].pool_mib, has_router=run.system == "kvmesh-router")
+    run.top_before, counters = _settled_top(deployment), deployment.counters()
+    run.killed_after = plan.requests // 2 if run.workload == "kill" else None
+    cpu_before_s: dict[str, float] = {}
+
+    def on_request(sent: int) -> None:
+        if sent == 0:  # not before: the client takes seconds to make its prompts
+            cpu_before_s.update(processes.cpu_s())
+        if sent == run.killed_after:
+            processes.kill("agent0")
+
+    proxy = Proxy(targets, deployment.engines[0], plan.previous_turns, on_request)
+    run.client = asyncio.run(client.run(proxy, plan))
+    run.cpu_s = {name: seconds - cpu_before_s.get(name, 0.0) for name, seconds in processes.cpu_s().items()}
+    run.requests = parse_exchanges(proxy.exchanges)
+    if len(run.requests) != plan.requests:
+        raise RunError(f"the client sent {len(run.requests)} of {plan.requests} requests")
+    run.top, run.explain = _settled_top(deployment), deployment.explain(EXPLAIN_ROWS)
+    run.counters = {name: count - counters.get(name, 0.0) for name, count in deployment.counters().items()}
+    run.wall_s = time.monotonic() - started_s
+
+
+def _settled_top(deployment: Deployment) -> dict[str, Any] | None:
+    """``top``, once its token counts stand still: engines report them a little late."""
+    top, deadline_s = deployment.top(), time.monotonic() + TOP_TIMEOUT_S
+    while top_tokens(top, top) is not None and time.monotonic() < deadline_s:
+        time.sleep(TOP_QUIET_S)
+        earlier, top = top, deployment.top()
+        if top_tokens(earlier, top) == (0, 0):
+            break
+    return top
+
+
+def _say(text: str) -> None:
+    print(f"serving: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,70 @@
+"""Traces in Mooncake's format, at a size that the small model can serve. Knows no tokens: the client makes them.
+
+Equal ids from the start of two prompts mean an equal prefix. So a trace is scaled down by giving each id fewer tokens.
+"""
+
+from __future__ import annotations
+
+import gzip
+import itertools
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+PROMPT_TOKENS_MEAN = 1000
+PROMPT_TOKENS_MAX = 4096
+OUTPUT_TOKENS = 16
+TURN_TOKENS = 400 + OUTPUT_TOKENS
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """Prompts as lists of ids."""
+
+    prompts: list[list[int]]
+    tokens_per_id: int
+
+    def lines(self, seed: int) -> str:
+        """The trace for the client, which derives tokens from the ids alone: so each seed gets ids of its own."""
+        rows = (
+            {
+                "timestamp": 0,
+                "input_length": len(ids) * self.tokens_per_id,
+                "output_length": OUTPUT_TOKENS,
+                "hash_ids": [(seed << 64) + one for one in ids],
+            }
+            for ids in self.prompts
+        )
+        return "".join(f"{json.dumps(row)}\n" for row in rows)
+
+    def previous_turns(self) -> dict[int, int]:
+        """For each request that continues a conversation, the index of the turn before it. That turn's last id may
+        differ, since it stands for a block that was not full."""
+        return {
+            index: earlier
+            for index, ids in enumerate(self.prompts)
+            for earlier, old in enumerate(self.prompts[:index])
+            if ids[: max(1, len(old) - 1)] == old[: max(1, len(old) - 1)]
+        }
+
+
+def read_trace(path: Path, requests: int) -> Trace:
+    """The first requests of a plain or gzip file, scaled down. Raises `ValueError` if it is no trace."""
+    try:
+        with path.open("rb") as file:
+            is_gzip = file.read(2) == b"\x1f\x8b"
+        with gzip.open(path, "rt") if is_gzip else path.open() as lines:
+            rows = map(json.loads, itertools.islice(filter(str.strip, lines), requests))
+            prompts = [[int(one) for one in row["hash_ids"]] for row in rows]
+    except (OSError, EOFError, ValueError, KeyError, TypeError) as error:
+        raise ValueError(f"{path} is not a trace with hash_ids on each line: {error}") from None
+    if not prompts or not all(prompts):
+        raise ValueError(f"{path} has no requests, or one without hash_ids")
+    tokens_per_id = max(1, round(PROMPT_TOKENS_MEAN * len(prompts) / sum(map(len, prompts))))
+    return Trace([ids[: PROMPT_TOKENS_MAX // tokens_per_id] for ids in prompts], tokens_per_id)
+
+
+def chat_trace(chats: int, turns: int) -> Trace:
+    """Conversations that grow by a message and a response in each turn."""
+    prompts = [list(range(chat * turns, chat * turns + turn + 1)) for turn in range(turns) for chat in range(chats)]
+    return Trace(prompts, TURN_TOKENS)

@@ -1,0 +1,79 @@
+"""The workloads, as flags of ``vllm bench serve``. Knows nothing of the systems: all get the same prompts."""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.serving.traces import OUTPUT_TOKENS, chat_trace, read_trace
+
+CHAT_TURNS = 6
+SUFFIX_TOKENS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """One kind of load at its full size."""
+
+    name: str
+    summary: str
+    requests: int
+    concurrency: int
+    prefixes: int = 0
+    prefix_tokens: int = 1030
+    pool_mib: int = 512
+    """The shared cache of each node. A token takes 8 KiB."""
+
+
+WORKLOADS = {
+    workload.name: workload
+    for workload in (
+        Workload("prefix", "long shared prefixes, 4 requests at once", 96, 4, prefixes=12, prefix_tokens=2000),
+        Workload("queue", "shared prefixes, all requests at once", 64, 64, prefixes=16),
+        Workload("burst", "8 requests at once with one new prefix", 48, 8, prefixes=6),
+        Workload("wide", "more prefixes than one node holds", 96, 8, prefixes=16, pool_mib=96),
+        # The proxy holds each turn until the one before has ended, so 12 are in flight.
+        Workload("chat", "conversations of 6 turns", 72, 72),
+        Workload("random", "no reuse", 32, 4),
+        Workload("agent", "the start of a trace", 160, 4),
+        Workload("kill", "an agent is killed in the middle", 72, 8, prefixes=6),
+    )
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ClientPlan:
+    """What the client sends in one run."""
+
+    flags: list[str]
+    requests: int
+    previous_turns: dict[int, int]
+    """See `Trace.previous_turns`."""
+
+
+def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | None, folder: Path) -> ClientPlan:
+    """The plan with `scale` times the requests. A trace for the client is written to `folder`."""
+    seed = zlib.crc32(f"{workload.name} {seed}".encode())  # no two workloads share a prompt
+    requests = max(2, round(workload.requests * scale))
+    previous_turns: dict[int, int] = {}
+    if workload.prefixes:
+        prefixes = max(1, round(workload.prefixes * scale))
+        requests -= requests % prefixes
+        flags = ["--dataset-name=prefix_repetition", *(["--disable-shuffle"] if workload.name == "burst" else [])]
+        sizes = {"prefix-len": workload.prefix_tokens, "suffix-len": SUFFIX_TOKENS, "output-len": OUTPUT_TOKENS}
+        flags += [f"--prefix-repetition-{name}={size}" for name, size in (sizes | {"num-prefixes": prefixes}).items()]
+    elif workload.name == "random":
+        flags = ["--dataset-name=random", "--random-input-len=2100", f"--random-output-len={OUTPUT_TOKENS}"]
+    else:
+        if workload.name == "chat":
+            trace = chat_trace(max(1, requests // CHAT_TURNS), CHAT_TURNS)
+        else:
+            assert trace_file is not None
+            trace = read_trace(trace_file, requests)
+        requests, previous_turns = len(trace.prompts), trace.previous_turns()
+        (folder / "trace.jsonl").write_text(trace.lines(seed))
+        flags = ["--dataset-name=timed_trace", f"--dataset-path={folder / 'trace.jsonl'}", "--no-self-timed"]
+        flags += [f"--timed-trace-chunk-hash-size={trace.tokens_per_id}"]
+    flags += [f"--num-prompts={requests}", f"--max-concurrency={workload.concurrency}", f"--seed={seed}"]
+    return ClientPlan(flags, requests, previous_turns)
