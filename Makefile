@@ -55,9 +55,16 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/t
 BASELINES := hiredis==3.5.0 mooncake-transfer-engine-non-cuda==0.3.13.post1
 BASELINES_DEBIAN := redis-server redis-tools libjemalloc2 liblzf1 libatomic1 libibverbs1 libnl-3-200 libnl-route-3-200 \
 	libnuma1 nginx libpcre2-8-0
+# The rivals of the serving benchmark, and what they need beyond vLLM's environment. They are installed without their
+# other dependencies, which are built for CUDA.
+RIVALS := lmcache==0.5.7.post1 $(filter mooncake-%,$(BASELINES))
+RIVALS_NEED := aiofile==3.12.3 aiofiles==25.1.0 caio==1.0.0 nvtx==0.2.17 opentelemetry-exporter-prometheus==0.67b1 \
+	redis==8.2.1
+RIVALS_DEBIAN := libibverbs1 libnl-3-200 libnl-route-3-200 libnuma1
 
 .PHONY: help setup demo demo-conda hosts test coverage test-transformers test-vllm test-vllm-classes test-sglang \
-	test-newest test-newest-transformers test-newest-vllm test-newest-sglang nightly check sim fuzz soak bench clean distclean
+	test-newest test-newest-transformers test-newest-vllm test-newest-sglang nightly check sim fuzz soak bench \
+	bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
@@ -163,9 +170,13 @@ else
 	@$(BIN)/python -m tests.soak $(ARGS)
 endif
 
-bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## every benchmark, each beside its baseline
+bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## every benchmark but the next, each beside its baseline
 	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
+
+bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## two vLLM servers under load, beside LMCache and Mooncake
+	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
+	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
 
 clean: ## remove caches and build outputs (.venv stays, and works)
 	@echo "==> clean: caches and build outputs" >&2
@@ -221,11 +232,23 @@ $(MADE)/bench: $(MADE)/nixl
 	@mkdir -p .venv/bench/debian
 	@for package in $(BASELINES); do $(PIP) install --no-deps --upgrade --target .venv/bench "$$package" || \
 		echo "there is no $$package here: its rows will be skipped" >&2; done
-	@cd .venv/bench/debian; download() { apt-get download -qq $(BASELINES_DEBIAN) >/dev/null 2>&1; }; \
-		download || { test "$$(id -u)" = 0 && apt-get update -qq && download; } || \
-		echo "apt has no $(BASELINES_DEBIAN): rows that need them will be skipped" >&2
-	@for package in .venv/bench/debian/*.deb; do test ! -e "$$package" || dpkg -x "$$package" .venv/bench/debian; done
+	@$(call unpack-debian,.venv/bench/debian,$(BASELINES_DEBIAN))
 	@touch $@
+
+# The same for the serving benchmark. vLLM's interpreter finds these through PYTHONPATH.
+$(MADE)/serving: $(MADE)/venv
+	@echo "==> set-up: $(RIVALS)" >&2
+	@rm -rf .venv/serving && mkdir -p .venv/serving/debian
+	@for packages in '$(RIVALS_NEED)' $(RIVALS); do \
+		$(PIP) install --no-deps --only-binary :all: --upgrade --target .venv/serving $$packages || \
+		echo "there is no $$packages here: its rows will be skipped" >&2; done
+	@$(call unpack-debian,.venv/serving/debian,$(RIVALS_DEBIAN))
+	@touch $@
+
+unpack-debian = cd $(1); download() { apt-get download -qq $(2) >/dev/null 2>&1; }; \
+	download || { test "$$(id -u)" = 0 && apt-get update -qq && download; } || \
+	echo "apt has no $(2): rows that need them will be skipped" >&2; \
+	for package in *.deb; do test ! -e "$$package" || dpkg -x "$$package" .; done
 
 # An environment of its own that sees all packages of the other one: pip adds what this release needs in another version.
 # Redone when another release is asked for, and each time when none is named.
