@@ -77,6 +77,16 @@ class Engine:
         """How its requests for `model` go. All names that it does not have count as one: clients may invent any."""
         return self.health.setdefault(model if model in self.models else "", Health())
 
+    def note(self, fault: str) -> None:
+        """Set `is_up` after a check or a failed connection, and log a change. `fault`: empty if the engine answers."""
+        if self.is_up == bool(fault):
+            if fault:
+                log.warning("%s of %s does not answer, so others get its requests: %s", self.url, self.node, fault)
+            else:
+                log.info("%s of %s answers again", self.url, self.node)
+                self.health.clear()  # it may have started again
+        self.is_up = not fault
+
     @contextmanager
     def request(self, model: str, *, is_stream: bool = False) -> Iterator[Attempt]:
         """Count a request for `model` as running until the block ends, and then its result."""
@@ -169,10 +179,10 @@ class EnginePool:
                 if key is not None:
                     engine.read_at = time.monotonic()
             engine.wants_key = is_refused or (key is not None and engine.wants_key)
-            _note(engine, f"status {answer.status}" if answer.status in FAILED else "")
+            engine.note(f"status {answer.status}" if answer.status in FAILED else "")
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             if not is_own_fault(error):
-                _note(engine, str(error) or type(error).__name__)
+                engine.note(str(error) or type(error).__name__)
 
 
 def is_own_fault(error: Exception) -> bool:
@@ -189,17 +199,6 @@ def _models(text: bytes) -> Collection[str]:
         return {card.id for card in msgspec.json.decode(text, type=ModelList).data}
     except (msgspec.DecodeError, UnicodeDecodeError):
         return ()
-
-
-def _note(engine: Engine, fault: str) -> None:
-    """Note the result of a check, and log a change. `fault`: empty if the engine answers."""
-    if engine.is_up == bool(fault):
-        if fault:
-            log.warning("%s of %s does not answer, so others get its requests: %s", engine.url, engine.node, fault)
-        else:
-            log.info("%s of %s answers again", engine.url, engine.node)
-            engine.health.clear()  # it may have started again
-    engine.is_up = not fault
 
 
 async def _address(url: URL) -> str:

@@ -79,7 +79,7 @@ class PromptReader:
                     except UNREACHABLE as error:
                         if not engine.is_up or is_own_fault(error):
                             raise
-                        engine.is_up = False  # the next one also knows the tokens
+                        engine.note(str(error) or type(error).__name__)  # the next one also knows the tokens
             except NO_TOKENS as error:
                 log.debug("the tokens of a prompt are unknown: %s", error)
         return InferenceRequest(model, head.cache_salt or "", tokens, head.stream is True, more)

@@ -135,7 +135,7 @@ class Proxy:
                         return refusal(503, f"the router cannot open another connection: {fault}")
                     if isinstance(error, UNREACHABLE):
                         gone.add(engine)
-                        engine.is_up = False
+                        engine.note(fault)
                     attempt.is_broken = engine not in gone
                 else:
                     attempt.answer(answer.status, time.monotonic())

@@ -45,6 +45,11 @@ def text(request: InferenceRequest) -> str:
     return bytes(request.tokens).decode()
 
 
+def test_an_engine_that_is_unreachable_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 2)
+    assert sum("of gone does not answer" in message for message in caplog.messages) == 1
+
+
 def test_messages_are_counted_with_the_engines_template() -> None:
     document = {"model": "m", "messages": [HELLO], "cache_salt": "s", "reasoning_effort": "none", "stream": True}
     (request,), engine = read((CHAT, document))
@@ -130,7 +135,7 @@ def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.Lo
         requests, engine = read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 3, routes=())
     assert requests == [InferenceRequest("m")] * 3
     assert engine.paths() == [f"{CHAT}/render", "/tokenize"]
-    assert [record.getMessage() for record in caplog.records] == [
+    assert [record.getMessage() for record in caplog.records[1:]] == [  # the first is about the engine "gone"
         f"{engine.url} has no route that tells a prompt's tokens: its requests are routed by load alone"
     ]
 

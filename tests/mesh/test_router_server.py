@@ -22,6 +22,7 @@ from kvmesh.settings import RouterSettings
 from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
 from kvmesh.transport.errors import SettingsError
 from tests.support.engine import StubEngine
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 
 CHAT = "/v1/chat/completions"
@@ -216,6 +217,21 @@ async def test_models_of_all_engines(session: aiohttp.ClientSession, url: str, e
     for name in "abab":
         async with session.post(url + CHAT, json=ASKED | {"model": name}) as answer:
             assert answer.headers["x-kvmesh-node"] == name
+
+
+def test_an_engine_that_refuses_a_request_is_logged_as_down(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(EnginePool, "watch", lambda _: asyncio.Event().wait())  # no check finds it first
+
+    async def run() -> None:
+        async with router(f"a=http://127.0.0.1:{free_port()}") as url, aiohttp.ClientSession() as session:
+            for _ in range(2):
+                async with session.get(f"{url}/health") as answer:
+                    assert answer.status == 502
+
+    asyncio.run(run())
+    assert sum("of a does not answer" in message for message in caplog.messages) == 1
 
 
 def test_gateways_need_an_extra(monkeypatch: pytest.MonkeyPatch) -> None:
