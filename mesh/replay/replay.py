@@ -4,7 +4,7 @@ For each request, a policy selects a node, where the request waits for its turn.
 holds. If a peer holds more, and fetching is faster than computing, these are fetched while the engine continues with
 other prompts. The engine computes the rest, one prompt after the other. Then the node holds the whole prompt, if there
 is room. A node sends to one peer at a time, at the rate of its link. What memory has no room for may go to a disk, from
-where the node and its peers read it.
+where the node and its peers read it. For the selector a request is open until its last token, as in the router.
 
 Not simulated: engines that compute several prompts at once, or are slower while they generate; copies between the
 node's memory and the GPU; the delay of the map. No I/O, no clock; the random source is an argument.
@@ -193,7 +193,8 @@ class Replay:
         prompt = ChunkedPrompt(job.keys, request.input_length, machine.chunk_tokens, machine.chunk_bytes)
         rate = machine.prefill_tokens_per_s
         candidates = [
-            Candidate(node.name, node.queue_s(self.now) * rate, rate, self._paths) for node in self.nodes.values()
+            Candidate(node.name, node.queue_s(self.now) * rate, rate, self._paths, node.requests)
+            for node in self.nodes.values()
         ]
         costs = self.selector.costs(prompt, candidates, self._map.runs(job.keys), self.now)
         cost = self._policy(self, job, costs)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from kvmesh.keys.namespace import Namespace
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.route import PromptRouter, prompts_of, reason
+from kvmesh.routing.route import PromptRouter, loads_of, prompts_of, reason
 
 
 class Decision(NamedTuple):
@@ -46,9 +46,9 @@ class RequestRouter:
         if request.tokens is None or not any(node in self.loads for node in running):
             return _least(running)
         length = max(len(request.tokens) + request.more_tokens, 1)
-        loads = {node: self.loads.get(node) or NodeLoad() for node in running}
+        prompts = prompts_of(request, length, loads_of(running, self.loads))
         waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
-        prompt, best, _ = self._routes.weigh(prompts_of(request, length, loads), waiting, max_wait_s=self._max_wait_s)
+        prompt, best, _ = self._routes.weigh(prompts, waiting, running, max_wait_s=self._max_wait_s)
         if best.queue_s > self._max_wait_s:
             return None
         why = reason(best)

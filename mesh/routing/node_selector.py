@@ -13,12 +13,16 @@ other node is then a holder, too.
 Fetching and computing also delay later prompts, and a copy takes memory from other chunks. So both count `WORK_WEIGHT`
 times when nodes are compared. What a node reads from its own disk delays no other prompt, and counts once.
 
+An open request takes one token of each batch until its response is complete. That hardly changes TTFT, but it slows all
+requests of the engine. So when nodes are compared, each counts as `DECODE_TOKENS` more tokens in the queue.
+
 Among nodes that are nearly equal, the choice is random: otherwise prompts that arrive at the same time would all go to
 the first in the list.
 
 The map shows a chunk only when a node has it, but prompts with a new prefix come in bursts. So the selector remembers
-where it sent a prompt (`sent`), until its chunks must have been computed. No I/O, no clock; the random source is an
-argument.
+where it sent a prompt (`sent`), until its chunks must have been computed. Meanwhile no other node can fetch them, so
+later prompts stay with that node: its open requests do not count against it, and a second prefill elsewhere counts once
+more for each open request that it would stall. No I/O, no clock; the random source is an argument.
 """
 
 from __future__ import annotations
@@ -39,6 +43,8 @@ from kvmesh.routing.prompt import ChunkedPrompt
 WORK_WEIGHT: Final = 3.0
 """Found with `kvmesh replay`. With 1, policies that copy less are better if memory is short. 5 is better then, but
 worse if there is enough memory."""
+DECODE_TOKENS: Final = 256
+"""The tokens that an open request is expected to generate yet: about a response in a chat."""
 NEAR_SHARE: Final = 0.01
 NEAR_S: Final = 0.001
 """Nodes that differ by less than one of these count as equal: no measured rate is that exact."""
@@ -64,6 +70,10 @@ class Candidate(msgspec.Struct):
     prefill_tokens_per_s: float
     paths: Mapping[str, float]
     """Bytes a second from peers, by name, and from its own disks (`OWN_DISK`), as this node measured them."""
+    open_requests: int = 0
+    """Requests that wait, prefill or decode there."""
+    has_agent: bool = True
+    """Without one it fetches nothing."""
 
 
 class Cost(NamedTuple):
@@ -122,6 +132,8 @@ class NodeSelector:
         ]
         if len(sources) > SOURCES_MAX:
             sources = self._random.sample(sources, SOURCES_MAX)
+        fewest = min((one.open_requests for one in candidates), default=0)
+        is_pending = 2 * (sent_chunks - longest) > len(keys)  # most of the prompt is being prefilled on `sent_to`
         costs = []
         for one in candidates:
             rate, paths = one.prefill_tokens_per_s, one.paths
@@ -133,6 +145,8 @@ class NodeSelector:
                     have, missing, reading_s = 0, 0, 0.0
             if one.node == sent_to and sent_chunks > have:
                 have, missing, reading_s = sent_chunks, longest - sent_chunks, 0.0
+            # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
+            copied, missing = (0, missing) if one.has_agent else (max(missing, 0), 0)
             if missing > 0:
                 rates = [min(paths[name], rate_max) for name, rate_max in sources if name in paths]
                 measured = bool(rates)
@@ -142,6 +156,10 @@ class NodeSelector:
             queue_s = one.queue_tokens / rate
             computing_s = prefill_s(max(tokens - (have + missing) * chunk_tokens, 1), rate)
             weight_s = queue_s + reading_s + WORK_WEIGHT * (fetching_s + computing_s)
+            weight_s -= (WORK_WEIGHT - 1) * min(prefill_s(copied * chunk_tokens, rate), computing_s)
+            repeated = max(sent_chunks - max(longest, have), 0) if is_pending else 0
+            requests = fewest if is_pending and one.node == sent_to else one.open_requests
+            weight_s += requests * prefill_s(DECODE_TOKENS + repeated * chunk_tokens, rate)
             fetching_s += reading_s
             costs.append(Cost(one.node, queue_s, fetching_s, computing_s, weight_s, len(keys), have, missing, measured))
         return costs

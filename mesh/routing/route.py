@@ -1,32 +1,41 @@
 """Answers *route*: which node gives a prompt's first token soonest.
 
 The map has the holders of the prompt's first chunks, the agents report the load and the rate of their engines
-(`loads.py`), and `node_selector.py` selects. Values that were not measured are assumed, and the answer names them. Runs
-on the loop.
+(`loads.py`), and `node_selector.py` selects. Values that were not measured are assumed, and the answer names them. An
+engine works without its agent: then the prompts that were sent to it stand in for the map and for its reports. Runs on
+the loop.
 """
 
 from __future__ import annotations
 
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import takewhile
 from math import inf
 from random import Random
 from statistics import fmean
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvmesh.discovery import ClusterMap, Discovery
+from kvmesh.discovery import ClusterMap, Discovery, Run
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
 from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
-from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
+from kvmesh.routing.node_selector import SENT_KEYS_MAX, Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of
 
 PREFILL_TOKENS_PER_S_ASSUMED: Final = 12_000.0
 """If no engine has reported a rate: that of Llama 3.3 70B on two H100, as in `kvmesh replay`."""
+MAP_DELAY_S: Final = 1.0
+"""From the end of a prefill until its chunks are in the map: a step of a busy engine, the save and the journal."""
 
-NOTHING: Final[Mapping[str, float]] = MappingProxyType({})
+NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 NOBODY: Final[dict[str, Any]] = {"node": None, "reason": "no agent that could take it answers", "candidates": []}
+
+
+class AssumedLoad(NodeLoad):
+    """The load of a node whose agent does not answer."""
 
 
 class PromptRouter:
@@ -35,11 +44,16 @@ class PromptRouter:
     def __init__(self, cluster: ClusterMap) -> None:
         self._map = cluster
         self._selector = NodeSelector(Random())  # noqa: S311 - it breaks ties
+        self._cached: OrderedDict[tuple[str, bytes], None] = OrderedDict()
+        """Node and key of the chunks that were sent last. The node's engine probably has them in its prefix cache."""
+        self._busy_until: dict[str, float] = {}
+        """By node: when the prompts that were sent there should be prefilled."""
 
     def weigh(
         self,
         prompts: Sequence[tuple[ChunkedPrompt, Mapping[str, NodeLoad]]],
         reserved: Mapping[str, float] = NOTHING,
+        running: Mapping[str, int] = NOTHING,
         *,
         will_send: bool = True,
         max_wait_s: float = inf,
@@ -47,8 +61,9 @@ class PromptRouter:
         """The prompt in the namespace of the selected node, its cost there, and its costs on all nodes.
 
         `prompts`: one prompt in several namespaces, each with the nodes whose engines use that. `reserved`: tokens by
-        node, for engines that do not report their queue. `will_send`: the prompt adds to the node's load until the next
-        report. A node whose queue takes longer than `max_wait_s` is selected only if all do, and gets no prompt.
+        node, for engines that do not report their queue. `running`: open requests by node. `will_send`: the prompt adds
+        to the node's load until the next report. A node whose queue takes longer than `max_wait_s` is selected only if
+        all do, and gets no prompt.
         """
         now = time.monotonic()
         rates = [load.prefill_tokens_per_s for _, loads in prompts for load in loads.values()]
@@ -56,20 +71,43 @@ class PromptRouter:
         mean = fmean(known) if known else PREFILL_TOKENS_PER_S_ASSUMED
         costs: list[Cost] = []
         for prompt, loads in prompts:
-            candidates = [
-                Candidate(
-                    name, _queue_tokens(load, reserved.get(name, 0.0)), load.prefill_tokens_per_s or mean, load.paths
-                )
-                for name, load in loads.items()
-            ]
-            runs, in_gpu = self._map.runs(prompt.keys), self._map.runs(prompt.keys, in_gpu=True)
+            runs, in_gpu = self._map.runs(prompt.keys), [*self._map.runs(prompt.keys, in_gpu=True)]
+            candidates = []
+            for name, load in loads.items():
+                rate, queue = load.prefill_tokens_per_s or mean, _queue_tokens(load, reserved.get(name, 0.0))
+                has_agent = not isinstance(load, AssumedLoad)
+                if not has_agent:
+                    queue = min(queue, max(self._busy_until.get(name, now) - now, 0.0) * rate)
+                    in_gpu.append(self._cached_run(name, prompt))
+                candidates.append(Candidate(name, queue, rate, load.paths, running.get(name, 0), has_agent))
             costs += self._selector.costs(prompt, candidates, runs, now, in_gpu=in_gpu)
         best = self._selector.choose([cost for cost in costs if cost.queue_s <= max_wait_s] or costs)
         prompt, load = next((prompt, loads[best.node]) for prompt, loads in prompts if best.node in loads)
         if will_send and best.queue_s <= max_wait_s:
-            self._selector.sent(prompt.keys, best, now)
+            self._selector.sent(prompt.keys, best, now + MAP_DELAY_S)
             load.sent_tokens += best.prefill_s * (load.prefill_tokens_per_s or mean)
+            self._remember(prompt.keys, best, now)
         return prompt, best, costs
+
+    def _remember(self, keys: Sequence[bytes], cost: Cost, now: float) -> None:
+        """For all nodes, since an agent may fail at any time."""
+        self._busy_until = {node: until for node, until in self._busy_until.items() if until > now}
+        self._busy_until[cost.node] = self._busy_until.get(cost.node, now) + cost.prefill_s
+        for key in keys:
+            self._cached[cost.node, key] = None
+            self._cached.move_to_end((cost.node, key))
+        while len(self._cached) > SENT_KEYS_MAX:
+            self._cached.popitem(last=False)
+
+    def _cached_run(self, node: str, prompt: ChunkedPrompt) -> Run:
+        chunks = sum(1 for _ in takewhile(lambda key: (node, key) in self._cached, prompt.keys))
+        return Run(node, chunks, "gpu", chunks * prompt.chunk_bytes)
+
+
+def loads_of(nodes: Collection[str], reported: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:
+    """The loads of `nodes`. One that has reported none is assumed to serve what the others do."""
+    serves = next((reported[node].serves for node in nodes if node in reported and reported[node].serves), {})
+    return {node: reported.get(node) or AssumedLoad(serves=serves) for node in nodes}
 
 
 def prompts_of(
@@ -107,27 +145,35 @@ class RouteQueryHandler:
         keys = protocol.unpack_keys(query.keys)
         prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
         loads = await self.loads(query.nodes)
-        return self._document([(prompt, loads)], NOTHING, will_send=query.will_send)[1] if loads else NOBODY
+        return self._document([(prompt, loads)], NOTHING, NOTHING, will_send=query.will_send)[1] if loads else NOBODY
 
     async def select(
-        self, request: InferenceRequest, length: int, reserved: Mapping[str, float], *, will_send: bool
+        self,
+        request: InferenceRequest,
+        length: int,
+        reserved: Mapping[str, float],
+        running: Mapping[str, int],
+        *,
+        will_send: bool,
     ) -> tuple[ChunkedPrompt, dict[str, Any]]:
         """The prompt of a request in the namespace of the selected node, and the document. Only the nodes in `reserved`
         are compared."""
         loads = await self.loads(reserved)
         if not loads:
             return ChunkedPrompt((), length), NOBODY
-        return self._document(prompts_of(request, length, loads), reserved, will_send=will_send)
+        prompts = prompts_of(request, length, loads_of(reserved, loads))
+        return self._document(prompts, reserved, running, will_send=will_send)
 
     def _document(
         self,
         prompts: Sequence[tuple[ChunkedPrompt, Mapping[str, NodeLoad]]],
         reserved: Mapping[str, float],
+        running: Mapping[str, int],
         *,
         will_send: bool,
     ) -> tuple[ChunkedPrompt, dict[str, Any]]:
         loads = {name: load for _, group in prompts for name, load in group.items()}
-        prompt, best, costs = self.routes.weigh(prompts, reserved, will_send=will_send)
+        prompt, best, costs = self.routes.weigh(prompts, reserved, running, will_send=will_send)
         costs.sort(key=lambda cost: (cost is not best, cost.weight_s))
         return prompt, {
             "node": best.node,

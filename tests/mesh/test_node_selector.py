@@ -7,8 +7,16 @@ import pytest
 
 from kvmesh.discovery import Run
 from kvmesh.disk import OWN_DISK
-from kvmesh.routing.node_selector import BYTES_PER_S_ASSUMED, DISK_BYTES_PER_S, RTT_S, Candidate, NodeSelector
+from kvmesh.routing.node_selector import (
+    BYTES_PER_S_ASSUMED,
+    DECODE_TOKENS,
+    DISK_BYTES_PER_S,
+    RTT_S,
+    Candidate,
+    NodeSelector,
+)
 from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.route import MAP_DELAY_S
 
 KEYS = [bytes([n]) * 32 for n in range(10)]
 PROMPT = ChunkedPrompt(KEYS, 1000, 100, 1_000_000)  # 10 chunks of 100 tokens, 1 MB each
@@ -118,3 +126,27 @@ def test_a_burst_with_one_new_prefix_is_spread_before_its_node_is_full() -> None
         got[cost.node] += 1
     assert len(got) > 1
     assert max(queue.values()) < 4 * 1000  # computing it again takes 1000
+
+
+def test_open_requests_count_when_nodes_are_compared_but_not_in_ttft() -> None:
+    both = [Candidate("a", 0, 1000.0, {}, open_requests=2), node("b")]
+    busy, idle = NodeSelector(Random(1)).costs(PROMPT, both, [], 0.0)
+    assert busy.total_s == idle.total_s
+    assert busy.weight_s - idle.weight_s == pytest.approx(2 * DECODE_TOKENS / 1000)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_queued_requests_stay_with_the_node_that_prefills_their_prefix(seed: int) -> None:
+    """64 at once over 16 prefixes. Engines report each waiting prompt at its full length, and their rates differ."""
+    random = Random(seed)
+    choice, running, prefills = NodeSelector(random), Counter[str](), set()
+    for number, prefix in enumerate(random.sample(range(16), 64, counts=[4] * 16)):
+        prompt = ChunkedPrompt([bytes([prefix, index]) * 16 for index in range(4)], 1130, 256, 2**21)
+        rates = {"a": 2400.0, "b": 2000.0}
+        both = [Candidate(name, 1130 * running[name], rate, {}, running[name]) for name, rate in rates.items()]
+        cost = choice.choose(choice.costs(prompt, both, [], number / 50))
+        choice.sent(prompt.keys, cost, number / 50 + MAP_DELAY_S)
+        running[cost.node] += 1
+        prefills.add((prefix, cost.node))
+    assert len(prefills) == 16
+    assert min(running.values()) >= 20

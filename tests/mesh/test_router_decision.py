@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter, deque
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +14,7 @@ from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import salted
 from kvmesh.router.decision import RequestRouter
+from kvmesh.routing import route
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import PromptRouter
@@ -72,6 +75,50 @@ def test_requests_with_images_spread_though_their_texts_are_short(cluster: Clust
     decide = decider(cluster, a=load(), b=load(100)).decide
     nodes = [decide(InferenceRequest("m", "", range(1000, 1010), more_tokens=1000), IDLE).node for _ in range(6)]
     assert sorted(nodes) == ["a"] * 3 + ["b"] * 3
+
+
+def test_the_holder_shares_a_prefix_when_it_has_more_requests_that_decode(cluster: ClusterMap) -> None:
+    request = InferenceRequest("m", "", TOKENS)
+    for running, node in (({"a": 1, "b": 1}, "a"), ({"a": 1, "b": 0}, "b")):
+        assert decider(cluster, a=load(), b=load(a=1e6)).decide(request, running).node == node
+
+
+@pytest.mark.parametrize("dies_at", [0, 24], ids=["before the first request", "later"])
+@pytest.mark.parametrize("seed", range(3))
+def test_an_engine_without_its_agent_keeps_its_share(monkeypatch: pytest.MonkeyPatch, dies_at: int, seed: int) -> None:
+    """8 requests at once over 6 prefixes of 1,024 tokens. The node whose agent lives holds all of them."""
+    random, cluster = Random(seed), ClusterMap(random=Random(1))
+    prefixes = [range_of(2000 * number, 1024) for number in range(6)]
+    table = cluster.open("b")
+    for prefix in prefixes:
+        table.admit(SPACE.chain(prefix), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
+    router, running, got = decider(cluster), deque(maxlen=7), Counter()
+    for number in range(dies_at + 48):
+        monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda number=number: number * 0.1))
+        router.loads = {node: NodeLoad(0, 2400.0, {}, SERVES) for node in ("ab" if number < dies_at else "b")}
+        tokens = [*random.choice(prefixes), *range_of(20_000 + 100 * number, 100)]
+        node = router.decide(InferenceRequest("m", "", tokens), {one: running.count(one) for one in "ab"}).node
+        running.append(node)
+        got[node] += number >= dies_at
+    assert 48 / 4 <= got["a"] <= 48 * 3 / 4
+
+
+def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing(cluster: ClusterMap) -> None:
+    decide, request = decider(cluster, a=load()).decide, InferenceRequest("m", "", TOKENS)
+    found = decide(request, {"a": 9, "b": 0})
+    assert (found.node, found.fetch_chunks, found.expected_s) == ("b", 0, 1.6)
+    assert decide(request, {"a": 0}).node == "a"
+    assert decide(request, {"a": 9, "b": 0})[:2] == ("b", "it has 10 of 10 chunks")
+
+
+def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
+    cluster: ClusterMap, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    decide = decider(cluster, a=NodeLoad(0, 1e6, {}, SERVES)).decide
+    for now, is_expected in ((0.0, False), (0.9, True), (2.0, False)):
+        monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda now=now: now))
+        found = decide(InferenceRequest("m", "new", TOKENS), {"a": 0})
+        assert (found.reason == "it has 10 of 10 chunks") == is_expected
 
 
 def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:

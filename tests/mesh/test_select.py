@@ -115,6 +115,26 @@ def test_what_is_reserved_counts_until_it_is_computed(router: Client) -> None:
     assert router("DELETE", "/reservations/x")[0] == 404
 
 
+def test_a_request_that_decodes_counts_until_it_ends(router: Client) -> None:
+    for node in "ab":
+        tell(router, node, 0)
+    for worker in (1, 2):
+        reservation = {"selection_id": "x", "worker_id": worker, "isl_tokens": 512}
+        assert router("POST", "/reservations", reservation)[0] == 201
+        assert router("POST", "/reservations/x/prefill_complete")[0] == 200
+        assert {router.worker("/select") for _ in range(10)} == {3 - worker}
+        assert router("DELETE", "/reservations/x")[0] == 200
+
+
+def test_a_worker_whose_agent_is_gone_is_still_chosen(router: Client) -> None:
+    router.worker("/select")
+    router.agents.stop("b")
+    tell(router, "a", 100_000)
+    wait_until(lambda: router.worker("/select") == 2, 5, "the load is seen")
+    assert router("PATCH", "/workers/2", {"endpoint": "http://elsewhere:8000"})[0] == 200
+    assert router.worker("/select") == 1
+
+
 def test_a_choice_is_reserved_by_its_id_or_a_worker_by_name(router: Client) -> None:
     chosen = router.worker("/select", selection_id="x")
     reservation = {"selection_id": "x", "model_name": "chat"}

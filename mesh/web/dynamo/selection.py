@@ -23,7 +23,7 @@ from aiohttp import web
 from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.transport.errors import CallerError
-from kvmesh.web.dynamo.workers import Booking, Count, Worker, WorkerChange, Workers, nodes_of
+from kvmesh.web.dynamo.workers import Booking, Count, Worker, WorkerChange, Workers
 from kvmesh.web.server import json_response, read
 
 UNKNOWN: Final[dict[str, Any]] = {
@@ -38,10 +38,17 @@ class RouteProvider(Protocol):
         """The agents that answer, by name."""
 
     async def select(
-        self, request: InferenceRequest, length: int, reserved: Mapping[str, float], *, will_send: bool
+        self,
+        request: InferenceRequest,
+        length: int,
+        reserved: Mapping[str, float],
+        running: Mapping[str, int],
+        *,
+        will_send: bool,
     ) -> tuple[ChunkedPrompt, dict[str, Any]]:
         """The prompt of `length` tokens in the namespace of the selected node, and the document of *route*. `reserved`:
-        the possible nodes, each with the tokens that count if its engines do not report their queue."""
+        the possible nodes, each with the tokens that count if its engines do not report their queue. `running`:
+        their open requests."""
 
 
 class Selection(msgspec.Struct):
@@ -118,6 +125,7 @@ class SelectionApi:
         for name, value in msgspec.structs.asdict(await read(request, WorkerChange)).items():
             if value is not None:
                 setattr(worker, name, value)
+        self._workers.last_nodes.pop(worker.worker_id, None)
         return json_response(worker)
 
     async def _health(self, _: web.Request) -> web.Response:
@@ -216,18 +224,19 @@ class SelectionApi:
     ) -> tuple[ChunkedPrompt, Worker, dict[str, Any]]:
         """The prompt in the namespace of the best worker, this worker, and the document of *route*."""
         agents, waiting = await self._router.agents(), self._workers.waiting(time.monotonic())
-        node_of = nodes_of(workers, agents)
-        workers.sort(key=lambda one: (waiting[one.worker_id], self._random.random()))
+        node_of, requests = self._workers.nodes(workers, agents), self._workers.running(time.monotonic())
+        workers.sort(key=lambda one: (waiting[one.worker_id], requests[one.worker_id], self._random.random()))
         # Of a node's workers, the one with the fewest tokens gets the prompt. So it must come last here.
-        reserved = {node: waiting[one.worker_id] for one in reversed(workers) if (node := node_of.get(one.worker_id))}
-        if not reserved:
+        ids = {node: one.worker_id for one in reversed(workers) if (node := node_of.get(one.worker_id))}
+        reserved, running = ({node: counts[id_] for node, id_ in ids.items()} for counts in (waiting, requests))
+        if agents.keys().isdisjoint(ids):
             return ChunkedPrompt((), selection.tokens), workers[0], UNKNOWN
-        is_served = any(selection.model_name in agents[node].models for node in reserved)
+        is_served = any(selection.model_name in agents[node].models for node in ids if node in agents)
         # If no engine has a model of this name, it is the router's own name for the only model.
         model = selection.lora_name or (selection.model_name if is_served else "")
         request = InferenceRequest(model, selection.cache_salt or "", selection.token_ids)
         will_send = selection.selection_id is not None
-        prompt, document = await self._router.select(request, selection.tokens, reserved, will_send=will_send)
+        prompt, document = await self._router.select(request, selection.tokens, reserved, running, will_send=will_send)
         worker = next((one for one in workers if node_of.get(one.worker_id) == document["node"]), workers[0])
         return prompt, worker, document
 

@@ -1,7 +1,7 @@
 """The workers that routers have registered, and the prompts that they have booked on them.
 
-The load of a worker is the number of tokens that it has yet to compute. A booking expires after `BOOKED_S`, since its
-router may be gone. No I/O, no clock.
+The load of a worker is its open requests, and the tokens that it has yet to compute. A booking expires after
+`BOOKED_S`, since its router may be gone. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -79,6 +79,8 @@ class Workers:
 
     def __init__(self) -> None:
         self.known: dict[int, Worker] = {}
+        self.last_nodes: dict[int, str] = {}
+        """By worker: its node, when the agent last answered."""
         self._bookings: dict[str, Booking] = {}
 
     def add(self, worker: Worker) -> None:
@@ -86,6 +88,7 @@ class Workers:
         if len(self.known) >= WORKERS_MAX and worker.worker_id not in self.known:
             raise CallerError(f"there are {WORKERS_MAX} workers already: DELETE those that are gone")
         self.known[worker.worker_id] = worker
+        self.last_nodes.pop(worker.worker_id, None)
 
     def book(self, booking_id: str, booking: Booking, now: float) -> bool:
         """Add a booking, in place of an earlier one with this id. False: the earlier one is reserved."""
@@ -118,6 +121,16 @@ class Workers:
             if booking.is_reserved:
                 found[booking.worker.worker_id] += booking.prefill_tokens
         return found
+
+    def running(self, now: float) -> Counter[int]:
+        """The reserved requests that have not ended, by worker."""
+        return Counter(one.worker.worker_id for one in self.bookings(now).values() if one.is_reserved)
+
+    def nodes(self, workers: Iterable[Worker], agents: Mapping[str, AgentEndpoints]) -> dict[int, str]:
+        """As `nodes_of`, but a worker keeps its node when the agent is gone: its engine works without one."""
+        found = self.last_nodes | nodes_of(workers, agents)
+        self.last_nodes = {worker_id: node for worker_id, node in found.items() if worker_id in self.known}
+        return self.last_nodes
 
 
 def nodes_of(workers: Iterable[Worker], agents: Mapping[str, AgentEndpoints]) -> dict[int, str]:
