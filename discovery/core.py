@@ -63,9 +63,12 @@ ANSWER_DELAY_PER_FOLLOWER_S: Final = 0.001
 meanwhile. Otherwise a busy journal with many followers would answer each of them for each entry."""
 ANSWER_DELAY_S_MAX: Final = 0.25
 ANSWER_INTERVAL_S: Final = 0.25
-"""The shortest time between two answers with new entries. Each answer costs processor time on both ends, which the
-chunks that arrive then lack, and every node answers every other one. With five nodes that read, 0.02 s took a fifth of
-the time of the bytes, and 0.1 s still took some percent."""
+"""The time between two rounds of answers while the journal keeps changing. Each answer costs CPU time on both ends,
+which the chunks that arrive then lack, and every node answers every other one. With five nodes that read, 0.02 s took a
+fifth of the time of the bytes, and 0.1 s still took some percent."""
+QUICK_ANSWERS: Final = 16
+"""A node with few followers sends more rounds: a token bucket of so many answers, which refills in a second. So each
+put of a sequence reaches the peers at once. With more than half as many followers, only `ANSWER_INTERVAL_S` applies."""
 FOLLOW_GATHER_ENTRIES: Final = 256
 """So many new entries are sent at once: a follower that catches up does not wait."""
 FARTHER: Final = 2.0
@@ -121,8 +124,9 @@ class Core:
         """By token, oldest first: the request, and when it ends."""
         self._gather_until = NEVER
         """When to answer all long polls with the entries that were collected."""
-        self._answered_at = -NEVER
-        """When followers last got new entries."""
+        self._refilled_at = -NEVER
+        """When the bucket of `QUICK_ANSWERS` is full again."""
+        self._journal = journal
         self._stopping = False
         if journal is not None:
             cluster.attach(journal)
@@ -161,7 +165,8 @@ class Core:
     def _tick(self, now: float) -> list[Action]:
         are_due = now >= self._gather_until
         if are_due:
-            self._gather_until, self._answered_at = NEVER, now
+            self._gather_until = NEVER
+            self._count_round(now)
         actions = self._answer_long_polls(now, everyone=are_due)
         owners = self._alarms.due(now)
         owner = ""
@@ -194,7 +199,7 @@ class Core:
             answer = self.publisher.answer(message, now)
         except ProtocolError as error:
             return [Refuse(token, str(error))]
-        next_at = self._answered_at + ANSWER_INTERVAL_S
+        next_at = self._next_round_at(message.seq, now) if isinstance(message, EntriesRequest) else now
         few = isinstance(answer, Entries) and len(answer.packed.keys) < FOLLOW_GATHER_ENTRIES * KEY_BYTES
         if (answer is None or (few and now < next_at)) and len(self._long_polls) < LONG_POLLS_MAX:
             assert isinstance(message, EntriesRequest)
@@ -204,16 +209,32 @@ class Core:
             return []
         if answer is None:
             return [Reply(token, self.publisher.nothing_new())]
-        self._answered_at = now
+        self._count_round(now)
         return [Reply(token, answer)]
 
     def _gather(self, now: float) -> None:
         """Answer the long polls soon after the first change, then at intervals while changes go on."""
-        if self._long_polls and self._gather_until == NEVER:
-            self._gather_until = max(
-                now + min(ANSWER_DELAY_PER_FOLLOWER_S * len(self._long_polls), ANSWER_DELAY_S_MAX),
-                self._answered_at + ANSWER_INTERVAL_S,
-            )
+        if self._long_polls:
+            request, _ = next(iter(self._long_polls.values()))
+            gathered_at = now + min(ANSWER_DELAY_PER_FOLLOWER_S * len(self._long_polls), ANSWER_DELAY_S_MAX)
+            self._gather_until = min(self._gather_until, max(gathered_at, self._next_round_at(request.seq, now)))
+
+    def _next_round_at(self, seq: int, now: float) -> float:
+        """When a follower may get the entries after `seq`. Evictions alone wait: in a full arena they precede each put,
+        and would use up the round that its chunks need."""
+        if self._journal is not None and self._journal.admitted_seq <= seq:
+            return now + ANSWER_INTERVAL_S
+        rounds, interval_s = self._bucket()
+        return self._refilled_at - (rounds - 1) * interval_s
+
+    def _count_round(self, now: float) -> None:
+        rounds, interval_s = self._bucket()
+        self._refilled_at = min(max(self._refilled_at, now) + interval_s, now + rounds * interval_s)
+
+    def _bucket(self) -> tuple[int, float]:
+        """The rounds that may follow each other at once, and the time in which one is refilled."""
+        followers = max(len(self._long_polls), len(self._followers), 1)  # the nodes that it follows also follow it
+        return max(QUICK_ANSWERS // followers, 1), min(followers / QUICK_ANSWERS, ANSWER_INTERVAL_S)
 
     def _answer_long_polls(self, now: float, *, everyone: bool) -> list[Action]:
         """Answer the long polls that end now, or all of them."""

@@ -49,7 +49,9 @@ class Journal:
         """Entry `seq` is at ``(seq - 1) % ring_entries``: a list, since a deque is slow to read in its middle."""
         self._ring_entries = ring_entries
         self.seq = 0
-        """The number of the newest entry. Only this class changes this field and the two below."""
+        """The number of the newest entry. Only this class changes this field and the three below."""
+        self.admitted_seq = 0
+        """The number of the newest entry that is not an eviction."""
         self.holdings = Holdings(name)
         self.descriptions = DescriptionTable()
 
@@ -140,6 +142,8 @@ class Journal:
         else:
             self._ring[index] = entry
         self.seq += 1
+        if entry.header.kind != EVICT:
+            self.admitted_seq = self.seq
         for call in self.on_change:
             call()
 
