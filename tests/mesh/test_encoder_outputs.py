@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +15,9 @@ from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm import outputs
 from kvmesh.engines.vllm.media import NAMED_BY_CLIENT
 from kvmesh.engines.vllm.outputs import EncoderOutputs, Medium, OutputLookups
+from kvmesh.fetch.rates import RATE_WINDOW_S_LONG
 from tests.support.agents import LocalAgents
+from tests.support.plane import Plane
 from tests.support.waiting import wait_until
 
 WIDTH = 8
@@ -65,6 +68,30 @@ def test_only_the_same_image_of_the_same_tenant_is_found(shared: EncoderOutputs)
     assert shared.load("r", "image", 99, "green") is None
 
 
+@pytest.mark.slow  # two agents, and a link with a delay
+def test_an_output_is_loaded_from_a_peer_that_answers_late(tmp_path: Path) -> None:
+    """As on a busy machine. A first read of only the width would make the peer count as too slow for the pieces."""
+    with Plane(tmp_path) as plane:
+        a, b = plane.agents("ab")
+        producer, consumer = (
+            EncoderOutputs(
+                AgentLink(lambda node=node: node.mesh),
+                model="m",
+                tenant="",
+                dtype=torch.float32,
+                deadline_s=20,
+                width=576,
+            )
+            for node in (a, b)
+        )
+        assert producer.save("r", "image", output := torch.rand(64, 576), "")
+        plane.wait_known(producer._width_chain("r", "image", "")[1], {"a": 1})
+        a.proxy.down.delay_s = 1.5 * RATE_WINDOW_S_LONG
+        found = consumer.load("r", "image", 64, "")
+        assert found is not None
+        assert torch.equal(found, output)
+
+
 # --- the scheduler's side --------------------------------------------------------------------------------------------
 class Mesh:
     """Has outputs by name, and may hang."""
@@ -74,8 +101,10 @@ class Mesh:
         self.answers = threading.Event()
         self.answers.set()
         self.asked: list[str] = []
+        self.decisions = 0
 
-    def load(self, name: str, rows: int, salt: str) -> torch.Tensor | None:
+    def load(self, name: str, rows: int, salt: str, decides: bool) -> torch.Tensor | None:
+        self.decisions += decides
         identifier = next(one for one in "abc" if medium(one).digest() == name)
         self.asked.append(identifier)
         self.answers.wait(10)
@@ -126,6 +155,32 @@ def test_an_output_that_comes_after_the_decision_is_not_given(mesh: Mesh, lookup
     mesh.answers.set()
     wait_until(lambda: lookups._asked["a"].job.done(), 10, "it comes")
     assert lookups.take("a") is None
+
+
+def test_a_miss_is_looked_up_again_for_a_request_that_waited(mesh: Mesh, lookups: OutputLookups) -> None:
+    lookups._clock, media = lambda: 0.0, [medium("a")]
+    wait_known(lookups, media)
+    mesh.outputs["a"] = torch.ones(100, WIDTH)
+    wait_known(lookups, media)
+    assert not lookups.promise("a"), "the miss is fresh"
+    lookups._clock = lambda: outputs.LOOKUP_REPEAT_S
+    wait_known(lookups, media)
+    assert lookups.promise("a")
+    lookups._clock = lambda: 1000.0
+    wait_known(lookups, media)
+    assert mesh.asked == ["a", "a"], "a hit is not repeated"
+
+
+def test_repeats_are_bounded_and_only_the_first_delays_the_request(mesh: Mesh, lookups: OutputLookups) -> None:
+    waits, media = [], [medium("a")]
+    for step in range(20):
+        lookups._clock = lambda step=step: 100.0 * step
+        mesh.answers.clear()
+        waits.append(not lookups.are_known(media, 0, ""))
+        mesh.answers.set()
+        lookups._asked["a"].job.result(10)
+    assert waits == [True, True] + [False] * 18
+    assert (len(mesh.asked), mesh.decisions) == (1 + outputs.LOOKUP_REPEATS_MAX, 1)
 
 
 def test_what_the_prompt_has_as_keys_and_values_is_not_looked_for(mesh: Mesh, lookups: OutputLookups) -> None:

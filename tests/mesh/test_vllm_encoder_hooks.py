@@ -47,7 +47,12 @@ class Engine:
             transfer.mm_encoder_output_widths = {"image": WIDTH}
         config = SimpleNamespace(
             ec_transfer_config=transfer,
-            model_config=SimpleNamespace(dtype=torch.float32, multimodal_config=MultiModalConfig(**media)),
+            model_config=SimpleNamespace(
+                dtype=torch.float32,
+                multimodal_config=MultiModalConfig(**media),
+                hf_config=SimpleNamespace(vision_config=SimpleNamespace(deepstack_visual_indexes=[3])),
+                get_inputs_embeds_size=lambda: WIDTH // 2,
+            ),
             cache_config=SimpleNamespace(enable_prefix_caching=prefix_caching),
             device_config=SimpleNamespace(device="cpu"),
             parallel_config=SimpleNamespace(rank=0, tensor_parallel_size=1),
@@ -100,6 +105,13 @@ def test_producers_store_and_consumers_load(start, first, second):
     assert start(first).run(request("hash", 1)) == "encoded"
     is_shared = first != "ec_consumer" and second != "ec_producer"
     assert start(second).run(request("hash", 1)) == ("loaded" if is_shared else "encoded")
+
+
+def test_a_consumer_knows_the_width_from_its_model(start, monkeypatch):
+    assert start().run(request("hash", 1)) == "encoded"
+    consumer = start("ec_consumer")
+    monkeypatch.delattr(type(consumer.scheduler._outputs), "_width_chain")
+    assert consumer.run(request("hash", 1)) == "loaded"
 
 
 @pytest.mark.parametrize("asks_workers", [False, True], ids=["model runner V1", "model runner V2"])

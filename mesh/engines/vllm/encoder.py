@@ -22,7 +22,7 @@ from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.connector import safe
-from kvmesh.engines.vllm.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, OutputLookups, medium_of
+from kvmesh.engines.vllm.outputs import LOOKUP_REPEATS_MAX, OUTPUT_DEADLINE_S, EncoderOutputs, OutputLookups, medium_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError
@@ -96,6 +96,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             tenant=settings.get("tenant", ""),
             dtype=vllm_config.model_config.dtype,
             deadline_s=deadline_s,
+            width=_expected_width(vllm_config),
         )
         self.counts: Counter[str] = Counter()
         """How many outputs were loaded, encoded, saved and dropped."""
@@ -113,11 +114,14 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
                 lambda: f"{identity.model_revision(vllm_config, revision)} vllm {vllm.__version__.split('+')[0]}",
                 str, log, where,
             )  # fmt: skip
-            self._lookups = OutputLookups(self._load, deadline_s=deadline_s)
+            repeats_max = LOOKUP_REPEATS_MAX if self.is_consumer else 0
+            self._lookups = OutputLookups(self._load, deadline_s=deadline_s, repeats_max=repeats_max)
 
-    def _load(self, name: str, rows: int, salt: str) -> torch.Tensor | None:
+    def _load(self, name: str, rows: int, salt: str, decides: bool) -> torch.Tensor | None:
         revision = self._revision.value
-        return None if revision is None or not self.is_consumer else self._outputs.load(revision, name, rows, salt)
+        if revision is None or not self.is_consumer:
+            return None
+        return self._outputs.load(revision, name, rows, salt, decides)
 
     # --- the scheduler side ----------------------------------------------------------------------------------------
     @safe(lambda: True)
@@ -255,6 +259,13 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         if self._savers is not None:
             self._savers.shutdown(wait=False, cancel_futures=True)
         self._link.close()
+
+
+def _expected_width(config: Any) -> int:
+    """That of the model's input embeddings. Qwen3-VL appends as much for each of its DeepStack layers."""
+    vision = getattr(config.model_config.hf_config, "vision_config", None)
+    layers = getattr(vision, "deepstack_visual_indexes", None) or ()
+    return max(int(config.model_config.get_inputs_embeds_size()), 1) * (1 + len(layers))
 
 
 def _unsupported_reason(config: Any) -> str | None:

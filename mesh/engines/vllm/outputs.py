@@ -3,7 +3,8 @@ it.
 
 An output has the shape ``[rows, width]``. It is stored in pieces of a fixed number of rows, the last one padded. A part
 of an output is of no use, so all pieces are fetched or none. Its width is in a small chunk of its own, since vLLM does
-not tell it to an engine that only loads.
+not tell it to an engine that only loads. That chunk is read only if the output does not have the expected width: when
+a read of 4 bytes is delayed, the agent takes the peer for slow (`kvmesh.fetch.rates`), and refuses the pieces.
 
 An output is named by a digest of the encoder's input. vLLM's identifier alone is not enough: clients can choose it, and
 the scheduler cannot always tell that.
@@ -32,6 +33,9 @@ from kvmesh.transport.limits import GIB
 OUTPUT_DEADLINE_S: Final = 1.0
 OUTPUT_GRACE_S: Final = 0.25
 """How long after the deadline a request goes on without an answer of the agent."""
+LOOKUP_REPEAT_S: Final = 1.0
+"""A miss of this age is looked up again if its request still waits. The age doubles with each repeat."""
+LOOKUP_REPEATS_MAX: Final = 5
 OUTPUT_THREADS: Final = 2
 """With more, a hook of the scheduler would wait for longer than 10 ms for its turn."""
 HELD_BYTES_MAX: Final = GIB
@@ -70,19 +74,27 @@ class Medium(NamedTuple):
 class EncoderOutputs:
     """Loads and saves outputs of one model. Any thread may use it."""
 
-    def __init__(self, link: AgentLink, *, model: str, tenant: str, dtype: torch.dtype, deadline_s: float) -> None:
+    def __init__(
+        self, link: AgentLink, *, model: str, tenant: str, dtype: torch.dtype, deadline_s: float, width: int = 1
+    ) -> None:
+        """`width`: the expected one, until an output has another."""
+        self._width = width
         self._link = link
         self._model = model
         self._tenant = tenant
         self._dtype = dtype
         self._deadline_s = deadline_s
 
-    def load(self, revision: str, name: str, rows: int, salt: str) -> torch.Tensor | None:
-        """An output, or None if the mesh does not have all of it in time."""
+    def load(self, revision: str, name: str, rows: int, salt: str, decides: bool = True) -> torch.Tensor | None:
+        """An output, or None if the mesh does not have all of it in time. `decides`: the agent counts a miss."""
         ends_s = time.monotonic() + self._deadline_s
-        width = self._get(*self._width_chain(revision, name, salt), ends_s)
-        output = None if width is None else self._get(*self._chain(revision, name, rows, int(width), salt), ends_s)
-        return None if output is None else output[:rows]
+        output = self._get(*self._chain(revision, name, rows, self._width, salt), ends_s, decides=False)
+        if output is None and (width := self._get(*self._width_chain(revision, name, salt), ends_s, decides)):
+            output = self._get(*self._chain(revision, name, rows, int(width), salt), ends_s, decides)
+        if output is None:
+            return None
+        self._width = output.shape[-1]
+        return output[:rows]
 
     def save(self, revision: str, name: str, output: torch.Tensor, salt: str) -> bool:
         """Store an output. Returns whether the agent has taken all of it."""
@@ -98,11 +110,11 @@ class EncoderOutputs:
                 return False
             return not mesh.put(widths, {key: torch.tensor([width], dtype=torch.int32, device="cpu")}).refused
 
-    def _get(self, space: Namespace, chain: Sequence[bytes], ends_s: float) -> torch.Tensor | None:
+    def _get(self, space: Namespace, chain: Sequence[bytes], ends_s: float, decides: bool) -> torch.Tensor | None:
         """All of these chunks as one tensor, or None."""
         deadline_s = max(0.0, ends_s - time.monotonic())
         with self._link.use() as mesh:
-            if mesh.lookup(space, chain, deadline_s=deadline_s, decides=True).chunks < len(chain):
+            if mesh.lookup(space, chain, deadline_s=deadline_s, decides=decides).chunks < len(chain):
                 return None
             with mesh.get(space, chain, deadline_s=deadline_s) as hit:
                 pieces = [piece for piece in hit if isinstance(piece, torch.Tensor)]
@@ -131,6 +143,7 @@ class _Lookup:
 
     medium: Medium
     began_s: float
+    repeats: int = 0
     name: str | None = None
     output: torch.Tensor | None = None
     job: Future[None] = field(init=False)
@@ -141,12 +154,14 @@ class OutputLookups:
 
     def __init__(
         self,
-        load: Callable[[str, int, str], torch.Tensor | None],
+        load: Callable[[str, int, str, bool], torch.Tensor | None],
         *,
         deadline_s: float,
+        repeats_max: int = LOOKUP_REPEATS_MAX,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`load` gets an output's name, its rows and a salt, in a thread."""
+        """`load` gets an output's name, its rows, a salt and whether this is its first lookup, in a thread."""
+        self._repeats_max = repeats_max
         self._load = load
         self._deadline_s = deadline_s
         self._clock = clock
@@ -160,7 +175,8 @@ class OutputLookups:
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
 
     def are_known(self, media: Iterable[Medium], computed: int, salt: str) -> bool:
-        """Whether all media behind the first `computed` tokens were looked for. Begins to look for them."""
+        """Whether all media behind the first `computed` tokens were looked for. Begins to look for them, and repeats
+        stale misses. A request waits only for the first repeat: else it would lose each step that takes long."""
         known = True
         for medium in media:
             if medium.end <= computed or medium.identifier in self._resident or not medium.is_shared:
@@ -169,8 +185,11 @@ class OutputLookups:
             if lookup is None:
                 lookup = self._asked[medium.identifier] = _Lookup(medium, self._clock())
                 lookup.job = self._threads.submit(self._look, lookup, salt)
+            elif self._is_stale(lookup):
+                lookup.began_s, lookup.repeats = self._clock(), lookup.repeats + 1
+                lookup.job = self._threads.submit(self._look, lookup, salt)
             hangs = self._hangs is not None and not self._hangs.done()
-            if not lookup.job.done() and not hangs:
+            if not lookup.job.done() and not hangs and lookup.repeats <= 1:
                 if self._clock() < lookup.began_s + self._deadline_s + OUTPUT_GRACE_S:
                     known = False
                 else:
@@ -218,14 +237,18 @@ class OutputLookups:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    def _is_stale(self, lookup: _Lookup) -> bool:
+        may_repeat = lookup.job.done() and lookup.output is None and lookup.repeats < self._repeats_max
+        return may_repeat and self._clock() >= lookup.began_s + LOOKUP_REPEAT_S * 2.0**lookup.repeats
+
     def _held_bytes(self) -> int:
         return sum(lookup.output.nbytes for lookup in list(self._asked.values()) if lookup.output is not None)
 
     def _look(self, lookup: _Lookup, salt: str) -> None:
         try:
-            lookup.name = lookup.medium.digest()
+            lookup.name = lookup.name or lookup.medium.digest()
             if self._held_bytes() <= HELD_BYTES_MAX:
-                lookup.output = self._load(lookup.name, lookup.medium.rows, salt)
+                lookup.output = self._load(lookup.name, lookup.medium.rows, salt, not lookup.repeats)
         except KVMeshError as error:
             log.debug("an encoder output is computed: %s", error)
         except Exception:
