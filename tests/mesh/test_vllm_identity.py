@@ -210,9 +210,19 @@ def test_the_name_of_images_does_not_depend_on_the_order_of_files(
 ) -> None:
     folder = weights("one", b"1")
     (folder / "other.safetensors").write_bytes(b"2")
-    before = media.model_content.__wrapped__(str(folder))
+    before = media._content.__wrapped__(str(folder))
     monkeypatch.setattr(media, "weight_files", lambda path: weight_files(path)[::-1])
-    assert media.model_content.__wrapped__(str(folder)) == before
+    assert media._content.__wrapped__(str(folder)) == before
+
+
+def test_images_are_named_by_weights_that_are_downloaded_after_the_first_name(tmp_path: Path) -> None:
+    early, late = tmp_path / "early", tmp_path / "late"
+    for folder in (early, late):
+        folder.mkdir()
+    assert media.model_content(str(early)) == "early"
+    for folder in (early, late):
+        (folder / "model.safetensors").write_bytes(b"1")
+    assert media.model_content(str(early)) == media.model_content(str(late))
 
 
 def test_random_weights_have_no_name(tmp_path: Path) -> None:

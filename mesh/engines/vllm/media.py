@@ -49,17 +49,21 @@ def name_models_by_content() -> None:
     ProcessorInputs.get_mm_hashes = get_mm_hashes
 
 
-@cache
 def model_content(model: str) -> str:
     """A name for the model at a path, or with this name on the Hub, by the content of its folder."""
-    digest = hashlib.blake2b(digest_size=16, person=b"kvmesh-media")
     try:
-        path = local_model_path(model)
-        digest.update(processor_fingerprint(path).encode())
-        for ends in sorted(map(_ends, weight_files(path))):
-            digest.update(ends)
-    except OSError:
-        return Path(model).name  # the files are elsewhere
+        return _content(model)
+    except OSError:  # not cached: on a first start, vLLM names a dummy image before it has downloaded the weights
+        return Path(model).name
+
+
+@cache
+def _content(model: str) -> str:
+    digest = hashlib.blake2b(digest_size=16, person=b"kvmesh-media")
+    path = local_model_path(model)
+    digest.update(processor_fingerprint(path).encode())
+    for ends in sorted(map(_ends, weight_files(path))):
+        digest.update(ends)
     return digest.hexdigest()
 
 
