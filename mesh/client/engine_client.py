@@ -40,20 +40,23 @@ class EngineClient(ClusterClient):
         *,
         serves: Mapping[str, Namespace] | None = None,
         url: str = "",
+        open_requests: int = 0,
     ) -> None:
         """Report how busy this engine is, for `route`: the tokens that it has yet to compute, of running and waiting
         prompts. Call it after large changes, and every few seconds: a report counts for 10 s.
 
         The agent also learns the rate from each `get`. `serves`: the models that the engine serves, by the names in
         requests, so that a router can find the chunks of a request's prompt. `url`: where the engine takes requests, if
-        the agent was not started with it (``--engine``).
+        the agent was not started with it (``--engine``). `open_requests`: those that wait, prefill or decode.
         """
+        if not isinstance(open_requests, int) or open_requests < 0:
+            raise CallerError(f"open_requests is {open_requests!r}: give a whole number, 0 or more")
         if not isinstance(queue_tokens, int) or queue_tokens < 0:
             raise CallerError(f"queue_tokens is {queue_tokens!r}: give a whole number of tokens, 0 or more")
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
         with self._connection() as connection:
-            connection.send(protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, known, url))
+            connection.send(protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, known, url, open_requests))
 
     def report_request(
         self,

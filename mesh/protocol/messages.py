@@ -224,6 +224,7 @@ class LoadReport(Message, frozen=True, tag="load"):
     """The namespaces of the models that it serves, as JSON, by the models' names in requests."""
     url: Annotated[str, msgspec.Meta(max_length=URL_LENGTH_MAX)] = ""
     """Where it takes requests. Empty: the agent's settings say it."""
+    open_requests: Count = 0
 
 
 class RequestReport(Message, frozen=True, tag="request"):

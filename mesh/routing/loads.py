@@ -57,6 +57,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     """The URLs at which they take requests."""
     sent_tokens: float = 0.0
     """The tokens that this process has sent there since the report. Reports do not have this field."""
+    open_requests: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """Requests that wait, prefill or decode. Older agents neither send nor read it."""
 
 
 class EngineLoads:
@@ -65,7 +67,7 @@ class EngineLoads:
     def __init__(self) -> None:
         self.urls: tuple[str, ...] = ()
         """The URLs at which they take requests (``--engine``)."""
-        self._queues: dict[int, tuple[float, float]] = {}  # process → tokens, time
+        self._queues: dict[int, tuple[tuple[float, int], float]] = {}  # process → tokens and requests, time
         self._rates: dict[int, tuple[float, float]] = {}  # process → tokens a second, time
         self._serves: dict[int, tuple[dict[str, str], float]] = {}
         self._told_urls: dict[int, tuple[str, float]] = {}
@@ -78,14 +80,16 @@ class EngineLoads:
         now: float,
         *,
         queue_tokens: float | None = None,
+        open_requests: int = 0,
         rate: float | None = None,
         serves: dict[str, str] | None = None,
         url: str = "",
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
         where it takes requests. None: not in this report."""
+        queue = None if queue_tokens is None else (queue_tokens, open_requests)
         tables: tuple[tuple[dict[int, tuple[Any, float]], Any], ...] = (
-            (self._queues, queue_tokens), (self._rates, rate), (self._serves, serves or None),
+            (self._queues, queue), (self._rates, rate), (self._serves, serves or None),
             (self._told_urls, url or None),
         )  # fmt: skip
         self._ended.discard(engine)
@@ -109,10 +113,12 @@ class EngineLoads:
 
     def load(self, now: float, paths: Mapping[str, float]) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
-        queues = [tokens for tokens, at in self._queues.values() if now - at < QUEUE_KEPT_S]
-        queue, rate = fmean(queues) if queues else None, self.rate(now)
+        queues = [queue for queue, at in self._queues.values() if now - at < QUEUE_KEPT_S]
+        tokens = fmean(tokens for tokens, _ in queues) if queues else None
+        requests = round(fmean(requests for _, requests in queues)) if queues else 0
         told = {url: None for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S}
-        return NodeLoad(queue, rate, dict(paths), self.serves(now), tuple(dict.fromkeys(self.urls) | told))
+        urls = tuple(dict.fromkeys(self.urls) | told)
+        return NodeLoad(tokens, self.rate(now), dict(paths), self.serves(now), urls, open_requests=requests)
 
     def rate(self, now: float) -> float | None:
         """The mean prefill rate of the engines; None if none has reported one."""

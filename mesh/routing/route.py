@@ -145,7 +145,8 @@ class RouteQueryHandler:
         keys = protocol.unpack_keys(query.keys)
         prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
         loads = await self.loads(query.nodes)
-        return self._document([(prompt, loads)], NOTHING, NOTHING, will_send=query.will_send)[1] if loads else NOBODY
+        running = {name: load.open_requests for name, load in loads.items()}
+        return self._document([(prompt, loads)], NOTHING, running, will_send=query.will_send)[1] if loads else NOBODY
 
     async def select(
         self,

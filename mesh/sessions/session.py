@@ -241,6 +241,7 @@ class Session(asyncio.Protocol):
                     self._engine,
                     time.monotonic(),
                     queue_tokens=request.queue_tokens,
+                    open_requests=request.open_requests,
                     rate=request.prefill_tokens_per_s,
                     serves={name: checked_space(space) for name, space in request.serves.items()},
                     url=request.url,

@@ -81,6 +81,17 @@ def test_the_holder_gets_the_prompt_until_it_is_busy(agents: LocalAgents) -> Non
     assert mesh_b.route(SPACE, chain)["node"] == "b"
 
 
+def test_an_engine_that_only_decodes_loses_a_short_prefix_to_an_idle_one(agents: LocalAgents) -> None:
+    a, b = pair(agents)
+    chain = chain_of(SPACE, 5)
+    put(agents.mesh("a"), SPACE, chain)
+    agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
+    agents.mesh("a").tell_load(0, 1000.0, open_requests=24)
+    agents.mesh("b").tell_load(0, 1000.0)
+    agents.wait_for(lambda: all(agent.node.answers.load().prefill_tokens_per_s for agent in (a, b)))
+    assert agents.mesh("b").route(SPACE, chain, tokens=100)["node"] == "b"
+
+
 def test_what_no_engine_has_told_is_assumed_and_what_was_sent_counts(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -81,9 +81,7 @@ class Shelf:
     def start_pinning(self, *paths: Any) -> None:
         """Its chunks are in ordinary memory."""
 
-    def tell_load(
-        self, queue_tokens: int, prefill_tokens_per_s: float | None, *, serves: dict[str, Any], url: str
-    ) -> None:
+    def tell_load(self, queue_tokens: int, prefill_tokens_per_s: float | None, **more: Any) -> None:
         self.loads.append(queue_tokens)
 
     def report_request(self, space: Namespace | None, chains: Sequence[Sequence[bytes]], **report: Any) -> None:

@@ -34,6 +34,7 @@ class EngineLoad(NamedTuple):
 
     queue_tokens: int
     """The tokens of running and waiting requests that are not computed yet."""
+    open_requests: int = 0
 
 
 class Keeping(NamedTuple):
@@ -112,7 +113,8 @@ class Reporter:
         elif isinstance(report, EngineLoad):
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))
-            mesh.tell_load(report.queue_tokens, self._rate.tokens_per_s, serves=served, url=self._url)
+            rate = self._rate.tokens_per_s
+            mesh.tell_load(report.queue_tokens, rate, serves=served, url=self._url, open_requests=report.open_requests)
         else:
             fields = report._asdict()
             slices = fields.pop("slices")()

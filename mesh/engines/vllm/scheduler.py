@@ -343,7 +343,7 @@ class MeshConnectorScheduler:
         """Tell the agent how busy this engine is. Routers ask it."""
         requests = [tracker.request for tracker in self._requests.values()]
         queue_tokens = sum(max(request.num_tokens - request.num_computed_tokens, 0) for request in requests)
-        self._reporter.send(EngineLoad(queue_tokens))
+        self._reporter.send(EngineLoad(queue_tokens, len(requests)))
         self._report_load_at = self._clock() + ENGINE_LOAD_INTERVAL_S
 
     def _save(
