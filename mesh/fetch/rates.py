@@ -8,7 +8,6 @@ So the rates of simultaneous reads add up. A window that is too short to be meas
 |---|---|
 | enough bytes in enough time | a sample: it moves the average by `RATE_NEW_SHARE` |
 | few bytes in a short time | nothing |
-| so few bytes that they take one round trip on any link | nothing: their delay is latency |
 | few bytes in a long time, or the read was given up as late | a *lapse*: for a while the path is no faster than that |
 
 The average is kept in seconds per byte, because a plan needs times. So a read at a hundredth of the usual rate weighs
@@ -38,8 +37,6 @@ RATE_NEW_SHARE: Final = 0.3
 RATE_SAMPLE_BYTES_MIN: Final = 1 * MIB
 RATE_SAMPLE_S_MIN: Final = 0.002
 """A window of fewer bytes or less time measures the scheduling of this process rather than the path."""
-RATE_LAPSE_BYTES_MIN: Final = 14_600
-"""TCP's initial congestion window (RFC 6928). The time of a smaller answer says nothing about the bandwidth."""
 RATE_STALE_S: Final = 30.0
 """After so long without a sample a rate is unknown again, and a peer that was slow is tried once more."""
 RATE_LAPSE_S: Final = 1.0
@@ -136,8 +133,7 @@ class Rates:
         state.total_bytes += size_bytes
         window_s = now - state.window_at
         if state.bytes < RATE_SAMPLE_BYTES_MIN and window_s >= RATE_WINDOW_S_LONG:
-            if state.bytes >= RATE_LAPSE_BYTES_MIN:
-                self._lapse(state, state.bytes, now)
+            self._lapse(state, state.bytes, now)
             return
         state.lapses_s = state.lapse_until = 0.0
         if state.bytes >= RATE_SAMPLE_BYTES_MIN and window_s >= RATE_SAMPLE_S_MIN:

@@ -169,16 +169,6 @@ def test_the_time_of_a_lapse_is_no_part_of_the_average() -> None:
     assert rates.bytes_per_s(A, end + 1.02) == pytest.approx(1e9, rel=0.01)
 
 
-@pytest.mark.parametrize(("size_bytes", "expected"), [(4, 1e9), (10_000, 1e9), (100_000, 200_000)])
-def test_a_delayed_answer_of_a_few_packets_does_not_make_the_peer_slow(size_bytes: int, expected: float) -> None:
-    rates = Rates()
-    end = read(rates, 1e9, start=1.0)
-    rates.began(A, end)
-    rates.answered(A, size_bytes, end + 0.5)
-    rates.ended(A, end + 0.5)
-    assert rates.bytes_per_s(A, end + 0.5) == pytest.approx(expected, rel=0.01)
-
-
 def test_a_read_that_failed_is_not_slow() -> None:
     rates = Rates()
     end = read(rates, 1e9, start=1.0)

@@ -3,8 +3,8 @@ it.
 
 An output has the shape ``[rows, width]``. It is stored in pieces of a fixed number of rows, the last one padded. A part
 of an output is of no use, so all pieces are fetched or none. Its width is in a small chunk of its own, since vLLM does
-not tell it to an engine that only loads. That chunk is read only if the output does not have the expected width, which
-saves a round trip to the peer.
+not tell it to an engine that only loads. That chunk is read only if the output does not have the expected width: when
+a read of 4 bytes is delayed, the agent takes the peer for slow (`kvmesh.fetch.rates`), and refuses the pieces.
 
 An output is named by a digest of the encoder's input. vLLM's identifier alone is not enough: clients can choose it, and
 the scheduler cannot always tell that.
