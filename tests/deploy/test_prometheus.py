@@ -101,6 +101,7 @@ def test_every_query_returns_data(tmp_path: Path) -> None:
             put(mesh, SPACE, chain[:2])
             with mesh.get(SPACE, chain, deadline_s=1) as hit:
                 assert hit.count == 2
+            mesh.report_request(SPACE, [chain], prompt_tokens=3 * SPACE.chunk_tokens, engine_tokens=SPACE.chunk_tokens)
             panels = json.loads((DEPLOY / "dashboard.json").read_text())["panels"]
             queries = [target["expr"].replace("$__rate_interval", "1m") for one in panels for target in one["targets"]]
             for query in [*queries, *(series for rule in RULES for series in SERIES.findall(rule["expr"]))]:
