@@ -38,9 +38,14 @@ class PrefillRate:
         self._tokens_longest = 0
         self._is_assumed = False
 
+    @property
+    def measured_tokens_per_s(self) -> float | None:
+        """The engine's own rate; None while it uses that of others."""
+        return None if self._is_assumed else self.tokens_per_s
+
     def assume(self, tokens_per_s: float | None) -> None:
         """Use the rate of other engines until the first prefill is measured."""
-        if self.tokens_per_s is None:
+        if tokens_per_s is not None and self.measured_tokens_per_s is None:
             self._is_assumed, self.tokens_per_s = True, tokens_per_s
 
     def observe(self, tokens: int, seconds: float) -> None:

@@ -8,6 +8,7 @@ import pytest
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm import refresher
 from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm.reports import EngineLoad
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli_fakes import Cli
@@ -221,9 +222,25 @@ def test_a_new_node_uses_its_peers_prefill_rate_and_warming_saves_no_time(pair):
     assert 38 < mesh.stats()["gets"]["saved_prefill_s"] <= 48
 
 
+def test_an_idle_engine_does_not_report_the_rate_of_its_peers_as_its_own(pair):
+    """Routers would move conversations to it as soon as the peer measures a lower rate."""
+    pair.b.planner._rate.assume(500.0)
+    pair.b.planner._reporter.send(EngineLoad(7))
+    mesh = pair.agents.mesh("b")
+    space = space_of(next(iter(pair.b.ranks.values())), "m", "r", "", CHUNK)
+
+    def reported():
+        (cost,) = mesh.route(space, [], tokens=1, nodes=["b"], will_send=False)["candidates"]
+        return cost["queue_s"] and cost
+
+    assert wait_until(reported, 10, "the agent has the report")["assumed"] == ["prefill"]
+
+
 def test_the_first_measured_prefill_replaces_the_rate_of_peers():
     rate = PrefillRate()
-    rate.assume(1.0)
+    for peers_rate in (3.0, 1.0, None):
+        rate.assume(peers_rate)
+    assert rate.tokens_per_s == 1.0
     rate.observe(1000, 1.0)
     rate.assume(2.0)
     assert rate.tokens_per_s == 1000

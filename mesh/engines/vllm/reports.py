@@ -113,7 +113,7 @@ class Reporter:
         elif isinstance(report, EngineLoad):
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))
-            rate = self._rate.tokens_per_s
+            rate = self._rate.measured_tokens_per_s  # routers assume a current mean for an engine without one
             mesh.tell_load(report.queue_tokens, rate, serves=served, url=self._url, open_requests=report.open_requests)
         else:
             fields = report._asdict()
@@ -125,7 +125,7 @@ class Reporter:
 
     def _ask_peers(self, mesh: Mesh, space: Namespace | None) -> None:
         """An engine that has only loaded so far has not measured a prefill."""
-        if self._rate.tokens_per_s is None and space is not None and time.monotonic() >= self._ask_peers_at:
+        if self._rate.measured_tokens_per_s is None and space is not None and time.monotonic() >= self._ask_peers_at:
             self._rate.assume(mesh.peers_prefill_rate(space))
             self._ask_peers_at = time.monotonic() + PEERS_RATE_INTERVAL_S
 
