@@ -18,7 +18,7 @@ UTF-8, each with its length as a little-endian uint32 in front, so no two differ
     "tensor", name, dtype, shape ("4x2x8")       for each tensor, ordered by name
 
 The four numbers of a slice are little-endian uint64, in bytes; the stride of a single run is 0. Test vectors:
-tests/mesh/test_keys.py.
+tests/mesh/keys/test_keys.py.
 
 A wrong byte in a cache is worse than a miss. So whatever changes the content of the tensors must be a field of
 `Namespace`. If an engine has a new setting of this kind, it goes into `layout` (engine, backend, block format) or

@@ -156,7 +156,7 @@ def test_a_crossing_of_a_tiny_model(tmp_path: Path) -> None:
 @pytest.mark.cluster
 @pytest.mark.model
 def test_the_splices_of_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests.mesh.engine_support import save_tiny_model
+    from tests.mesh.engines.support import save_tiny_model
 
     for name in ("tiny", "tiny-Instruct"):
         save_tiny_model(tmp_path / name, " ".join(state_splice.DOCUMENTS.values()))

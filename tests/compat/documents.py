@@ -9,7 +9,7 @@ import kvmesh
 from tests.compat.commands import CLEAN, FOLDER, SCRIPT, kvmesh_command
 from tests.compat.fields import fields_of
 from tests.compat.mesh import SPACE, TOKENS, JsonEngine, begin, open_engine, tiny_model
-from tests.mesh.engine_support import save_tiny_model
+from tests.mesh.engines.support import save_tiny_model
 from tests.support.waiting import wait_until
 
 COMMANDS = """

@@ -11,7 +11,7 @@ from aiohttp import web
 
 import kvmesh
 from tests.compat.commands import FOLDER, kvmesh_command, start
-from tests.mesh.engine_support import save_tiny_model
+from tests.mesh.engines.support import save_tiny_model
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until
 

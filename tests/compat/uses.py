@@ -8,7 +8,7 @@ from unittest import mock
 from tests.compat.commands import FOLDER, check
 from tests.compat.mesh import SPACE, JsonEngine, open_engine, tiny_model
 from tests.compat.paths import ask, chat_about
-from tests.mesh.engine_support import make_llama
+from tests.mesh.engines.support import make_llama
 from tests.support.waiting import wait_until
 
 KEYS = {

@@ -1,7 +1,7 @@
 """These tests need SGLang itself, which `make test-sglang` installs in an environment of its own."""
 
 from tests.mesh.conftest import agents
-from tests.mesh.sglang_support import installed
+from tests.mesh.engines.sglang.support import installed
 
 __all__ = ["agents"]
 

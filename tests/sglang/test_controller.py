@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from tests.mesh.sglang_support import (
+from tests.mesh.engines.sglang.support import (
     LAYERS,
     PAGE,
     contents,
@@ -31,7 +31,7 @@ from tests.support.chunks import pair
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
-if True:  # after sglang_support, which makes SGLang importable
+if True:  # after the support module, which makes SGLang importable
     from sglang.srt import runtime_context
     from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle
     from sglang.srt.mem_cache.hicache_storage import (

@@ -11,9 +11,9 @@ import torch
 
 from kvmesh.engines.sglang.memory import HostPages, copy_page
 from kvmesh.transport.errors import UnsupportedModelError
-from tests.mesh.sglang_support import HEADS, LAYERS, PAGE, PAGES, host_pool, memory_to_spare
+from tests.mesh.engines.sglang.support import HEADS, LAYERS, PAGE, PAGES, host_pool, memory_to_spare
 
-if True:  # after sglang_support, which makes SGLang importable
+if True:  # after the support module, which makes SGLang importable
     from sglang.srt.mem_cache.device_pool_info import (
         KVBufferLayout,
         KVBuffers,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mesh.engine_support import make_llama
+from tests.mesh.engines.support import make_llama
 from tests.support.plane import Plane
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Server, Servers

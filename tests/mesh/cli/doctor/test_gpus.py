@@ -1,0 +1,58 @@
+"""``kvmesh doctor --gpu``, with its own agent process, on simulated GPUs."""
+
+import json
+
+import pytest
+
+from kvmesh.cli.doctor import gpus
+from kvmesh.client import cuda
+from kvmesh.engines.vllm.gpu_check import Shape
+from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from tests.mesh.cli.fakes import Cli
+from tests.support import late_gpu
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # it starts an agent
+
+
+@pytest.fixture
+def cli(capsys, monkeypatch):
+    monkeypatch.setattr(gpus, "SHAPE", Shape("small", 4, 1, 512))
+    return Cli(capsys, monkeypatch)
+
+
+def findings(cli, code):
+    ran = cli("doctor", "--gpu", "--json")
+    assert ran.code == code, ran
+    return json.loads(ran.out)["findings"]
+
+
+def test_each_gpu_is_checked_by_itself(cli, monkeypatch):
+    runtime = late_gpu.install(monkeypatch, gpus=3)
+    runtime.faults, runtime.faulty_gpus = {"pinned downloads flip a byte"}, {1}
+    found = findings(cli, 0)
+    statuses = [(one["name"], one["status"]) for one in found[::3]]
+    assert statuses == [("gpu 0", "ok"), ("gpu 1", "warning"), ("gpu 2", "ok")]
+    assert [one["name"] for one in found if " GB/s; a plain pinned copy: " in one["what"]] == [
+        f"gpu {index} {way}" for index in range(3) for way in ("up", "down")
+    ]
+    assert found[3]["what"].endswith("copies are pageable: the self-test found wrong bytes after a copy from the GPU")
+    assert not runtime.threads_on_gpu_0
+
+
+@pytest.mark.parametrize("mistake", ["no self-test", "no wait for the model"])
+def test_wrong_bytes_are_a_problem(cli, monkeypatch, mistake):
+    runtime = late_gpu.install(monkeypatch)
+    if mistake == "no self-test":
+        runtime.faults.add("pinned uploads flip a byte")
+        monkeypatch.setattr(cuda.CopyPath, "_test", lambda *_: "")
+    else:
+        monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
+    [found] = findings(cli, 1)
+    assert found["what"].endswith(" wrong bytes")
+
+
+def test_without_a_gpu_it_says_what_to_do(cli, monkeypatch):
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    [found] = findings(cli, 1)
+    assert "engine's environment" in found["advice"]
+    assert cli("doctor", "--gpu", "--peer", "127.0.0.1:1").code == 2

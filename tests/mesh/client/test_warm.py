@@ -1,0 +1,300 @@
+"""``kvmesh warm``: an engine computes documents ahead of time, each once, and after everybody else."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+import kvmesh
+from kvmesh import aio
+from kvmesh.client import warm as warming
+from kvmesh.client.mesh import Mesh
+from tests.mesh.cli.fakes import Cli
+from tests.support.agents import LocalAgents
+from tests.support.chunks import SPACE
+from tests.support.engine import StubEngine, tokens_of
+from tests.support.waiting import wait_until
+
+
+class Engine(StubEngine):
+    """Answers with the number of tokens, and can be busy."""
+
+    def __init__(self) -> None:
+        super().__init__("m")
+        self.waiting = 0
+        self.refuses = ""
+        """Texts with this are refused."""
+
+    async def _stream(self, request: web.Request) -> web.StreamResponse:
+        if request.path == "/metrics":
+            text = (
+                f'vllm:num_requests_running{{engine="0"}} 1.0\nvllm:num_requests_waiting{{engine="0"}} {self.waiting}.0'
+            )
+            return web.Response(text=text)
+        document = self.asked[-1][1]
+        if document.get("messages") == ["text"]:
+            return web.json_response({"error": {"message": "a message is an object"}}, status=400)
+        prompts = document.get("prompt", [])
+        tokens = tokens_of({"prompt": "".join(prompts)} if len(prompts) == 2 else document)
+        if self.refuses and self.refuses.encode() in bytes(tokens):
+            return web.json_response({"error": {"message": "it is too long"}}, status=400)
+        return web.json_response({"usage": {"prompt_tokens": len(tokens)}})
+
+    def requests(self) -> list[dict[str, Any]]:
+        return [document for path, document, _ in self.asked if path.startswith("/v1/") and path != "/v1/models"]
+
+
+@pytest.fixture
+def engine(agents: LocalAgents) -> Iterator[Engine]:
+    engine = Engine()
+    agents.run(engine.__aenter__())
+    yield engine
+    agents.run(engine.stop())
+
+
+@pytest.fixture
+def mesh(agents: LocalAgents) -> Mesh:
+    agents.start("a")
+    mesh = agents.mesh("a")
+    mesh.tell_load(0, serves={"m": SPACE})
+    return mesh
+
+
+def stored(mesh: Mesh, engine: Engine, first: int = 0) -> None:
+    """What an engine with the connector would have stored."""
+    for document in engine.requests()[first:]:
+        mesh.put(SPACE, dict.fromkeys(SPACE.chain(tokens_of(document)), lambda view: view.zero_()))
+
+
+def join_requests() -> None:
+    """Wait for the threads that ask an engine."""
+    for thread in threading.enumerate():
+        if thread.name == "kvmesh-warm":
+            thread.join(10)
+
+
+def texts(count: int) -> dict[str, str]:
+    return {f"{number}.txt": f"document {number} " + "x" * 40 for number in range(count)}
+
+
+def test_what_was_computed_is_not_computed_again(mesh: Mesh, engine: Engine) -> None:
+    done = mesh.warm(engine.url, texts(3), system="You help.", keep_s=60)
+    sizes = [len(tokens_of(document)) for document in engine.requests()]
+    assert (done.computed, done.skipped, done.failed, done.tokens) == (3, 0, {}, sum(sizes))
+    assert done.size_bytes == sum(size // SPACE.chunk_tokens for size in sizes) * SPACE.chunk_bytes
+    first = next(one for one in engine.requests() if "document 0" in json.dumps(one))
+    assert first["messages"][0] == {"role": "system", "content": "You help."}
+    assert (first["model"], first["max_tokens"]) == ("m", 1)
+    assert first["kv_transfer_params"] == {
+        "kvmesh": {"keep_s": 60, "label": "0.txt", "until_used": False},
+        "kvmesh_warm": True,
+    }
+    stored(mesh, engine)
+    again = mesh.warm(engine.url, texts(5), system="You help.")
+    assert (again.computed, again.skipped) == (2, 3)
+
+
+def test_what_is_there_already_is_kept_and_named(mesh: Mesh, engine: Engine) -> None:
+    mesh.warm(engine.url, texts(1))
+    stored(mesh, engine)
+    assert mesh.stats()["store"]["kept_chunks"] == 0
+    again = mesh.warm(engine.url, texts(1), keep_s=60, label="handbook")
+    assert (again.skipped, again.computed) == (1, 0)
+    hint = engine.requests()[-1]["kv_transfer_params"]["kvmesh"]
+    assert (hint["keep_s"], hint["label"]) == (60, "handbook"), "the engine knows the chunks of all its workers"
+    assert mesh.warm(engine.url, texts(1), label="page").skipped == 1
+    assert len(engine.requests()) == 2
+    assert mesh.inspect(label="page")["chunks"]
+
+
+def test_an_engine_keeps_what_another_node_has(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh, "locate", lambda chain: {"holders": [{"node": "b", "run_chunks": len(chain)}]})
+    assert mesh.warm(engine.url, texts(1)).skipped == 1
+    assert not engine.requests()
+    done = mesh.warm(engine.url, texts(1), keep_s=60)
+    assert (done.computed, done.skipped, done.tokens, len(engine.requests())) == (0, 1, 0, 1)
+
+
+def test_requests_from_a_log_may_be_odd(mesh: Mesh, engine: Engine) -> None:
+    own = [{"role": "system", "content": "Mine."}, {"role": "user", "content": "x" * 50}]
+    requests = {
+        "cut": {"messages": [{"role": "user", "content": "half an emoji \ud800"}]},
+        "negative": {"prompt": [5, -1] * 20},
+        "no message": {"messages": ["text"]},
+        "own": {"messages": own, "logprobs": True, "top_logprobs": 5},
+        "two": {"prompt": ["a" * 50, "b" * 50]},
+    }
+    done = mesh.warm(engine.url, requests, system="You help.")
+    assert (done.computed, sorted(done.failed)) == (2, ["cut", "negative", "no message"])
+    [first] = [one for one in engine.requests() if len(one.get("messages", ())) == 2]
+    assert (first["messages"], "top_logprobs" in first) == (own, False)
+    mesh.put(SPACE, dict.fromkeys(SPACE.chain(tokens_of({"prompt": "a" * 50})), lambda view: view.zero_()))
+    assert mesh.warm(engine.url, {"two": requests["two"]}).computed == 1, "the second of them is not there"
+
+
+def test_a_files_name_may_have_any_bytes(mesh: Mesh, engine: Engine) -> None:
+    documents = {os.fsdecode(b"M\xfcnchen.txt"): "document " + "x" * 40}
+    done = mesh.warm(engine.url, documents)
+    assert (done.computed, done.failed) == (1, {})
+    stored(mesh, engine)
+    assert mesh.warm(engine.url, documents).skipped == 1
+    assert mesh.inspect(label="M?nchen.txt")["chunks"]
+
+
+def test_nobody_waits_for_an_engine_after_an_error(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers, ask = threading.Event(), warming.Engine.ask
+
+    def slow(self: warming.Engine, path: str, *arguments: Any, **more: Any) -> bytes:
+        if path == "/v1/chat/completions":
+            assert answers.wait(60)
+        return ask(self, path, *arguments, **more)
+
+    def interrupt(_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(warming.Engine, "ask", slow)
+    with pytest.raises(KeyboardInterrupt):
+        mesh.warm(engine.url, texts(1), on_change=interrupt)
+    assert not answers.is_set()
+    answers.set()
+    join_requests()
+
+
+@pytest.mark.parametrize("engine_is", ["busy", "slow"])
+def test_closing_an_asyncio_client_ends_its_warming(
+    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, engine_is: str
+) -> None:
+    engine.waiting, go_on, ask = int(engine_is == "busy"), threading.Event(), warming.Engine.ask
+
+    def slow(self: warming.Engine, path: str, *arguments: Any, **more: Any) -> bytes:
+        if path.startswith("/v1/chat"):
+            go_on.wait(20)
+        return ask(self, path, *arguments, **more)
+
+    monkeypatch.setattr(warming.Engine, "ask", slow)
+
+    async def use() -> None:
+        async with await aio.connect(mesh.socket) as client:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.warm(engine.url, texts(1)), 0.2)
+
+    began = time.monotonic()
+    try:
+        asyncio.run(asyncio.wait_for(use(), 10))
+        assert time.monotonic() - began < 5
+    finally:
+        engine.waiting = 0
+        go_on.set()
+        join_requests()
+
+
+def test_what_only_an_engine_has_is_computed(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No other node can read it there, and the engine drops it when it likes."""
+
+    def locate(chain: Sequence[bytes]) -> dict[str, Any]:
+        holder = {"node": "a", "run_chunks": len(chain), "tier": "gpu", "shared_chunks": len(chain) - 1}
+        return {"chunks": len(chain), "holders": [holder]}
+
+    monkeypatch.setattr(mesh, "locate", locate)
+    done = mesh.warm(engine.url, texts(2))
+    assert (done.computed, done.skipped) == (2, 0)
+
+
+def test_one_that_fails_stops_no_other(mesh: Mesh, engine: Engine) -> None:
+    engine.refuses = "document 1 "
+    done = mesh.warm(engine.url, {**texts(3), "odd": {"input_ids": [1]}})
+    assert done.computed == 2
+    assert done.failed == {
+        "1.txt": "the engine refuses it (400): it is too long",
+        "odd": "it has neither messages nor a prompt",
+    }
+
+
+def test_others_come_first(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(warming, "WARM_POLL_S", 0.01)
+    engine.waiting = 2
+    thread = threading.Thread(target=mesh.warm, args=(engine.url, texts(2)))
+    thread.start()
+    wait_until(lambda: engine.paths().count("/metrics") > 3, 10, "it looks at the queue")
+    assert not engine.requests()
+    engine.waiting = 0
+    thread.join()
+    assert len(engine.requests()) == 2
+
+
+def test_long_documents_are_sent_one_by_one(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(warming, "WARM_TOKENS_AT_ONCE", 100)
+    running, most, lock, ask = 0, 0, threading.Lock(), warming.Engine.ask
+
+    def counted(self: warming.Engine, path: str, *arguments: Any, **more: Any) -> bytes:
+        nonlocal running, most
+        with lock:
+            running += path == "/v1/chat/completions"
+            most = max(most, running)
+        try:
+            return ask(self, path, *arguments, **more)
+        finally:
+            with lock:
+                running -= path == "/v1/chat/completions"
+
+    monkeypatch.setattr(warming.Engine, "ask", counted)
+    assert mesh.warm(engine.url, texts(4)).computed == 4
+    assert most == 1
+
+
+def test_an_engine_that_is_gone_is_said(mesh: Mesh, engine: Engine, agents: LocalAgents) -> None:
+    agents.run(engine.stop())
+    with pytest.raises(kvmesh.UnreachableError, match=r"the engine at http://.* does not answer"):
+        mesh.warm(engine.url, texts(1))
+
+
+def test_the_command(
+    mesh: Mesh, engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine.key, key = "secret", {"KVMESH_ENGINE_API_KEY": "secret"}
+    (tmp_path / "a.txt").write_text("x" * 50, encoding="utf-16")
+    request = {"messages": [{"role": "user", "content": "y" * 50}], "stream": True}
+    lines = [request, {"custom_id": "1", "body": {"prompt": "z" * 50}}]
+    (tmp_path / "log.jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n\n")
+    command = ("warm", "--engine", f"{engine.url}/v1", "--agent", mesh.socket, "--keep", "24h")
+    cli = Cli(capsys, monkeypatch)
+    assert "Unauthorized" in cli(*command, tmp_path / "a.txt").err
+    ran = cli(*command, tmp_path / "a.txt", tmp_path / "log.jsonl", env=key)
+    assert (ran.code, ran.err) == (0, "")
+    assert ran.out.startswith("3 documents computed: ")
+    assert ran.out.endswith("; 0 were there\n")
+    assert all(one["kv_transfer_params"]["kvmesh"]["keep_s"] == 86_400 for one in engine.requests())
+    assert not any("stream" in one for one in engine.requests())
+    stored(mesh, engine)
+    document = json.loads(cli(*command, tmp_path / "a.txt", "--json", env=key).out)
+    assert (document["documents"], document["skipped"]) == (1, 1)
+    (tmp_path / "log.jsonl").write_text('{"messages": []}\nno\n')
+    assert f"{tmp_path}/log.jsonl, line 2: it is no JSON" in cli(*command, tmp_path / "log.jsonl").err
+    assert "cannot read FILE" in cli(*command, tmp_path / "none").err
+    (tmp_path / "empty").write_text(" \n")
+    assert "empty is empty" in cli(*command, tmp_path / "empty").err
+    line = json.dumps({"prompt": "a line\u2028of text\x85" * 9}, ensure_ascii=False)
+    (tmp_path / "log.jsonl").write_text(line)
+    assert cli(*command, tmp_path / "log.jsonl", env=key).out.startswith("1 document computed: ")
+    assert "label is" in cli(*command, tmp_path / "a.txt", "--label", "x" * 101, env=key).err
+    assert "keep_s is" in cli(*command, tmp_path / "a.txt", "--keep", "9999d", env=key).err
+
+
+@pytest.mark.parametrize(
+    ("answer", "says"), [("<html>", "is no engine"), ('{"data": []}', "serves no model"), ("[]", "is no engine")]
+)
+def test_what_is_no_engine_is_said(
+    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, answer: str, says: str
+) -> None:
+    monkeypatch.setattr(warming.Engine, "ask", lambda *_given, **_more: answer.encode())
+    with pytest.raises(kvmesh.CallerError, match=says):
+        mesh.warm(engine.url, texts(1))

@@ -1,0 +1,168 @@
+"""What an SGLang engine's namespaces depend on: all that changes a page's bytes, and nothing that does not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvmesh.engines.sglang import identity
+from kvmesh.engines.sglang.memory import HostPages
+from kvmesh.engines.sglang.spaces import PoolSpaces
+from kvmesh.keys.namespace import Namespace
+from kvmesh.transport.errors import UnsupportedModelError
+from tests.mesh.engines.sglang.support import host_pool, save_model, server_args, storage_config, weights_read
+
+
+def model_of(folder: Path, **changes: Any) -> identity.ServedModel:
+    return identity.model_of(server_args(folder, **changes))
+
+
+def test_equal_models_are_equal_wherever_they_lie(tmp_path: Path) -> None:
+    one, other = (save_model(tmp_path / name) for name in "ab")
+    assert model_of(one) == model_of(other) == model_of(one, dtype="bfloat16")
+    assert model_of(one).name == "llama 3x64"
+
+
+@pytest.fixture
+def scales(tmp_path: Path) -> str:
+    (tmp_path / "scales.json").write_text("{}")
+    return str(tmp_path / "scales.json")
+
+
+CHANGES: dict[str, Callable[[Path, str], identity.ServedModel]] = {
+    "a weight": lambda folder, _: model_of(save_model(folder / "b", weights=b"weighty")),
+    "the configuration": lambda folder, _: model_of(save_model(folder / "b", rope_theta=1e6)),
+    "an override of it": lambda folder, _: model_of(folder / "a", json_model_override_args='{"rope_theta": 1e6}'),
+    "the dtype": lambda folder, _: model_of(folder / "a", dtype="float16"),
+    "the quantisation": lambda folder, _: model_of(folder / "a", quantization="fp8"),
+    "another quantiser": lambda folder, _: model_of(folder / "a", torchao_config="int4wo-128"),
+    "its kind": lambda folder, _: model_of(folder / "a", modelopt_quant="int4_awq"),
+    "how images are placed": lambda folder, _: model_of(folder / "a", enable_precise_embedding_interpolation=True),
+    "the cache's dtype": lambda folder, _: model_of(folder / "a", kv_cache_dtype="fp8_e4m3"),
+    "the cache's scales": lambda folder, scales: model_of(folder / "a", quantization_param_path=scales),
+    "an adapter": lambda folder, _: model_of(folder / "a", lora_paths=[str(save_model(folder / "lora"))]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_what_changes_the_pages_changes_the_revision(tmp_path: Path, scales: str, change: str) -> None:
+    before = model_of(save_model(tmp_path / "a"))
+    assert CHANGES[change](tmp_path, scales).revision != before.revision
+
+
+def test_an_adapter_counts_by_its_content_in_every_form_that_sglang_takes(tmp_path: Path) -> None:
+    model, adapter = save_model(tmp_path / "model"), save_model(tmp_path / "one")
+    copy, other = save_model(tmp_path / "copy"), save_model(tmp_path / "other", weights=b"others")
+    forms: list[Any] = [
+        [f"sql={adapter}"],
+        [f"sql={copy}"],
+        {"sql": str(copy)},
+        [{"lora_name": "sql", "lora_path": str(copy)}],
+        [SimpleNamespace(lora_name="sql", lora_path=str(copy))],
+    ]
+    assert len({model_of(model, lora_paths=form).revision for form in forms}) == 1
+    assert model_of(model, lora_paths=[f"sql={other}"]).revision != model_of(model, lora_paths=forms[0]).revision
+    swapped = [[f"sql={one}", f"chat={two}"] for one, two in ((copy, other), (other, copy))]
+    assert len({model_of(model, lora_paths=form).revision for form in swapped}) == 2, "pages have the names alone"
+    assert model_of(model, lora_paths=[str(copy)]) == model_of(model, lora_paths=[f"{copy}={copy}"])
+    step = save_model(tmp_path / "step=3")
+    assert model_of(model, lora_paths=[f"sql={step}"]).revision == model_of(model, lora_paths=forms[0]).revision
+
+
+def test_a_single_file_is_a_model(tmp_path: Path) -> None:
+    (tmp_path / "model.gguf").write_bytes(b"weights")
+    assert model_of(tmp_path / "model.gguf").revision
+
+
+def test_a_given_revision_stands_for_the_weights_alone(tmp_path: Path) -> None:
+    folder, other = save_model(tmp_path / "model"), save_model(tmp_path / "other")
+    (folder / "model.safetensors").unlink()
+
+    def named(folder: Path, **settings: Any) -> str:
+        model = identity.model_of(server_args(folder, load_format="dummy", **settings), revision="step 7")
+        assert model.name == "llama 3x64"
+        return model.revision
+
+    assert named(folder).startswith("step 7-")
+    assert named(folder) == named(other)
+    settings = (
+        {"kv_cache_dtype": "fp8_e5m2"},
+        {"quantization": "fp8"},
+        {"json_model_override_args": '{"rope_theta": 9}'},
+    )
+    assert len({named(folder), *(named(folder, **one) for one in settings)}) == 4
+    assert identity.model_of(server_args(tmp_path / "gone"), name="mine", revision="1").name == "mine"
+
+
+def test_weights_that_cannot_be_read_have_no_name(tmp_path: Path) -> None:
+    folder = save_model(tmp_path / "model")
+    with pytest.raises(OSError, match="load_format is dummy"):
+        model_of(folder, load_format="dummy")
+    for source in ("modelopt_checkpoint_restore_path", "kt_weight_path", "forward_hooks"):
+        with pytest.raises(OSError, match=f"--{source.replace('_', '-')}"):
+            model_of(folder, **{source: "elsewhere"})
+    (folder / "model.safetensors").unlink()
+    with pytest.raises(OSError, match="no weight files"):
+        model_of(folder)
+
+
+def test_keys_that_depend_on_other_requests_are_not_shared(tmp_path: Path) -> None:
+    folder = save_model(tmp_path / "model", rope_scaling={"type": "longrope"})
+    with pytest.raises(UnsupportedModelError, match="longrope"):
+        model_of(folder)
+    with pytest.raises(UnsupportedModelError, match="longrope"):
+        identity.model_of(server_args(folder), revision="1")
+
+
+def space(model: identity.ServedModel, pool: str = "kv", drafts: int = 0, **config: Any) -> Namespace:
+    pages = HostPages(host_pool("page_first"))
+    pages.pool.target_layer_num -= drafts
+    return identity.space_of(storage_config({}, **config), "0.5.23", pages, pool, model, tenant="")
+
+
+def test_a_draft_model_counts_where_its_layers_are(tmp_path: Path) -> None:
+    folder, draft = save_model(tmp_path / "model"), save_model(tmp_path / "draft", weights=b"draft")
+    plain = model_of(folder)
+    own = model_of(folder, speculative_algorithm="EAGLE")
+    other = model_of(folder, speculative_algorithm="EAGLE", speculative_draft_model_path=str(draft))
+    assert len({space(model) for model in (plain, own, other)}) == 1
+    assert len({space(model, "draft") for model in (plain, own, other)}) == 3
+    assert len({space(model, drafts=1) for model in (plain, own, other)}) == 3, "packed into the pool of the model"
+
+
+def test_a_page_format_is_the_releases(tmp_path: Path) -> None:
+    model = model_of(save_model(tmp_path / "model"))
+    pages = HostPages(host_pool("page_first"))
+    make = [
+        identity.space_of(storage_config({}), version, pages, "kv", model, tenant="")
+        for version in ("0.5.23", "0.5.23.post1", "0.5.24")
+    ]
+    assert make[0] == make[1] != make[2]
+    assert make[0].layout == "sglang 0.5.23 kv MHATokenToKVPoolHost page_first layers 0-3"
+    assert make[0].chunk_bytes == pages.page_bytes
+
+
+def test_an_engine_whose_weights_have_no_name_shares_with_itself(caplog: pytest.LogCaptureFixture) -> None:
+    def unreadable() -> identity.ServedModel:
+        raise OSError("they are on the moon")
+
+    engines = [PoolSpaces(unreadable) for _ in range(2)]
+    weights_read()
+    first, again, other = (engine.of("kv", space) for engine in (engines[0], engines[0], engines[1]))
+    assert first is again is not None
+    assert first != other
+    assert caplog.text.count('(they are on the moon): give them one with "revision"') == 2
+
+
+def test_an_engine_that_cannot_be_shared_has_no_namespaces(caplog: pytest.LogCaptureFixture) -> None:
+    def refused() -> identity.ServedModel:
+        raise UnsupportedModelError("it looks ahead")
+
+    spaces = PoolSpaces(refused)
+    weights_read()
+    assert spaces.of("kv", space) is None
+    assert "does not share this engine's cache: it looks ahead" in caplog.text

@@ -1,0 +1,104 @@
+"""What a load gives when it ends early: pages that are whole, from the front, or none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from kvmesh.engines.link import AgentLink
+from kvmesh.engines.sglang import identity
+from kvmesh.engines.sglang.memory import HostPages
+from kvmesh.engines.sglang.pool_storage import PoolStorage, TransferStats
+from kvmesh.keys.namespace import Namespace
+from kvmesh.transport.errors import CorruptChunkError, LeaseError, UnsupportedModelError
+from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places, storage_config
+
+
+@dataclass
+class Hit:
+    chunks: Iterator[torch.Tensor]
+    fetched = bytes_moved = 0
+    reason = "complete"
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        return self.chunks
+
+
+class Mesh:
+    """A connection whose gets give `good` chunks of ones, and then `error`, at once or as the hit is released."""
+
+    def __init__(self, good: int, error: Exception, *, at_the_end: bool = False) -> None:
+        self.good, self.error, self.at_the_end = good, error, at_the_end
+        self.deadlines: list[float] = []
+
+    @contextmanager
+    def get(self, space: Namespace, chain: list[bytes], *, deadline_s: float) -> Iterator[Any]:
+        self.deadlines.append(deadline_s)
+        yield Hit(self._chunks(space))
+        raise self.error
+
+    def _chunks(self, space: Namespace) -> Iterator[torch.Tensor]:
+        for _ in range(self.good):
+            yield torch.ones(space.chunk_bytes, dtype=torch.uint8)
+        if not self.at_the_end:
+            raise self.error
+
+    def lookup(self, *_: Any, **__: Any) -> Any:
+        raise self.error
+
+
+def cache(mesh: Any, pool: Any, stats: TransferStats | None = None, **settings: Any) -> PoolStorage:
+    pages = HostPages(pool)
+    space = identity.space_of(storage_config({}), "0.5.23", pages, "kv", identity.ServedModel("m", "1"), tenant="")
+    return PoolStorage(AgentLink(lambda: mesh, mesh=mesh), pages, lambda: space, stats or TransferStats(), **settings)
+
+
+def test_pages_before_a_bad_one_are_used() -> None:
+    stats, pool = TransferStats(), host_pool("page_first")
+    before = contents(pool, 2, 3)
+    loading = cache(Mesh(2, CorruptChunkError("it has changed")), pool, stats)
+    assert loading.load(page_names(4), places(0, 1, 2, 3)) == [True, True, False, False]
+    assert equal(contents(pool, 2, 3), before)
+    assert [pages for pages, _, _ in stats.take()[0]] == [2]
+
+
+def test_nothing_is_used_of_a_hit_whose_leases_ran_out() -> None:
+    stats = TransferStats()
+    loading = cache(Mesh(2, LeaseError("they ran out"), at_the_end=True), host_pool("page_first"), stats)
+    assert loading.load(page_names(2), places(0, 1)) == [False, False]
+    assert loading.load_flat(page_names(2), [None, None]) == [None, None]
+    assert stats.take() == ([], [])
+
+
+def test_an_error_of_our_own_is_a_miss_with_a_trace(caplog: pytest.LogCaptureFixture) -> None:
+    broken = cache(Mesh(0, ZeroDivisionError("ours")), host_pool("page_first"))
+    assert broken.load(page_names(1), places(0)) == [False]
+    assert broken.count_available(page_names(1)) == 0
+    assert broken.save(page_names(1), places(0)) == [False], "it has no put"
+    assert caplog.text.count("Traceback") == 3
+    caplog.clear()
+
+
+@pytest.mark.parametrize(("given", "expected"), [(None, 1 + 2 * 4 / 4096), (0.25, 0.25)])
+def test_a_load_lasts_no_longer_than_sglang_waits(given: float | None, expected: float) -> None:
+    mesh = Mesh(0, CorruptChunkError("late"))
+    cache(mesh, host_pool("page_first"), deadline_s=given).load(page_names(2), places(0, 1))
+    assert mesh.deadlines == [expected]
+
+
+def test_pools_that_cannot_be_read_are_refused_with_a_reason() -> None:
+    pool = host_pool("page_first")
+    pool.storage_format_tag = "interleaved"
+    with pytest.raises(UnsupportedModelError, match="a format of their own, interleaved"):
+        HostPages(pool)
+    pool = host_pool("page_first")
+    pool.get_page_buffer_meta = SimpleNamespace()
+    with pytest.raises(UnsupportedModelError, match="start SGLang with --hicache-mem-layout page_first"):
+        HostPages(pool)
+    assert HostPages(host_pool("page_first")).page_buffers(torch.arange(0)) == []

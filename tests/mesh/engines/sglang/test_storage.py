@@ -1,0 +1,369 @@
+"""The storage backend for SGLang: with real agents, on SGLang's classes where they are installed, else on stand-ins."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from tests.mesh.engines.sglang import support as engine
+from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
+from tests.support.agents import LocalAgents
+from tests.support.chunks import pair
+from tests.support.waiting import wait_until
+
+if True:  # after the support module, which makes SGLang importable
+    from kvmesh.engines.sglang import MeshStorage, identity, updates
+    from kvmesh.engines.sglang.storage import _window_lengths
+
+Attach = Callable[..., Any]
+"""attach(agent, pool, **what differs): a backend as SGLang makes and registers it."""
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    return engine.save_model(tmp_path / "model")
+
+
+@pytest.fixture
+def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Attach]:
+    made: list[Any] = []
+    monkeypatch.setattr(updates._updates, "seen", False)  # and after the test again: it is the process's
+
+    def make(agent: str, pool: Any, *, args: Any = None, extra: dict[str, Any] | None = None, **config: Any) -> Any:
+        from sglang.srt import runtime_context
+
+        monkeypatch.setattr(runtime_context, "get_server_args", lambda: args or engine.server_args(model))
+        settings = {"socket": str(agents.directory / f"{agent}.sock"), "interface_v1": 1, "deadline_s": 10} | (
+            extra or {}
+        )
+        storage = MeshStorage(engine.storage_config(settings, **config), {})
+        made.append(storage)
+        engine.weights_read()
+        storage.register_mem_pool_host(pool)
+        storage.register_mem_host_pool_v2(pool, "kv")
+        return storage
+
+    yield make
+    for storage in made:
+        storage.close()
+
+
+@pytest.mark.parametrize("layout", engine.LAYOUTS)
+def test_pages_put_from_one_pool_arrive_in_another_nodes_pool_at_other_places(
+    agents: LocalAgents, attach: Attach, layout: str
+) -> None:
+    pair(agents)
+    here, there = host_pool(layout, seed=1), host_pool(layout, seed=2)
+    untouched = contents(there, 0, 1, 3, 5)
+    at_a, at_b = attach("a", here), attach("b", there)
+    names = page_names(4)
+    assert at_b.batch_get_v1(names, places(0, 1, 2, 3)) == [False] * 4
+    assert at_a.batch_set_v1(names[:3], places(5, 0, 2)) == [True] * 3
+    wait_until(lambda: at_b.batch_exists(names) == 3, 10, "b knows what a has")
+    assert at_b.batch_get_v1(names, places(7, 2, 4, 6)) == [True, True, True, False]
+    assert equal(contents(there, 7, 2, 4), contents(here, 5, 0, 2))
+    assert equal(contents(there, 0, 1, 3, 5), untouched)
+
+
+@pytest.mark.parametrize("layout", engine.LAYOUTS)
+def test_both_interfaces_mean_the_same_bytes(agents: LocalAgents, attach: Attach, layout: str) -> None:
+    agents.start("a")
+    pool, names = host_pool(layout), page_names(3)
+    storage = attach("a", pool)
+    assert storage.batch_set_v1(names[:2], places(0, 1)) == [True, True]
+    assert storage.set(names[2], pool.get_data_page(2 * engine.PAGE))
+    targets = [torch.zeros_like(page) for page in contents(pool, 0, 1, 2)]
+    found = storage.batch_get(names, targets)
+    assert [page is target for page, target in zip(found, targets, strict=True)] == [True] * 3
+    assert equal(targets, contents(pool, 0, 1, 2))
+    assert storage.batch_get_v1([names[2]], places(6)) == [True]
+    assert equal(contents(pool, 6), contents(pool, 2))
+
+
+def test_a_page_at_a_time(agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture) -> None:
+    agents.start("a")
+    pool = host_pool("page_first")
+    storage = attach("a", pool)
+    [page] = contents(pool, 0)
+    assert not storage.exists("ab")
+    assert storage.get("ab", torch.zeros_like(page)) is None
+    assert storage.set("ab", page)
+    assert storage.set("ab", page), "again is no error"
+    assert storage.exists("ab")
+    assert torch.equal(storage.get("ab"), page), "without a target it makes one"
+    with caplog.at_level(logging.CRITICAL, logger="sglang.kvmesh"):  # a record would keep the arena
+        assert not storage.set("cd", page[1:]), "a page of another size"
+    assert not storage.set("cd")
+    assert not storage.exists("cd")
+
+
+def test_what_exists_is_counted_from_the_front(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    pool, names = host_pool("page_first"), page_names(300)
+    storage = attach("a", pool)
+    assert storage.batch_set(names[:200], contents(pool, *[0] * 200)), "more than SGLang moves at a time"
+    assert storage.batch_set(names[201:], contents(pool, *[0] * 99))
+    assert storage.batch_exists(names) == 200
+    assert storage.batch_exists(names[201:]) == 99
+    assert storage.batch_exists([]) == 0
+    assert [page is not None for page in storage.batch_get(names[198:203])] == [True, True, False, False, False]
+
+
+def test_a_full_arena_says_what_it_took(agents: LocalAgents, attach: Attach) -> None:
+    agent = agents.start("a", memory=1 << 16)
+    pool, names = host_pool("page_first"), page_names(120)
+    storage = attach("a", pool)
+    took = storage.batch_set_v1(names, places(*[0] * 120))
+    held = agents.do(agent.store.stats).chunks
+    assert 0 < held < 120
+    assert took == [True] * held + [False] * (120 - held)
+
+
+OTHERS: dict[str, dict[str, Any]] = {
+    "another rank": {"tp_rank": 1, "tp_size": 2},
+    "another stage": {"pp_rank": 1, "pp_size": 2},
+    "another part of the context": {"attn_cp_rank": 1, "attn_cp_size": 2},
+    "another tenant": {"extra": {"tenant": "acme"}},
+    "another revision": {"extra": {"revision": "2"}},
+    "another name": {"extra": {"model": "mine"}},
+}
+
+
+@pytest.mark.parametrize("other", OTHERS)
+def test_pages_of_others_are_not_found(agents: LocalAgents, attach: Attach, other: str) -> None:
+    agents.start("a")
+    names = page_names(2)
+    assert all(attach("a", host_pool("page_first")).batch_set_v1(names, places(0, 1)))
+    assert attach("a", host_pool("page_first")).batch_exists(names) == 2
+    assert attach("a", host_pool("page_first"), **OTHERS[other]).batch_exists(names) == 0
+    assert attach("a", host_pool("layer_first")).batch_exists(names) == 0
+
+
+def test_replicas_have_one_writer(agents: LocalAgents, attach: Attach) -> None:
+    agent = agents.start("a")
+    second = attach("a", host_pool("page_first"), is_mla_model=True, tp_rank=1, tp_size=2)
+    assert second.batch_set_v1(page_names(2), places(0, 1)) == [True, True]
+    assert second.batch_set(page_names(2), contents(host_pool("page_first"), 0, 1))
+    assert agents.do(agent.store.stats).chunks == 0
+
+
+@pytest.mark.slow  # a lost agent is left alone for a second
+def test_an_agent_that_is_gone_costs_hits_and_nothing_else(
+    agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
+) -> None:
+    agents.start("a")
+    pool, names = host_pool("page_first"), page_names(2)
+    storage = attach("a", pool)
+    assert all(storage.batch_set_v1(names, places(0, 1)))
+    agents.stop("a")
+    before = contents(pool, *range(engine.PAGES))
+    assert storage.batch_exists(names) == 0
+    assert storage.batch_get_v1(names, places(2, 3)) == [False, False]
+    assert storage.batch_set_v1(names, places(0, 1)) == [False, False]
+    assert storage.batch_get(names) == [None, None]
+    assert not storage.set(names[0], before[0])
+    assert equal(contents(pool, *range(engine.PAGES)), before)
+    assert caplog.text.count("kvmesh did not find or save all pages") == 1
+    agents.start("a")
+    wait_until(lambda: all(storage.batch_set_v1(names, places(0, 1))), 20, "the backend uses the new agent")
+    assert storage.batch_exists(names) == 2
+
+
+def test_places_that_do_not_fit_the_names_are_a_miss(
+    agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
+) -> None:
+    agents.start("a")
+    storage = attach("a", host_pool("page_first"))
+    names = page_names(2)
+    with caplog.at_level(logging.CRITICAL, logger="sglang.kvmesh"):
+        assert storage.batch_set_v1(names, places(0)) == [False, False]
+        assert storage.batch_set_v1(names, places(0, 1)[1:]) == [False, False]
+        assert all(storage.batch_set_v1(names, places(0, 1)))
+        assert storage.batch_get_v1(names, places(0)) == [False, False]
+
+
+def test_clear_hides_what_was_stored_from_engines_that_were_cleared(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    names = page_names(2)
+    one, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
+    assert all(one.batch_set_v1(names, places(0, 1)))
+    one.clear()
+    assert (one.batch_exists(names), other.batch_exists(names)) == (0, 2)
+    assert all(one.batch_set_v1(names[:1], places(0)))
+    other.clear()
+    assert (one.batch_exists(names), other.batch_exists(names)) == (1, 1)
+
+
+def test_after_new_weights_an_engine_shares_with_itself_alone(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    names = page_names(2)
+    one, other = attach("a", host_pool("page_first")), attach("a", host_pool("page_first"))
+    assert all(one.batch_set_v1(names, places(0, 1)))
+    engine.replace_weights()
+    assert (one.batch_exists(names), other.batch_exists(names)) == (0, 0)
+    assert all(one.batch_set_v1(names, places(2, 3)))
+    assert (one.batch_exists(names), other.batch_exists(names)) == (2, 0)
+    assert attach("a", host_pool("page_first")).batch_exists(names) == 0, "its files are not what it computes with"
+    named = {"extra": {"revision": "step 2"}}
+    assert all(attach("a", host_pool("page_first"), **named).batch_set_v1(names, places(2, 3)))
+    assert attach("a", host_pool("page_first"), **named).batch_exists(names) == 2
+
+
+def test_weights_that_another_process_wrote_are_noticed(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    names = page_names(2)
+    storage = attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(names, places(0, 1)))
+    engine.empty_cache()
+    assert not engine.replace_weights_by_rdma(begun=False)
+    assert storage.batch_exists(names) == 2, "nothing was replaced"
+    assert engine.replace_weights_by_rdma()
+    assert storage.batch_exists(names) == 0
+    assert all(storage.batch_set_v1(names, places(0, 1))), "SGLang has not emptied its cache yet: these may be old"
+    engine.empty_cache()
+    assert storage.batch_exists(names) == 0
+
+
+def test_the_statistics_are_what_was_moved_since_they_were_asked_for(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    names = page_names(3)
+    storage = attach("a", host_pool("page_first"), enable_storage_metrics=True)
+    storage.batch_set_v1(names[:2], places(0, 1))
+    storage.batch_set_v1(names[:2], places(0, 1))  # nothing to do
+    storage.batch_get_v1(names, places(2, 3, 4))
+    stats = storage.get_stats()
+    assert (stats.backup_pgs, stats.prefetch_pgs) == ([2], [2])
+    assert stats.backup_bandwidth[0] > 0
+    assert stats.prefetch_bandwidth[0] > 0
+    assert storage.get_stats().backup_pgs == []
+    assert attach("a", host_pool("page_first")).get_stats() is None, "SGLang collects none"
+
+
+def test_after_close_everything_is_a_miss(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    names = page_names(1)
+    storage = attach("a", host_pool("page_first"))
+    assert all(storage.batch_set_v1(names, places(0)))
+    storage.close()
+    storage.close()
+    assert storage.batch_exists(names) == 0
+    assert storage.batch_get_v1(names, places(1)) == [False]
+
+
+@pytest.mark.parametrize(
+    ("extra", "said"),
+    [
+        ({"deadline_s": "soon"}, "'deadline_s' cannot be 'soon'"),
+        ({"deadline_s": True}, "'deadline_s' cannot be True"),
+        ({"deadline_s": -1}, "'deadline_s' is in seconds"),
+        ({"tenant": 7}, "'tenant' cannot be 7"),
+    ],
+)
+def test_a_setting_that_is_none_is_refused(extra: dict[str, Any], said: str) -> None:
+    with pytest.raises(ValueError, match=said):
+        MeshStorage(engine.storage_config({"backend_name": "kvmesh", "prefetch_threshold": 1, **extra}), {})
+
+
+def test_a_setting_that_a_newer_sglang_hands_through_does_not_stop_its_start(caplog: pytest.LogCaptureFixture) -> None:
+    extra = {"backend_name": "kvmesh", "file_storage_path": "/srv", "socket": "a.sock", "new": 1}
+    assert identity.settings(extra) == {"socket": "a.sock"}
+    assert "ignores new in the storage backend's extra config; it knows socket, model" in caplog.text
+
+
+def test_small_pages_are_shared_with_a_word_about_it(
+    agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
+) -> None:
+    agents.start("a")
+    assert all(attach("a", host_pool("page_first")).batch_set_v1(page_names(1), places(0)))
+    assert caplog.text.count("pages have 4 tokens, and every page is an entry in every node's map") == 1
+
+
+class Unheard(SimpleNamespace):
+    """A pool that nobody knows."""
+
+
+def test_a_pool_that_is_not_known_is_not_shared(
+    agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture
+) -> None:
+    agents.start("a")
+    storage = attach("a", host_pool("page_first"))
+    names = page_names(1)
+    assert all(storage.batch_set_v1(names, places(0)))
+    storage.register_mem_host_pool_v2(Unheard(), "swa")
+    assert "does not know what a Unheard keeps" in caplog.text
+    assert storage.batch_exists(names) == 0, "without one of its pools the others are of no use"
+
+
+def transfer(name: str, keys: list[str], indices: torch.Tensor | None = None, policy: str = "ALL_PAGES") -> Any:
+    from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy
+
+    return SimpleNamespace(name=name, keys=keys, host_indices=indices, hit_policy=PoolHitPolicy[policy])
+
+
+def test_several_pools_are_found_as_far_as_all_have_what_they_need(agents: LocalAgents, attach: Attach) -> None:
+    agents.start("a")
+    keys_values, window, indexer = host_pool("page_first", 1), host_pool("page_first", 2), host_pool("page_first", 3)
+    storage = attach("a", keys_values)
+    storage.register_mem_host_pool_v2(window, "swa")
+    storage.register_mem_host_pool_v2(indexer, "indexer")
+    names = page_names(8)
+    assert all(storage.batch_set_v1(names, places(*range(8))))
+    # The window was saved at two ends only: after 4 pages and after 7.
+    ends = [*names[2:4], *names[5:7]]
+    saved = storage.batch_set_v2(
+        [transfer("swa", ends, places(0, 1, 2, 3)), transfer("indexer", names[:6], places(*range(6)))]
+    )
+    assert saved == {"swa": [True] * 4, "indexer": [True] * 6}
+
+    def usable(*transfers: Any) -> tuple[int, list[int]]:
+        result = storage.batch_exists_v2(names, list(transfers))
+        return result.kv_hit_pages, result.restorable_prefix_pages
+
+    last_two = transfer("swa", names[6:], policy="TRAILING_PAGES")
+    assert usable() == (8, [1, 2, 3, 4, 5, 6, 7, 8])
+    assert usable(last_two) == (7, [4, 7]), "another rank may have the shorter one only"
+    assert usable(transfer("indexer", names)) == (6, [1, 2, 3, 4, 5, 6])
+    assert usable(last_two, transfer("indexer", names)) == (4, [4])
+    assert usable(transfer("indexer", names), last_two) == (4, [4])
+    assert usable(transfer("swa", names, policy="BLOCK_GROUPS")) == (0, []), "not a policy that is known here"
+    assert usable(transfer("mamba", names)) == (0, []), "a pool that was not registered"
+    loaded = storage.batch_get_v2([transfer("swa", ends[:2], places(8, 9)), transfer("mamba", names[:1], places(0))])
+    assert loaded == {"swa": [True, True], "mamba": [False]}
+    assert equal(contents(window, 8, 9), contents(window, 0, 1))
+    assert storage.batch_get_v1(names[2:4], places(10, 11)) == [True, True]
+    assert equal(contents(keys_values, 10, 11), contents(keys_values, 2, 3)), "each pool has its own pages"
+
+
+def test_the_lengths_that_a_pool_allows_are_found_with_few_questions(rng: random.Random) -> None:
+    for _ in range(300):
+        count, window = rng.randrange(1, 60), rng.randrange(1, 6)
+        there = {str(page) for page in range(count) if rng.random() < rng.choice((0.5, 0.9, 1.0))}
+
+        def find(keys: Sequence[str], there: set[str] = there) -> int:
+            return next((place for place, key in enumerate(keys) if key not in there), len(keys))
+
+        keys = [str(page) for page in range(count)]
+        right = {end for end in range(1, count + 1) if there.issuperset(keys[max(0, end - window) : end])}
+        assert _window_lengths(find, keys, window) == right
+    asked: list[int] = []
+    assert len(_window_lengths(lambda keys: asked.append(1) or len(keys), ["x"] * 5000, 2)) == 5000
+    assert len(asked) < 20
+
+
+def test_a_full_agent_keeps_the_front_of_a_prompt_that_was_saved_in_pieces(agents: LocalAgents, attach: Attach) -> None:
+    agent = agents.start("a", memory=1 << 16)
+    storage = attach("a", host_pool("page_first"))
+    names = page_names(300)
+    for first in range(0, 300, 10):
+        before = SimpleNamespace(prefix_keys=names[:first])
+        storage.batch_set_v1(names[first : first + 10], places(*[0] * 10), before)
+    held = agents.do(agent.store.stats).chunks
+    assert 0 < held < 300
+    assert storage.batch_exists(names) == held

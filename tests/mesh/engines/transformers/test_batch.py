@@ -1,0 +1,330 @@
+"""Batches through the transformers engine: prompts of different length, padded on the left, with hits of different
+length.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from kvmesh.engines.transformers.batch import (
+    PromptPart,
+    Row,
+    chunks_needed,
+    common_columns,
+    plan_separate_prefills,
+    rows_of,
+    without_filling,
+)
+from kvmesh.engines.transformers.model import Generation, MeshModel
+from kvmesh.transport.errors import AgentUnavailableError
+from tests.mesh.engines.support import CHUNK, MeshStandIn, llama, make_llama, padded, prompt
+
+pytestmark = pytest.mark.model
+NEW = 10
+
+
+def engine_of(mesh: Any, model: Any = None, **options: Any) -> MeshModel:
+    return MeshModel(model or llama(), mesh, revision="test", chunk_tokens=CHUNK, **options)
+
+
+def ask(mesh: Any, *prompts: torch.Tensor, model: Any = None, **options: Any) -> Generation:
+    """Generate for the prompts as one batch, and check the answers against a run that never saw the mesh."""
+    tokens, mask = padded(*prompts)
+    options = {"max_new_tokens": NEW, "do_sample": False, "attention_mask": mask, "pad_token_id": 0, **options}
+    result = engine_of(mesh, model).generate(tokens, **options)
+    assert torch.equal(result.sequences, (model or llama()).generate(tokens, **options))
+    return result
+
+
+# --- rows and columns ---
+def test_rows_are_the_real_tokens_behind_their_padding() -> None:
+    rows = rows_of(*padded(prompt(7), prompt(3, seed=2)))
+    assert [row.padding for row in rows] == [0, 4]
+    assert torch.equal(rows[1].tokens, prompt(3, seed=2)[0])
+    assert [row.padding for row in rows_of(prompt(7), None)] == [0]
+
+
+@pytest.mark.parametrize(
+    ("paddings", "held", "columns"),
+    [
+        ([0], [32], 32),
+        ([0, 0], [32, 16], 16),
+        ([0, 20], [32, 0], 20),  # the short prompt is computed whole, and so is the end of the long one
+        ([0, 20], [32, 16], 32),
+        ([4, 0], [64, 0], 0),
+        ([4, 9], [0, 0], 0),  # filled with padding only
+    ],
+)
+def test_the_columns_that_need_no_computing_are_those_that_every_row_fills(
+    paddings: list[int], held: list[int], columns: int
+) -> None:
+    rows = [Row(padding, torch.zeros(0)) for padding in paddings]
+    assert common_columns(rows, held) == columns
+
+
+def test_a_row_needs_the_chunks_that_touch_the_columns() -> None:
+    row = Row(10, torch.zeros(0))
+    assert [chunks_needed(row, columns, 16) for columns in (5, 10, 11, 26, 27)] == [0, 0, 1, 1, 2]
+
+
+def test_what_is_missing_is_computed_prompt_by_prompt_and_a_common_beginning_once() -> None:
+    rows = [Row(0, torch.zeros(70)), Row(4, torch.zeros(66)), Row(60, torch.zeros(10))]
+    chains = [[b"a", b"b", b"c", b"d"], [b"a", b"b", b"x", b"y"], []]
+    assert plan_separate_prefills(rows, chains, set(), 60, 16) == [PromptPart(0, 0, 60), PromptPart(1, 32, 56)]
+    assert plan_separate_prefills(rows, chains, {b"a", b"b", b"c"}, 60, 16) == [
+        PromptPart(0, 48, 60),
+        PromptPart(1, 32, 56),
+    ]
+    assert plan_separate_prefills(rows, chains, {*chains[0], *chains[1]}, 60, 16) == []
+
+
+def test_what_fills_a_finished_row_is_no_part_of_its_answer() -> None:
+    assert without_filling(torch.tensor([5, 6, 2, 0, 0]), 0).tolist() == [5, 6, 2, 0]
+    assert without_filling(torch.tensor([5, 6, 2, 2, 2]), 2).tolist() == [5, 6, 2]  # the end token is the pad token
+    assert without_filling(torch.tensor([5, 0, 6]), 0).tolist() == [5, 0, 6]
+    assert without_filling(torch.tensor([5, 6]), None).tolist() == [5, 6]
+    assert without_filling(torch.tensor([0, 0]), 0).tolist() == [0]
+
+
+# --- what is reused ---
+def test_a_batch_reuses_what_its_prompts_left_one_by_one() -> None:
+    """The chunks of a padded row are those of the same prompt alone."""
+    mesh = MeshStandIn()
+    prompts = [prompt(6 * CHUNK + 3, 1), prompt(4 * CHUNK + 5, 2), prompt(5 * CHUNK + 1, 3)]
+    for one in prompts:
+        assert ask(mesh, one).tokens_published >= 4 * CHUNK
+    result = ask(mesh, *prompts)
+    # Row 1 leaves five tokens to compute, and so they all do.
+    assert result.tokens_reused_by_row == (6 * CHUNK - 2, 4 * CHUNK, 5 * CHUNK - 4)
+    assert result.tokens_reused == sum(result.tokens_reused_by_row)
+    assert result.tokens_computed == 3 * 5
+    assert result.prompt_tokens == sum(one.shape[1] for one in prompts)
+    assert result.bypass_reason is result.mesh_error is None
+
+
+def test_a_prompt_alone_reuses_what_a_batch_left() -> None:
+    mesh = MeshStandIn()
+    prompts = [prompt(6 * CHUNK + 3, 1), prompt(3 * CHUNK + 5, 2), prompt(CHUNK - 2, 3)]
+    first = ask(mesh, *prompts)
+    assert first.tokens_reused == 0
+    assert ask(mesh, prompts[0]).tokens_reused == 6 * CHUNK
+    assert ask(mesh, prompts[1]).tokens_reused == 3 * CHUNK
+    follow_up = torch.cat([first.sequences[1:2, 3 * CHUNK - 2 :], prompt(9, seed=5)], dim=1)  # without the padding
+    assert torch.equal(follow_up[:, : 3 * CHUNK + 5], prompts[1])
+    assert ask(mesh, follow_up).tokens_reused == 3 * CHUNK
+
+
+def test_keys_of_a_padded_row_are_those_of_the_prompt_alone_but_for_rounding() -> None:
+    alone, batch = MeshStandIn(), MeshStandIn()
+    short = prompt(3 * CHUNK, seed=2)
+    ask(alone, short, max_new_tokens=1)
+    ask(batch, prompt(5 * CHUNK + 7), short, max_new_tokens=1)
+    chain = engine_of(alone).space.chain(short[0])
+    assert len(chain) == 3
+    for key in chain:
+        torch.testing.assert_close(batch.chunks[key], alone.chunks[key], rtol=1e-4, atol=1e-4)
+    assert not any(chunk.isnan().any() for chunk in batch.chunks.values())
+
+
+def test_equal_rows_and_equal_beginnings_are_fetched_and_stored_once() -> None:
+    mesh = MeshStandIn()
+    shared = prompt(3 * CHUNK)
+    ends = [torch.cat([shared, prompt(CHUNK + 4, seed)], dim=1) for seed in (2, 3)]
+    batch = (ends[0], ends[0], ends[1])
+    first = ask(mesh, *batch, max_new_tokens=1)
+    assert first.tokens_published == (3 + 2) * CHUNK
+    assert len(mesh.chunks) == 5
+    second = ask(mesh, *batch)
+    assert second.tokens_reused_by_row == (4 * CHUNK,) * 3
+    assert sum(hit.count for hit in mesh.hits) == 5
+
+
+def test_nothing_is_fetched_that_the_row_with_the_fewest_chunks_makes_useless() -> None:
+    mesh = MeshStandIn()
+    ask(mesh, prompt(6 * CHUNK))
+    known = torch.cat([prompt(6 * CHUNK), prompt(5, 9)], dim=1)
+    mesh.asked.clear()
+    result = ask(mesh, known, prompt(6 * CHUNK + 5, seed=7))
+    assert result.tokens_reused == 0
+    assert not mesh.asked
+    # A short row misses little, so the long one loses little.
+    result = ask(mesh, known, prompt(CHUNK - 1, seed=8))
+    assert result.tokens_reused_by_row == (5 * CHUNK + 6, 0)
+
+
+def test_a_lookup_that_promised_too_much_costs_only_the_difference() -> None:
+    mesh = MeshStandIn()
+    prompts = [prompt(4 * CHUNK + 2, 1), prompt(4 * CHUNK + 2, 2)]
+    for one in prompts:
+        ask(mesh, one)
+    gone = engine_of(mesh).space.chain(prompts[1][0])[2]
+    del mesh.chunks[gone]
+    mesh.promised = 2
+    assert ask(mesh, *prompts).tokens_reused_by_row == (2 * CHUNK, 2 * CHUNK)
+
+
+def test_one_prompt_behind_padding_is_shared_as_well() -> None:
+    mesh = MeshStandIn()
+    one = prompt(3 * CHUNK + 2)
+    ask(mesh, one)
+    tokens, mask = (part[1:] for part in padded(prompt(5 * CHUNK), one))
+    result = engine_of(mesh).generate(tokens, attention_mask=mask, max_new_tokens=NEW, do_sample=False)
+    assert result.tokens_reused == 3 * CHUNK
+    assert torch.equal(result.answers, ask(mesh, one).answers)
+
+
+def test_rows_that_end_early_publish_their_answers_without_the_filling() -> None:
+    prompts = [prompt(2 * CHUNK, 1), prompt(2 * CHUNK, 2)]
+    new = 3 * CHUNK
+    answers = llama().generate(torch.cat(prompts), max_new_tokens=new, do_sample=False)[:, 2 * CHUNK :]
+    end = next(token for token in answers[0, 2:].tolist() if token not in answers[1].tolist())
+    mesh = MeshStandIn()
+    for _ in range(2):
+        result = ask(mesh, *prompts, max_new_tokens=new, eos_token_id=end, pad_token_id=0)
+    length = int((result.answers[0] == end).nonzero()[0]) + 1
+    assert length < new - CHUNK, "the first row ends early"
+    row = result.sequences[0, : 2 * CHUNK + length + 1]
+    assert len(mesh.chunks) == len(row) // CHUNK + (5 * CHUNK - 1) // CHUNK
+
+
+def work_of(engine: MeshModel, *prompts: torch.Tensor) -> tuple[int, Generation]:
+    """How many tokens the prefill of a batch takes, padding included: those whose embeddings are looked up."""
+    tokens, mask = padded(*prompts)
+    functions = torch.nn.functional
+    with mock.patch.object(functions, "embedding", wraps=functions.embedding) as embedded:
+        result = engine.generate(tokens, attention_mask=mask, max_new_tokens=1, do_sample=False)
+    return sum(call.args[0].numel() for call in embedded.call_args_list), result
+
+
+def test_one_new_prompt_does_not_cost_the_others_what_they_have() -> None:
+    model, mesh = make_llama(), MeshStandIn()
+    known = [torch.cat([prompt(6 * CHUNK, seed), prompt(4, 9)], dim=1) for seed in (1, 2, 3)]
+    for one in known:
+        ask(mesh, one, model=model)
+    new = prompt(6 * CHUNK + 4, seed=7)
+    work, result = work_of(engine_of(mesh, model), *known, new)
+    assert result.tokens_reused_by_row == (6 * CHUNK,) * 3 + (0,)
+    assert work == 6 * CHUNK + 4 * 4, "the new prompt alone, then the last four tokens of all"
+    assert ask(mesh, *known, new, model=model).tokens_reused_by_row == (6 * CHUNK,) * 4
+
+
+def test_a_beginning_that_nobody_has_is_computed_once_for_all_prompts() -> None:
+    model = make_llama()
+    shared = prompt(6 * CHUNK)
+    batch = [torch.cat([shared, prompt(tokens, seed=tokens)], dim=1) for tokens in (5, 9, 3)]
+    work, result = work_of(engine_of(MeshStandIn(), model), *batch)
+    assert work == 6 * CHUNK + 3 * 9
+    assert result.tokens_reused == 0
+    assert ask(MeshStandIn(), *batch, model=model).tokens_published >= 6 * CHUNK
+
+
+def test_prompts_that_are_all_new_are_computed_together() -> None:
+    model = make_llama()
+    work, _ = work_of(engine_of(MeshStandIn(), model), *(prompt(50, seed) for seed in (1, 2, 3)))
+    assert work == 150
+
+
+@pytest.mark.parametrize("kind", ["qwen2", "qwen3", "olmo2", "granite", "gpt2", "opt", "gpt_neox"])
+def test_models_that_count_positions_in_their_own_way(kind: str) -> None:
+    """Rotary or learned positions: a padded row must start at 0 in all of them."""
+    torch.manual_seed(0)
+    sizes = {
+        "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 16,
+        "vocab_size": 512, "intermediate_size": 64, "ffn_dim": 64, "word_embed_proj_dim": 32,
+    }  # fmt: skip
+    auto: Any = AutoModelForCausalLM
+    model = auto.from_config(AutoConfig.for_model(kind, **sizes, pad_token_id=0, eos_token_id=1)).eval()
+    mesh = MeshStandIn()
+    prompts = [prompt(4 * CHUNK + 5, 1), prompt(2 * CHUNK + 7, 2)]
+    ask(mesh, prompts[1], model=model)
+    ask(mesh, *prompts, model=model)
+    assert ask(mesh, *prompts, model=model).tokens_reused_by_row == (4 * CHUNK - 2, 2 * CHUNK)
+
+
+# --- what cannot be right ---
+def holes(mask: torch.Tensor) -> torch.Tensor:
+    changed = mask.clone()
+    changed[0, 9] = 0
+    return changed
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda mask: mask.flip(1), "padding_side='left'"),
+        (holes, "inside a prompt"),
+        (lambda mask: mask * 2, "other values"),
+        (lambda mask: mask[:, None, None, :].bool(), "another shape"),
+        (lambda mask: mask * torch.tensor([[1], [0]]), "a prompt is empty"),
+    ],
+)
+def test_masks_that_say_something_else_run_without_the_mesh(change: Any, reason: str) -> None:
+    mesh = MeshStandIn()
+    tokens, mask = padded(prompt(3 * CHUNK), prompt(2 * CHUNK, 2))
+    engine = engine_of(mesh)
+    options = {"attention_mask": change(mask), "max_new_tokens": 1, "do_sample": False, "pad_token_id": 0}
+    try:
+        expected = llama().generate(tokens, **options)
+    except Exception as error:  # noqa: BLE001 - whatever transformers says to such a mask is what the caller gets
+        with pytest.raises(type(error)):
+            engine.generate(tokens, **options)
+    else:
+        assert torch.equal(engine.generate(tokens, **options).sequences, expected)
+    assert [reason in counted for counted in engine.bypasses] == [True]
+    assert sum(engine.bypasses.values()) == 1
+    assert not mesh.chunks
+
+
+def test_a_model_without_position_ids_shares_only_what_is_not_padded() -> None:
+    auto: Any = AutoModelForCausalLM
+    sizes = {"hidden_size": 32, "n_layer": 2, "n_head": 2, "vocab_size": 512}
+    model = auto.from_config(AutoConfig.for_model("bloom", **sizes, pad_token_id=0)).eval()
+    mesh = MeshStandIn()
+    assert "position_ids" in str(ask(mesh, prompt(40), prompt(20), model=model).bypass_reason)
+    assert ask(mesh, prompt(40), prompt(40, 2), model=model).bypass_reason is None
+
+
+def test_a_batch_survives_a_mesh_that_fails() -> None:
+    mesh = MeshStandIn()
+    prompts = [prompt(4 * CHUNK + 2, 1), prompt(3 * CHUNK + 2, 2)]
+    ask(mesh, *prompts)
+    mesh.fail_at = 2
+    broken = ask(mesh, *prompts)
+    assert "went away" in str(broken.mesh_error)
+    assert broken.tokens_reused_by_row == (CHUNK, 0), "of the second row only the padding is there"
+    mesh.error = AgentUnavailableError("gone")
+    assert "gone" in str(ask(mesh, *prompts).mesh_error)
+
+
+def test_leases_that_ran_out_while_a_batch_was_loaded_cost_all_that_was_copied() -> None:
+    mesh = MeshStandIn()
+    shared = prompt(4 * CHUNK)
+    batch = [torch.cat([shared, prompt(4, seed)], dim=1) for seed in (2, 3, 4)]
+    ask(mesh, *batch)
+    mesh.ran_out = True
+    result = ask(mesh, *batch)  # what was copied is computed again, once for all three
+    assert "ran out" in str(result.mesh_error)
+    assert result.tokens_reused == 0
+
+
+def test_reasons_are_counted_up_to_a_bound() -> None:
+    engine = engine_of(MeshStandIn(), make_llama(num_hidden_layers=1))
+    for value in range(2, 80):
+        engine.generate(prompt(3), max_new_tokens=1, prefill_chunk_size=value)
+    assert len(engine.bypasses) <= 65
+    assert sum(engine.bypasses.values()) == 78
+
+
+def test_a_new_prompt_that_costs_the_others_their_reuse_is_named() -> None:
+    mesh = MeshStandIn()
+    known = prompt(2 * CHUNK)
+    assert ask(mesh, known, prompt(2 * CHUNK, seed=2)).bypass_reason is None, "all are new"
+    new = [prompt(6 * CHUNK, seed=seed) for seed in (3, 4, 5)]
+    result = ask(mesh, known, *new)
+    assert result.tokens_reused == 0
+    assert "a prompt of the batch is new" in str(result.bypass_reason)

@@ -1,0 +1,116 @@
+"""Vision-language models: what their encoder puts out is shared, and never that of another image."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoConfig, AutoModelForImageTextToText
+
+from kvmesh.engines.transformers import MeshModel
+from tests.mesh.engines.support import SMALL
+from tests.support.agents import LocalAgents
+
+pytestmark = pytest.mark.model
+
+IMAGE = 60
+"""The token in whose place the output goes."""
+TEXT = SMALL | {"max_position_embeddings": 512}
+VISION = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2, "patch_size": 8, "image_size": 32}
+KINDS: dict[str, dict[str, Any]] = {
+    "idefics3": {
+        "text_config": {"model_type": "llama", **TEXT},
+        "vision_config": VISION | {"num_hidden_layers": 2},
+        "scale_factor": 2,
+    },
+    "qwen3_vl": {
+        "text_config": TEXT | {"rope_parameters": {"rope_type": "default", "mrope_section": [4, 2, 2]}},
+        "vision_config": {
+            "hidden_size": 32, "intermediate_size": 64, "num_heads": 2, "depth": 2, "patch_size": 8,
+            "out_hidden_size": 32, "deepstack_visual_indexes": [0, 1], "num_position_embeddings": 16,
+            "temporal_patch_size": 1,
+        },
+        "vision_start_token_id": 61,
+    },
+}  # fmt: skip
+
+
+@cache
+def model_of(kind: str) -> Any:
+    torch.manual_seed(0)
+    config = AutoConfig.for_model(kind, image_token_id=IMAGE, pad_token_id=0, **KINDS[kind])
+    auto: Any = AutoModelForImageTextToText
+    return auto.from_config(config).eval()
+
+
+def question(kind: str, seed: int, asked: int = 5) -> dict[str, torch.Tensor]:
+    """A prompt with a random image."""
+    generator = torch.Generator().manual_seed(seed)
+    pixels = torch.rand((16, 3 * 8 * 8) if kind == "qwen3_vl" else (1, 1, 3, 32, 32), generator=generator)
+    more = {"image_grid_thw": torch.tensor([[1, 4, 4]])} if kind == "qwen3_vl" else {}
+    tokens = [4, 61, IMAGE, IMAGE, IMAGE, IMAGE, 6, asked]
+    if kind == "qwen3_vl":
+        more["mm_token_type_ids"] = torch.tensor([[int(token == IMAGE) for token in tokens]])
+    return {"input_ids": torch.tensor([tokens]), "pixel_values": pixels, **more}
+
+
+@pytest.fixture(params=KINDS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def engine(kind: str, agents: LocalAgents) -> Iterator[MeshModel]:
+    agents.start("a")
+    with MeshModel(model_of(kind), agents.mesh("a")) as engine:
+        yield engine
+
+
+def ask(engine: MeshModel, inputs: dict[str, Any], **more: Any) -> tuple[int, list[int]]:
+    """How many outputs came from the mesh, and the answer."""
+    found = engine.generate(**inputs, max_new_tokens=6, do_sample=False, eos_token_id=None, **more)
+    return found.encoder_outputs_reused, found.answers[0].tolist()
+
+
+def test_an_image_is_encoded_once(kind: str, engine: MeshModel) -> None:
+    plain = [ask(engine, question(kind, seed), use_mesh=False)[1] for seed in (1, 2)]
+    assert [ask(engine, question(kind, seed)) for seed in (1, 2, 1)] == [(0, plain[0]), (0, plain[1]), (1, plain[0])]
+    assert ask(engine, question(kind, 1, asked=9))[0] == 1
+    beams = [ask(engine, question(kind, 1), num_beams=2, use_mesh=used) for used in (False, True)]
+    assert beams == [(0, beams[0][1]), (1, beams[0][1])]
+
+
+@pytest.mark.parametrize("more", [{"num_beams": 2}, {"num_return_sequences": 2, "do_sample": True}], ids=str)
+def test_what_several_answers_leave_is_right(kind: str, engine: MeshModel, more: dict[str, Any]) -> None:
+    plain = ask(engine, question(kind, 1), use_mesh=False)[1]
+    engine.generate(**question(kind, 1), max_new_tokens=2, eos_token_id=None, **more)
+    assert ask(engine, question(kind, 1)) == (1, plain)
+
+
+def test_a_text_after_an_image_has_its_own_positions(kind: str, engine: MeshModel) -> None:
+    """Some models keep by how much the image has moved the positions."""
+    text: dict[str, Any] = {"input_ids": torch.arange(300).view(1, -1) % 40 + 3, "max_new_tokens": 1}
+    wanted: dict[str, Any] = {"return_dict_in_generate": True, "output_logits": True}
+    plain = engine.generate(**text, **wanted, use_mesh=False)
+    engine.generate(**text)
+    ask(engine, question(kind, 1))
+    found = engine.generate(**text, **wanted)
+    assert found.tokens_reused == 256
+    torch.testing.assert_close(found.output.logits, plain.output.logits, rtol=0, atol=1e-4)
+
+
+def test_other_weights_have_other_outputs(kind: str, engine: MeshModel) -> None:
+    assert [ask(engine, question(kind, 3))[0] for _ in range(2)] == [0, 1]
+    weight = next(iter(engine.model.parameters()))
+    with torch.no_grad():
+        weight.view(-1)[0] += 1
+        assert ask(engine, question(kind, 3))[0] == 0
+        weight.view(-1)[0] -= 1
+
+
+def test_without_an_agent_the_encoder_runs(kind: str, agents: LocalAgents) -> None:
+    with MeshModel(model_of(kind), "/nobody.sock") as engine:
+        assert ask(engine, question(kind, 1)) == ask(engine, question(kind, 1), use_mesh=False)

@@ -1,0 +1,71 @@
+"""A release of transformers is judged by what it has, and refused by its name."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from kvmesh.engines.transformers import compat
+
+pytestmark = pytest.mark.model
+
+
+def test_a_cache_is_passed_by_the_name_that_a_function_has_for_it() -> None:
+    def new(cache: Any = None) -> None: ...
+
+    def old(past_key_values: Any = None) -> None: ...
+
+    def neither(**_: Any) -> None: ...
+
+    assert [compat.cache_argument(function) for function in (new, old, neither)] == ["cache", "past_key_values", None]
+
+
+class Renamed:
+    def prepare_inputs_for_generation(self, memory: Any = None) -> None: ...
+
+
+class Copying(compat.DynamicLayer):  # type: ignore[misc]
+    def update(self, keys: torch.Tensor, values: torch.Tensor, *_: Any, **__: Any) -> Any:
+        self.keys, self.values = keys, values
+        return keys, values
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [
+        ("GenerationMixin", Renamed, "by a name that kvmesh does not know"),
+        ("DynamicCache", type("DynamicCache", (), {}), "not made from a model's configuration"),
+        ("DynamicLayer", type("DynamicLayer", (), {}), "no attribute 'lazy_initialization'"),
+        ("DynamicLayer", Copying, "in the order of the tokens"),
+    ],
+)
+def test_a_release_that_lacks_something_is_refused_by_its_number_and_what_is_missing(
+    name: str, value: Any, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compat, name, value)
+    monkeypatch.setattr(compat, "RELEASE", "5.99.0")
+    with pytest.raises(ImportError, match=rf"transformers 5\.99\.0: .*{re.escape(reason)}.* Tested are") as caught:
+        compat._generate_cache()
+    assert caught.value.name == "transformers"
+
+
+def test_a_name_that_is_gone_is_refused_in_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    import transformers.cache_utils
+
+    monkeypatch.delattr(transformers.cache_utils, "DynamicLayer")
+    monkeypatch.delitem(sys.modules, compat.__name__)
+    with pytest.raises(ImportError, match=r"cannot work with transformers .*'DynamicLayer'"):
+        __import__(compat.__name__)
+
+
+def test_the_releases_that_are_named_are_those_that_are_tested() -> None:
+    root = Path(__file__).parents[4]
+    oldest, newest = compat.TESTED.split(" to ")
+    assert f"transformers=={oldest}." in (root / "constraints.txt").read_text()
+    assert f"TRANSFORMERS_NEWEST := transformers=={newest}." in (root / "Makefile").read_text()
+    assert f'"transformers>={oldest},' in (root / "pyproject.toml").read_text()

@@ -1,0 +1,39 @@
+"""Engines of world.py that share a shelf, and their prompts."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from kvmesh.engines.vllm import scheduler as planning
+from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm.world import Engine
+
+Start = Callable[..., Engine]
+
+
+@pytest.fixture
+def shelf(rng: random.Random) -> Shelf:
+    return Shelf(rng)
+
+
+@pytest.fixture
+def start(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    """Starts engines that share the shelf, and are patient with a slow machine."""
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    engines: list[Engine] = []
+
+    def new(**how: Any) -> Engine:
+        engines.append(Engine(shelf, name="abcdefgh"[len(engines)], **how))
+        return engines[-1]
+
+    yield new
+    for engine in engines:
+        engine.close()
+
+
+def text(tokens: int, seed: int = 1) -> list[int]:
+    return random.Random(seed).choices(range(1000), k=tokens)

@@ -1,0 +1,345 @@
+"""The connector's hooks, called as vLLM calls them, with a real agent: the interface is a stand-in where vLLM is not
+installed. ``make test-vllm`` runs the same connector in real servers."""
+
+from __future__ import annotations
+
+import importlib
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from enum import Enum
+from pathlib import Path
+from types import ModuleType
+from types import SimpleNamespace as Fields
+from typing import Any
+
+import pytest
+import torch
+
+import kvmesh.engines.vllm
+from kvmesh.transport.errors import KVMeshError
+from tests.mesh.engines.test_link import no_answers
+from tests.mesh.engines.vllm.test_identity import attention, cache_config_of, config_of
+from tests.support.agents import LocalAgents
+from tests.support.waiting import wait_until
+
+BLOCK, BLOCKS = 16, 24
+CONNECTOR = "kvmesh.engines.vllm.connector"
+
+
+class _Base:
+    """As much of ``KVConnectorBase_V1`` as ours relies on."""
+
+    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        self._connector_metadata: Any = None
+        self._vllm_config = vllm_config
+        self._kv_transfer_config = vllm_config.kv_transfer_config
+        self._kv_cache_config = kv_cache_config
+        self._kv_cache_manager: Any = None
+
+    def bind_connector_metadata(self, metadata: Any) -> None:
+        self._connector_metadata = metadata
+
+
+class _Stats:
+    def __init__(self, data: dict[str, Any] | None = None) -> None:
+        self.data = data or {}
+
+
+@pytest.fixture
+def connector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """The connector's module, on stand-ins for what it imports."""
+    v1 = "vllm.distributed.kv_transfer.kv_connector.v1"
+    empty = ("KVConnectorMetadata", "KVConnectorWorkerMetadata", "SupportsHMA")
+    role = Enum("KVConnectorRole", ["SCHEDULER", "WORKER"])
+    contents: dict[str, dict[str, Any]] = {
+        "vllm": {"__version__": "0.99.0"},
+        "vllm.distributed.kv_transfer.kv_connector.factory": {
+            "KVConnectorFactory": Fields(register_connector=lambda *_: None)
+        },
+        f"{v1}.base": {
+            "KVConnectorBase_V1": _Base, "KVConnectorRole": role, **{name: type(name, (), {}) for name in empty}
+        },
+        f"{v1}.metrics": {"KVConnectorStats": _Stats, "KVConnectorPromMetrics": object},
+        "vllm.v1.metrics.cache_hit_source": {"CacheHitSource": Enum("CacheHitSource", ["HOST", "P2P"])},
+    }  # fmt: skip
+    for name in contents:
+        parts = name.split(".")
+        for length in range(1, len(parts) + 1):
+            path = ".".join(parts[:length])
+            if path not in sys.modules or length == len(parts):
+                module = ModuleType(path)
+                module.__path__ = []
+                monkeypatch.setitem(sys.modules, path, module)
+                if length > 1:
+                    monkeypatch.setattr(
+                        sys.modules[".".join(parts[: length - 1])], parts[length - 1], module, raising=False
+                    )
+        for field, value in contents[name].items():
+            monkeypatch.setattr(sys.modules[name], field, value, raising=False)
+    before = set(sys.modules)
+    yield importlib.import_module(CONNECTOR)
+    for name in set(sys.modules) - before:
+        del sys.modules[name]
+
+
+class _BlockPool:
+    """vLLM's, as far as it counts."""
+
+    def __init__(self) -> None:
+        self.blocks = [Fields(ref_cnt=0, block_id=number) for number in range(BLOCKS)]
+        self.watchers: dict[int, Callable[[Any], None]] = {}
+
+    def touch(self, blocks: list[Any]) -> None:
+        for block in blocks:
+            block.ref_cnt += 1
+
+    def unpin_blocks(self, blocks: list[Any], on_reuse: Callable[[Any], None]) -> None:
+        for block in blocks:
+            block.ref_cnt -= 1
+            self.watchers[block.block_id] = on_reuse
+
+
+class Engine:
+    """A scheduler and a worker with a connector each, and what vLLM does between them."""
+
+    def __init__(self, module: Any, folder: Path, socket: Path) -> None:
+        config = config_of(folder)
+        extra = {"socket": str(socket), "revision": "r", "chunk_tokens": 32}
+        config.kv_transfer_config = Fields(
+            kv_connector_extra_config=extra, is_kv_consumer=True, is_kv_producer=True, kv_load_failure_policy="fail"
+        )
+        backend = Fields(get_name=lambda: "CPU_ATTN", __module__="vllm.v1.attention")
+        layer = Fields(get_attn_backend=lambda: backend, isa="vec")
+        config.compilation_config = Fields(static_forward_context={"0": layer, "1": layer})
+        cache_config = cache_config_of(attention(), num_blocks=BLOCKS)
+        role = sys.modules["vllm.distributed.kv_transfer.kv_connector.v1.base"].KVConnectorRole
+        self.config, self.pool, self.blocks = config, _BlockPool(), dict[str, list[int]]()
+        self.cache = {name: torch.rand(BLOCKS, 4, BLOCK, 16) for name in "01"}
+        self.scheduler = module.MeshConnector(config, role.SCHEDULER, cache_config)
+        self.scheduler._kv_cache_manager = Fields(block_pool=self.pool, get_block_ids=lambda name: (self.blocks[name],))
+        self.worker = module.MeshConnector(config, role.WORKER, cache_config)
+        self.worker.register_kv_caches(self.cache)
+
+    def step(self, scheduled: dict[str, int]) -> set[str]:
+        """One step; the requests whose loads have ended."""
+        plan = self.scheduler.build_connector_meta(Fields(num_scheduled_tokens=scheduled))
+        plan = pickle.loads(pickle.dumps(plan))
+        self.worker.handle_preemptions(plan)
+        self.worker.bind_connector_metadata(plan)  # transfers begin here, before the forward pass
+        _, loaded = self.worker.get_finished(set())
+        assert not self.worker.get_block_ids_with_load_errors()
+        meta = pickle.loads(pickle.dumps(self.worker.build_connector_worker_meta()))
+        self.scheduler.update_connector_output(Fields(kv_connector_worker_meta=meta, finished_recving=loaded))
+        return loaded or set()
+
+    def offered(self, request: Any) -> int:
+        """What the connector offers, once it knows."""
+        answers: list[Any] = []
+
+        def answered() -> bool:
+            answers.append(self.scheduler.get_num_new_matched_tokens(request, 0))
+            return answers[-1][0] is not None
+
+        wait_until(answered, 10, "the scheduler's side has an answer")
+        tokens, in_background = answers[-1]
+        assert in_background == (tokens > 0)
+        return int(tokens)
+
+    def close(self) -> None:
+        self.scheduler.shutdown()
+        self.worker.shutdown()
+
+
+@pytest.fixture
+def start(connector: Any, tmp_path: Path, agents: LocalAgents) -> Iterator[Callable[[], Engine]]:
+    """Starts engines at one agent."""
+    agents.start("a")
+    engines: list[Engine] = []
+
+    def new() -> Engine:
+        engines.append(Engine(connector, tmp_path, agents.directory / "a.sock"))
+        return engines[-1]
+
+    yield new
+    for engine in engines:
+        engine.close()
+
+
+def request_of(name: str) -> Any:
+    tokens = list(range(100))
+    return Fields(
+        request_id=name, all_token_ids=tokens, num_tokens=100, num_computed_tokens=0, num_in_flight_tokens=0,
+        num_preemptions=0, resumable=False, prompt_embeds=None, cache_salt=None, lora_request=None, mm_features=None,
+    )  # fmt: skip
+
+
+def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable[[], Engine]) -> None:
+    a, b = start(), start()
+    assert a.config.kv_transfer_config.kv_load_failure_policy == "recompute"
+    first = request_of("first")
+    a.scheduler.on_new_request(first)
+    assert a.scheduler.get_num_new_matched_tokens(first, 0) == (None, False), "the workers have said nothing yet"
+    assert a.scheduler.has_pending_push_work(), "so the engine takes a step"
+    a.step({})
+    b.step({})
+    assert not a.scheduler.has_pending_push_work()
+    assert a.offered(first) == 0
+    a.blocks["first"] = [3, 1, 4, 5, 9, 2, 6]
+    a.step({"first": 100})
+    first.num_computed_tokens = 100
+    assert a.scheduler.request_finished_all_groups(first, ([3, 1, 4, 5, 9, 2, 6],)) == (False, None)
+    assert a.scheduler.has_pending_push_work()
+    wait_until(lambda: a.step({}) or not a.scheduler.has_pending_push_work(), 10, "it is saved")
+    assert not any(block.ref_cnt for block in a.pool.blocks)
+
+    second = request_of("second")
+    b.scheduler.on_new_request(second)
+    assert b.offered(second) == 96
+    b.blocks["second"] = [8, 7, 6, 5, 4, 3]
+    b.scheduler.update_state_after_alloc(second, Fields(get_block_ids=lambda: (b.blocks["second"],)), 96)
+    sources = b.scheduler.get_external_cache_hit_sources(second, 96)
+    assert {source.name: tokens for source, tokens in sources.items()} == {"HOST": 96}
+    wait_until(lambda: b.step({}) == {"second"}, 10, "it is loaded")
+    for name, layer in a.cache.items():
+        assert torch.equal(b.cache[name][[8, 7, 6, 5, 4, 3]], layer[[3, 1, 4, 5, 9, 2]])
+    counts = b.scheduler.get_kv_connector_stats().data
+    assert (counts["loads"], counts["loaded_blocks"]) == (1, 6)
+    assert b.worker.get_kv_connector_stats() is None
+    b.scheduler.request_finished_all_groups(second, ([],))
+
+
+def test_no_error_of_ours_reaches_vllm(start: Callable[[], Engine], caplog: pytest.LogCaptureFixture) -> None:
+    engine = start()
+    engine.step({})
+    planner, mover = engine.scheduler._connector_scheduler, engine.worker._connector_worker
+    engine.scheduler._connector_scheduler = engine.worker._connector_worker = (
+        Fields()
+    )  # whatever is asked of these is an AttributeError
+    try:
+        _call_hooks(engine, caplog)
+    finally:
+        engine.scheduler._connector_scheduler, engine.worker._connector_worker = planner, mover
+
+
+def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    request = request_of("r")
+    hooks = {
+        "on_new_request": ((request,), None),
+        "get_num_new_matched_tokens": ((request, 0), (0, False)),
+        "update_state_after_alloc": ((request, Fields(get_block_ids=lambda: ([],)), 5), None),
+        "update_connector_output": ((Fields(kv_connector_worker_meta=None, finished_recving=None),), None),
+        "request_finished_all_groups": ((request, ([],)), (False, None)),
+        "has_pending_push_work": ((), False),
+        "reset_cache": ((), False),
+    }
+    for name, (arguments, answer) in hooks.items():
+        assert getattr(engine.scheduler, name)(*arguments) == answer, name
+    assert engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})).plan.tokens == 0
+    engine.worker.bind_connector_metadata(engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})))
+    assert engine.worker.get_finished(set()) == (None, None)
+    assert engine.worker.get_block_ids_with_load_errors() == set()
+    assert engine.worker.build_connector_worker_meta() is None
+    assert caplog.text.count("failed by an error of kvmesh; vLLM goes on without it") == len(hooks) + 6
+
+
+def test_a_cache_that_is_refused_leaves_the_engine_alone(
+    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvmesh.engines.vllm.identity.unsupported_reason", lambda *_: "its blocks are odd")
+    _is_left_alone(start())
+    assert "kvmesh does not share this engine's cache: its blocks are odd" in caplog.text
+
+
+def test_a_worker_that_gets_no_threads_leaves_the_engine_alone(
+    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: Any) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr("kvmesh.engines.vllm.worker._threads", fail)
+    engine = start()
+    engine.step({})
+    assert "can't start new thread" in caplog.text
+    _is_left_alone(engine)
+
+
+def _is_left_alone(engine: Engine) -> None:
+    request = request_of("r")
+    engine.scheduler.on_new_request(request)
+    assert engine.scheduler.get_num_new_matched_tokens(request, 0) == (0, False)
+    assert engine.step({"r": 100}) == set()
+    assert engine.scheduler.request_finished_all_groups(request, ([],)) == (False, None)
+    assert engine.scheduler.reset_cache()
+    assert not engine.scheduler.has_pending_push_work()
+
+
+def test_a_release_that_lacks_something_is_refused_by_its_name(
+    start: Callable[[], Engine], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, other = start(), start()
+    with monkeypatch.context() as changed:
+        changed.delattr(_BlockPool, "unpin_blocks")
+        engine.step({})
+    assert "kvmesh does not know vLLM 0.99.0 (AttributeError: '_BlockPool' object has no attribute" in caplog.text
+    _is_left_alone(engine)
+
+    other.step({})
+    request = request_of("r")
+    del request.num_in_flight_tokens
+    other.scheduler.on_new_request(request)
+    assert "0.99.0 (AttributeError: a request has no num_in_flight_tokens)" in caplog.text
+    _is_left_alone(other)
+
+
+def test_a_release_without_a_class_that_is_needed_is_refused_by_its_name(
+    connector: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    del sys.modules[CONNECTOR]
+    monkeypatch.delattr(sys.modules["vllm.v1.metrics.cache_hit_source"], "CacheHitSource")
+    with pytest.raises(ImportError, match=r"kvmesh does not know vLLM 0\.99\.0: cannot import name 'CacheHitSource'"):
+        kvmesh.engines.vllm.MeshConnector  # noqa: B018
+
+
+def test_workers_that_say_nothing_are_not_waited_for_for_ever(start: Callable[[], Engine]) -> None:
+    engine = start()
+    request = request_of("r")
+    engine.scheduler.on_new_request(request)
+    while engine.scheduler.has_pending_push_work():
+        engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={}))
+    assert engine.scheduler.get_num_new_matched_tokens(request, 0) == (0, False)
+
+
+def test_an_engine_that_ends_while_its_threads_connect_leaves_nothing_open(
+    start: Callable[[], Engine], agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvmesh.engines.link.ENGINE_CONNECT_TIMEOUT_S", 10.0)
+    with no_answers(agents):
+        engine = start()
+        engine.step({})
+        for side in (engine.scheduler, engine.worker):
+            wait_until(side._link._lock.locked, 5, "a thread connects")
+        engine.close()
+    ours = lambda: [thread for thread in threading.enumerate() if thread.name.startswith("kvmesh")]  # noqa: E731
+    wait_until(lambda: not ours(), 10, "its threads have ended")
+    agents.wait_for(lambda: not agents.entered["a"].listener.clients)
+
+
+def test_an_engine_that_was_reset_before_its_first_step_shares_with_itself_alone(start: Callable[[], Engine]) -> None:
+    """Other weights may have been written right after the start."""
+    engines = start(), start()
+    engines[0].scheduler.reset_cache()
+    for engine in engines:
+        engine.step({})
+    names = [next(iter(engine.scheduler._spaces.of(None, None)().values())).revision for engine in engines]
+    assert names[0] != names[1] == "r-" + names[1][2:]
+
+
+def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) -> None:
+    engine = start()
+    engine.worker.unregister_kv_caches()
+    with pytest.raises(KVMeshError, match="sleeps"):
+        engine.worker._connector_worker._caches[0].read([[0]], torch.zeros(4, 2, 1, 1024, dtype=torch.uint8))
+    engine.worker.restore_kv_caches()
+    engine.worker._connector_worker._caches[0].read([[0]], torch.zeros(4, 2, 1, 1024, dtype=torch.uint8))

@@ -1,0 +1,391 @@
+"""vLLM's copies on a GPU that is as late as it may be (`tests.support.late_gpu`). The worker, its caches and its
+planner are the real ones.
+
+Each wait is also taken out once: the tests must then fail, or they show nothing.
+"""
+
+from __future__ import annotations
+
+import gc
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from kvmesh.client import cuda, registration
+from kvmesh.engines.link import AgentLink
+from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
+from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.keys.namespace import Namespace, TensorSpec
+from tests.mesh.engines.vllm import world
+from tests.mesh.engines.vllm.shelf import Shelf
+from tests.support import late_gpu as gpu
+from tests.support.agents import LocalAgents
+from tests.support.cuda_runtime import FAULTS
+
+LAYERS, BLOCKS, HEADS, TOKENS, SIZE = 4, 16, 2, 4, 8
+
+
+@pytest.fixture(autouse=True)
+def late_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    runtime = gpu.install(monkeypatch)
+    yield
+    if runtime.registered:  # a thread unregisters a dropped arena; with hundreds of steps the fake takes seconds
+        gc.collect()
+        for thread in list(registration._threads):
+            thread.join(60)
+
+
+# --- one worker ------------------------------------------------------------------------------------------------------
+class Worker:
+    """A worker, and the cache that its model writes to."""
+
+    def __init__(self, shelf: Shelf) -> None:
+        self.layers = list(gpu.GpuTensor(torch.zeros(LAYERS, BLOCKS, HEADS, TOKENS, SIZE, dtype=torch.uint8)))
+        cache = PagedCache(self.layers, BLOCKS, chunk_blocks=2)
+        pages = TensorSpec("uint8", (HEADS, LAYERS, 2, cache.head_bytes))
+        self.space = Namespace(
+            model="m", revision="r", dtype="uint8", layers=LAYERS, kv_heads=HEADS, head_dim=4, layout="x",
+            chunk_tokens=8, tensors={"pages": pages},
+        )  # fmt: skip
+        self.worker = MeshConnectorWorker(AgentLink(lambda: shelf), {0: cache}, 0)
+        self.slice = HeadSlice(self.space, self.space.chain(range(8)), None, (0, HEADS))
+
+    def write(self, blocks: list[int], value: int, layers: slice = slice(None)) -> None:
+        """vLLM's thread launches kernels that write to these blocks. Nobody waits for them."""
+        for layer in self.layers[layers]:
+            for block in blocks:
+                layer[block].fill_(value)
+
+    def step(self, **jobs: Any) -> None:
+        self.worker.note_model_work()
+        self.worker.start_kv_transfers(StepPlan(1, 1, **jobs))
+
+    def save(self, blocks: list[int]) -> None:
+        self.step(saves=[SaveJob(1, 0, {0: self.slice}, [blocks], 1.0, None)])
+        wait_until(lambda: (report := self.worker.take_report()) and report.completed_saves)
+
+    def load(self, blocks: list[int]) -> None:
+        part = LoadPart(1, [blocks], False, {0: (self.slice,)})
+        self.step(loads=[LoadJob("r", {0: part}, True, 2, 5.0)])
+        wait_until(lambda: self.worker.take_finished_loads()[0])
+
+    def values(self, blocks: list[int]) -> set[int]:
+        """What the next step's attention reads."""
+        gpu.default.synchronize()
+        return {int(one) for layer in self.layers for one in layer.held[blocks].unique()}
+
+
+def wait_until(done: Callable[[], Any]) -> None:
+    end = time.monotonic() + 10
+    while not done():
+        if time.monotonic() > end:
+            raise TimeoutError  # an AssertionError would look like wrong bytes
+        time.sleep(0.001)
+
+
+class Arena(Shelf):
+    """A chunk's memory is used for something else as soon as its lease is returned."""
+
+    def get(self, *_: Any, **__: Any) -> Any:
+        return self
+
+    def __enter__(self) -> Arena:
+        [chunk] = self.chunks.values()
+        self.place = chunk.clone()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.place.fill_(99)
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        yield self.place[:]
+
+    fetched = bytes_moved = 0
+    reason = missing = ""
+
+
+def saved(shelf: Shelf) -> set[int]:
+    return {int(one) for chunk in shelf.chunks.values() for one in chunk.unique()}
+
+
+def save_and_load(shelf: Shelf) -> None:
+    one, other = Worker(shelf), Worker(shelf)
+    one.write([3, 5], 7)
+    one.save([3, 5])
+    assert saved(shelf) == {7}
+    other.load([8, 9])
+    assert other.values([8, 9]) == {7}
+
+
+def save_while_a_drafter_still_writes(shelf: Shelf) -> None:
+    """vLLM copies a step's output before the drafter runs."""
+    one = Worker(shelf)
+    one.write([3, 5], 7, slice(0, 3))
+    output = gpu.default.record_event()
+    one.write([3, 5], 7, slice(3, 4))
+    output.synchronize()
+    one.save([3, 5])
+    assert saved(shelf) == {7}
+
+
+def load_into_blocks_that_older_work_still_writes(shelf: Shelf) -> None:
+    one, other = Worker(shelf), Worker(shelf)
+    one.write([3, 5], 7)
+    gpu.default.synchronize()
+    one.save([3, 5])
+    other.write([8, 9], 0)
+    other.load([8, 9])
+    assert other.values([8, 9]) == {7}
+
+
+CASES = [save_and_load, save_while_a_drafter_still_writes, load_into_blocks_that_older_work_still_writes]
+
+
+@pytest.mark.parametrize("shelf", [Shelf, Arena])
+@pytest.mark.parametrize("case", CASES)
+def test_copies_wait_for_the_model_and_the_model_for_copies(case: Callable[[Shelf], None], shelf: type[Shelf]) -> None:
+    case(shelf())
+    assert gpu.runtime.threads_on_gpu_0 == {"MainThread"}, "vLLM chooses the device of its own thread"
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_without_the_wait_for_the_model_these_fail(
+    case: Callable[[Shelf], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
+    with pytest.raises(AssertionError, match=r"== \{7\}"):
+        case(Shelf())
+
+
+def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Way._wait", lambda *_: None)
+    with pytest.raises(AssertionError, match=r"== \{7\}"):
+        save_and_load(Arena())
+
+
+# --- its bytes -------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("order", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC"])
+@pytest.mark.parametrize(("heads", "size"), [(4, 16), (1, 6)], ids=["words", "bytes of one head"])
+def test_a_gpu_gives_the_bytes_that_a_processor_gives(order: str, heads: int, size: int) -> None:
+    """In all orders that vLLM's backends give a cache: layers, blocks, heads, tokens, content."""
+    sizes = {"L": 5, "B": 12, "H": heads, "N": 8, "C": size}
+    memory = torch.randint(0, 255, [sizes[one] for one in order], dtype=torch.uint8)
+    whole = memory.permute([order.index(one) for one in "LBHNC"])
+    on_cpu, on_gpu = PagedCache(list(whole), 6), PagedCache(list(gpu.GpuTensor(whole)), 6, chunk_blocks=3)
+    expected, chunk = (torch.zeros(heads, 5, 3, on_cpu.head_bytes, dtype=torch.uint8) for _ in range(2))
+    on_cpu.read([[5, 0, 4]], expected)
+    gpu.counts.clear()
+    on_gpu.read([[5, 0, 4]], chunk)
+    assert torch.equal(chunk, expected)
+    assert gpu.counts == {"kernels": 1, "copies over the bus": 2}, "one gather for all layers"
+    again = whole.clone()
+    on_cpu.write(expected[-1:], (heads - 1, heads), 1, [[1, 2]])
+    expected_cache = whole.clone()
+    whole.copy_(again)
+    on_gpu.write(expected[-1:], (heads - 1, heads), 1, [[1, 2]])
+    assert torch.equal(whole, expected_cache)
+
+
+def test_evenly_spaced_layers_in_storages_of_their_own_take_one_kernel() -> None:
+    """As vLLM's extensible cache has them. What lies between the layers is not touched."""
+    memory = torch.randint(0, 255, (5, 2, 12, 2, 4, 8), dtype=torch.uint8)
+    layers = [torch.from_numpy(one[0].numpy()) for one in memory]
+    assert layers[0].untyped_storage().nbytes() == layers[0].nbytes
+    chunk, expected = (torch.zeros(2, 5, 2, 32, dtype=torch.uint8) for _ in range(2))
+    PagedCache(layers, 12).read([[1, 11]], expected)
+    cache = PagedCache([gpu.GpuTensor(layer) for layer in layers], 12, chunk_blocks=2)
+    after = memory.clone()
+    after[:, 0, [3, 4]] = after[:, 0, [1, 11]]
+    gpu.counts.clear()
+    cache.read([[1, 11]], chunk)
+    cache.write(chunk, (0, 2), 0, [[3, 4]])
+    assert gpu.counts["kernels"] == 2
+    assert torch.equal(chunk, expected)
+    assert torch.equal(memory, after)
+
+
+def test_layers_that_are_not_evenly_spaced_are_copied_one_by_one() -> None:
+    layers = [torch.randint(0, 255, (12, 2, 4, 8), dtype=torch.uint8) for _ in range(3)]
+    rows = [0, 1, 0]
+    chunk, expected = (torch.zeros(2, 3, 2, 32, dtype=torch.uint8) for _ in range(2))
+    PagedCache(layers, 12, rows).read([[1, 2], [7, 5]], expected)
+    cache = PagedCache([gpu.GpuTensor(layer) for layer in layers], 12, rows, chunk_blocks=2)
+    cache.read([[1, 2], [7, 5]], chunk)
+    assert torch.equal(chunk, expected)
+    cache.write(chunk, (0, 2), 0, [[3, 4], [9, 8]])
+    assert torch.equal(layers[1][[9, 8]], layers[1][[7, 5]])
+    assert torch.equal(layers[2][[3, 4]], layers[2][[1, 2]])
+
+
+def test_a_chunk_of_transformers_crosses_the_bus_in_one_piece() -> None:
+    """In the caller's thread, which has launched what writes the cache."""
+    from transformers.cache_utils import DynamicLayer
+
+    from kvmesh.engines.transformers.cache import _copy_chunk
+
+    layers = [DynamicLayer() for _ in range(3)]
+    for number, layer in enumerate(layers):
+        layer.keys, layer.values = (gpu.GpuTensor(torch.zeros(2, 4, 20, 8)) for _ in range(2))
+        layer.keys[1].fill_(number + 1)
+        layer.values[1].fill_(number + 11)
+    chunk = torch.zeros(3, 2, 4, 16, 8)
+    gpu.counts.clear()
+    _copy_chunk(type("Cache", (), {"layers": layers}), 1, slice(2, 18), chunk)
+    assert gpu.counts["copies over the bus"] == 1
+    assert chunk[:, :, 0, 0, 0].tolist() == [[1, 11], [2, 12], [3, 13]]
+    assert all(len(part.unique()) == 1 for layer in chunk for part in layer)
+
+
+# --- engines that schedule as vLLM does ------------------------------------------------------------------------------
+class LateEngine(world.Engine):
+    """What it computes waits in a stream. A step's output is there when the model's part has run. With a drafter, the
+    last layer is written after that, as in vLLM. Blocks are free when the output is there."""
+
+    def __init__(self, shelf: Shelf, *, drafter: bool, **how: Any) -> None:
+        self.drafter, self.computing, self.stream = drafter, False, gpu.Stream()
+        self.later: list[Callable[[], None]] = []
+        self.wrong: list[str] = []
+        self.output = self.stream.record_event()
+        super().__init__(shelf, ahead=int(drafter), **how)
+
+    def _launch(self, number: int, job: Callable[[], None], *, drafts: bool = True) -> None:
+        if drafts and self.drafter and number % world.LAYERS == world.LAYERS - 1:
+            self.later.append(job)
+        else:
+            self.stream.put(job)
+
+    def _write(self, request: Any, first: int, end: int) -> None:
+        for group in self.pool.kinds:
+            for number, place in enumerate(self._content(request, group, np.arange(first, end))):
+
+                def write(place: Sequence[Any] = place) -> None:
+                    layer, blocks, offsets, values = place
+                    layer[blocks, :, offsets] = values
+
+                self._launch(number, write)
+
+    def check(self, request: Any, end: int, *, states: bool) -> None:
+        for group in self.pool.kinds if end and not states else ():
+            for number, place in enumerate(self._content(request, group, np.arange(end))):
+
+                def check(place: Sequence[Any] = place, name: str = request.request_id) -> None:
+                    layer, blocks, offsets, values = place
+                    if (layer[blocks, :, offsets] != values).any():
+                        self.wrong.append(name)
+
+                self._launch(number, check, drafts=self.computing)
+
+    def _compute(self, *step: Any) -> Callable[[], None]:
+        gpu.use_stream(self.stream)
+        self.computing = True
+        process = super()._compute(*step)
+        self.computing = False
+        self.output = output = self.stream.record_event()
+        for job in self.later:
+            self.stream.put(job)
+        self.later = []
+        time.sleep(0.0005)  # copies begin before the GPU is done
+
+        def end() -> None:
+            output.synchronize()
+            process()
+
+        return end
+
+    def _free(self, request: Any) -> None:
+        self.output.synchronize()
+        super()._free(request)
+
+    def _end(self, request: Any) -> None:
+        self.output.synchronize()
+        super()._end(request)
+
+
+def run_engines(
+    seed: int, *, drafter: bool, asynchronous: bool, connect: Callable[[], Any] | None = None
+) -> tuple[list[str], int]:
+    """Two engines with few blocks, so that requests are preempted. Returns the requests that read a wrong byte, and how
+    many tokens were loaded. `connect` gives each engine a real mesh in place of a shelf."""
+    rng, shelf = random.Random(seed), Shelf()
+    how = {"blocks": 30, "budget": 40, "asynchronous": asynchronous, "drafter": drafter}
+    engines = [LateEngine(connect() if connect else shelf, name=name, **how) for name in "ab"]
+    for engine in engines if connect else ():
+        engine.step()
+        for mover in engine.movers:
+            engine.shelf.start_pinning(*(cache.gpu for cache in mover._caches.values()), wait=True)
+    prompts = [[rng.randrange(50) for _ in range(40)] for _ in range(4)]
+    loaded = 0
+    try:
+        for _ in range(12):
+            engine = rng.choice(engines)
+            asked = [
+                engine.ask([*rng.choice(prompts)[: rng.randrange(9, 40)], rng.randrange(50)], 40) for _ in range(3)
+            ]
+            engine.run()
+            loaded += sum(request.loaded_tokens for request in asked)
+    finally:
+        for engine in engines:
+            engine.stream.synchronize()
+            engine.close()
+    return [name for engine in engines for name in engine.wrong], loaded
+
+
+@pytest.fixture
+def engines_on_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    def on_gpu(layers: Sequence[torch.Tensor], blocks: int, rows: Sequence[int]) -> PagedCache:
+        return PagedCache([gpu.GpuTensor(layer) for layer in layers], blocks, rows, chunk_blocks=2)
+
+    monkeypatch.setattr(world, "PagedCache", on_gpu)
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.parametrize("drafter", [False, True])
+@pytest.mark.usefixtures("engines_on_gpu")
+def test_no_request_reads_a_wrong_byte(drafter: bool, asynchronous: bool, rng: random.Random) -> None:
+    wrong, loaded = run_engines(rng.randrange(1 << 30), drafter=drafter, asynchronous=asynchronous)
+    assert not wrong
+    assert loaded
+
+
+@pytest.mark.usefixtures("engines_on_gpu")
+def test_without_the_wait_for_the_model_a_drafter_reads_wrong_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
+    assert any(run_engines(seed, drafter=True, asynchronous=True)[0] for seed in range(4))
+
+
+@pytest.mark.slow  # a real agent, and 24 requests with preemptions
+@pytest.mark.parametrize("fault", ["", *FAULTS])
+@pytest.mark.usefixtures("engines_on_gpu")
+def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
+    fault: str, agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(cuda, "STEP_BYTES", 768)  # chunks have 1,024 bytes
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
+    gpu.runtime.faults.add(fault)
+    agents.start("a", memory=256 << 10)
+    wrong, loaded = run_engines(1, drafter=True, asynchronous=True, connect=lambda: agents.mesh("a"))
+    assert not wrong
+    assert loaded >= 100
+    assert caplog.text.count("falls back to pageable copies") == bool(fault)
+    assert "failed by an error" not in caplog.text
+    assert fault or gpu.runtime.pinned_copies > 50
+
+
+@pytest.mark.slow  # as above
+@pytest.mark.usefixtures("engines_on_gpu")
+def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(cuda.CopyPath, "_test", lambda *_: "")
+    gpu.runtime.faults.add("pinned uploads flip a byte")
+    agents.start("a", memory=256 << 10)
+    assert run_engines(1, drafter=False, asynchronous=False, connect=lambda: agents.mesh("a"))[0]

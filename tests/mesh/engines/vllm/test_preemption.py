@@ -1,0 +1,115 @@
+"""Requests that lose their blocks and run again: their answers are right, and the mesh has their chunks in the end."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.mesh.engines.vllm import fixtures
+from tests.mesh.engines.vllm.fixtures import Start, text
+from tests.mesh.engines.vllm.pool import PLAIN, WINDOWS, Kind
+from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.support.waiting import wait_until
+
+shelf, start = fixtures.shelf, fixtures.start
+
+CHUNKS = 7
+"""So many a request has saved when it is preempted."""
+
+
+def test_preempted_requests_come_back(start: Start) -> None:
+    """Their blocks are others then, and what was promised before is not."""
+    right = [start(blocks=300).answer(text(30, seed), 40).all_token_ids for seed in range(6)]
+    small = start(blocks=36, shares=False)
+    requests = [small.ask(text(30, seed), 40) for seed in range(6)]
+    small.run()
+    assert sum(request.num_preemptions for request in requests) > 0
+    assert [request.all_token_ids for request in requests] == right
+
+
+def test_a_preempted_request_saves_again_what_was_overwritten(start: Start, shelf: Shelf) -> None:
+    a = start(blocks=36)
+    shelf.takes.clear()
+    requests = [a.ask(text(30, seed), 40) for seed in range(6)]
+    try:
+        while not any(request.num_preemptions for request in requests):
+            a.step()
+        for _ in range(5):
+            a.step()
+    finally:
+        shelf.takes.set()
+    a.run()
+    # Whatever the first attempts came to, most of it is there in the end.
+    assert len(shelf.puts) == len(set(shelf.puts)) > 6 * 4
+
+
+def preempt_when_saved(engine: Engine, shelf: Shelf) -> list[bytes]:
+    """Run a request until the shelf has `CHUNKS` chunks of it, and preempt it. Their keys, of full attention."""
+    request = engine.ask(text(50), answer_tokens=30)
+    engine.wait_lookups()  # an engine that loads nothing would not wait, and save later
+    while request.num_tokens < CHUNKS * CHUNK + 4:
+        engine.step()
+    # No step is taken meanwhile: on a slow machine the request would get more chunks.
+    wait_until(lambda: len(shelf.chunks) == CHUNKS * len(engine.ranks), 10, "all is saved")
+    engine._preempt(request, {})
+    return engine.planner._requests[request.request_id].keys[0, 0][:CHUNKS]
+
+
+@pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
+@pytest.mark.parametrize("shares", [False, True], ids=["computed again", "from the prefix cache"])
+@pytest.mark.parametrize("left", [0, 3, CHUNKS - 1])
+def test_what_the_mesh_has_lost_meanwhile_is_saved_again(
+    start: Start, shelf: Shelf, kinds: tuple[Kind, ...], left: int, *, shares: bool
+) -> None:
+    """Without them, nobody can use the chunks that the request saves next."""
+    a = start(kinds=kinds, blocks=200, shares=shares)
+    keys = preempt_when_saved(a, shelf)
+    for key in keys[left:]:
+        del shelf.chunks[key]
+    a.run()
+    assert shelf.chunks.keys() >= set(keys)
+
+
+@pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
+@pytest.mark.parametrize("left", [0, 2, 3])
+def test_what_is_lost_during_its_load_is_saved_again(
+    start: Start, shelf: Shelf, kinds: tuple[Kind, ...], left: int
+) -> None:
+    """The load brings 3 chunks. With windows they are looked up and loaded once more, and may be gone by then."""
+    a = start(kinds=kinds, blocks=200, shares=False)
+    keys = preempt_when_saved(a, shelf)
+    shelf.troubles = ["short"]
+    while not shelf.gets:
+        a.step()
+    shelf.answers.clear()
+    try:
+        while not a.planner.counts["short_loads"]:
+            a.step()
+        for key in keys[left:]:
+            del shelf.chunks[key]
+    finally:
+        shelf.answers.set()
+    a.run()
+    assert shelf.chunks.keys() >= set(keys)
+
+
+@pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
+def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
+    start: Start, shelf: Shelf, kinds: tuple[Kind, ...]
+) -> None:
+    """It does not ask the mesh after a preemption."""
+    a = start(kinds=kinds, blocks=200, shares=False)
+    a.planner._wants_loads = False
+    keys = preempt_when_saved(a, shelf)
+    del shelf.chunks[keys[2]]
+    a.run()
+    assert shelf.chunks.keys() >= set(keys)
+
+
+@pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
+def test_what_the_mesh_still_has_is_not_saved_again(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+    a = start(kinds=kinds, blocks=200, shares=False)
+    a.planner._clock = lambda: 0.0  # no lookup gets stale, however slow the machine is
+    preempt_when_saved(a, shelf)
+    a.run()
+    assert a.planner.take_counts()["computed_chunks"] == len(shelf.puts) == 79 // CHUNK * len(kinds)

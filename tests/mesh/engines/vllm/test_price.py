@@ -1,0 +1,152 @@
+"""The cost model of an engine with several workers, with real agents: they fetch at once, over one link.
+
+A 70B model at TP 8 has 10 MiB a chunk and worker, and prefills 20,000 tokens/s. Here bytes and bandwidths are scaled
+down alike, and the bandwidth is given to the agent, so nothing depends on time.
+"""
+
+import dataclasses
+import threading
+from collections import Counter
+
+import pytest
+import torch
+
+from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.lookups import LookupClient, PrefixLookup
+from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, WorkerCacheSpec
+from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.engines.vllm.step_timer import StepTimer
+from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.fetch.rates import Rates
+from tests.mesh.engines.vllm.fixtures import shelf, start, text
+
+__all__ = ["shelf", "start"]
+
+TP, CHUNKS, SCALE = 8, 8, 2560
+TOKENS = list(range(256 * CHUNKS))
+CACHES = {(0, rank): WorkerCacheSpec(rank, (rank, TP), (0, 1), 1, 1, 8, 256, 16, "uint8", "x") for rank in range(TP)}
+
+
+class Hosts:
+    """The engine's scheduler is at agent a."""
+
+    def __init__(self, agents, monkeypatch):
+        self.agents, self.gbit_per_s, self.nodes = agents, 10, {}
+        monkeypatch.setattr(Rates, "one_more", lambda *_: self.gbit_per_s * 1e9 / 8 / SCALE)
+        monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
+        agents.start("b")
+        agents.start("c", join=("b",))
+        self.agent = agents.start("a", join=("b", "c"))
+        agents.wait_alive(self.agent, "b", "c")
+
+    def put(self, node, ranks, caches=CACHES, chunks=slice(None)):
+        mesh = self.agents.mesh(node)
+        for cache in [cache for cache in caches.values() if cache.rank in ranks]:
+            space = space_of(cache, "m", "r", "", 256)
+            keys = space.chain(TOKENS)[chunks]
+            mesh.put(space, dict.fromkeys(keys, lambda _: None))
+            runs = self.agent.node.discovery.map.runs
+            self.agents.wait_for(
+                lambda keys=keys, runs=runs: (node, len(keys)) in [(r.node, r.run_chunks) for r in runs(keys)]
+            )
+
+    def offered(self, caches=CACHES, tokens_per_s=20_000):
+        link = AgentLink(connect_to(self.agents.directory / "a.sock"))
+        client = LookupClient(link, caches)
+        client.nodes |= self.nodes
+        spaces = {which: space_of(cache, "m", "r", "", 256) for which, cache in caches.items()}
+        lookup = PrefixLookup(TOKENS, (), lambda: spaces, PrefillRate(tokens_per_s), True, 0, 0.0)
+        client.submit(lookup)
+        assert lookup.done.wait(10)
+        client.close()
+        link.close()
+        return lookup.loadable_chunks
+
+
+@pytest.fixture
+def hosts(agents, monkeypatch):
+    return Hosts(agents, monkeypatch)
+
+
+@pytest.mark.parametrize(("gbit_per_s", "chunks"), [(10, 0), (60, 0), (70, CHUNKS), (400, CHUNKS)])
+def test_the_shards_of_all_workers_are_priced_together(hosts, gbit_per_s, chunks):
+    """All shards of a chunk take 0.8 of its prefill time at 65.5 Gbit/s; one alone would at 8.2."""
+    hosts.gbit_per_s = gbit_per_s
+    hosts.put("b", range(TP))
+    assert hosts.offered() == chunks
+
+
+def test_shards_that_are_here_cost_nothing(hosts):
+    hosts.put("b", range(TP))
+    hosts.put("a", range(1, TP))
+    assert hosts.offered() == CHUNKS
+
+
+def test_the_local_part_of_a_prefix_is_loaded_if_the_rest_is_too_slow(hosts):
+    hosts.put("b", range(TP))
+    hosts.put("a", range(TP), chunks=slice(3))
+    assert hosts.offered() == 3
+
+
+def test_windows_count_with_what_the_end_needs(hosts):
+    full = dataclasses.replace(CACHES[0, 0], shard=(0, 1))
+    caches = {(0, 0): full, (1, 0): dataclasses.replace(full, kind=1, layers=5, reach=255, layout="window")}
+    hosts.put("b", [0], caches)
+    assert hosts.offered(caches) == 0, "13 chunks of one layer in the time of 9.8"
+    hosts.gbit_per_s = 14
+    assert hosts.offered(caches) == CHUNKS
+
+
+@pytest.mark.parametrize(("holder", "chunks"), [("b", CHUNKS), ("a", 0), ("c", 0)])
+def test_an_engine_on_two_hosts_pays_for_what_its_workers_own_agents_lack(hosts, holder, chunks):
+    hosts.nodes = {rank: "a" if rank < 4 else "b" for rank in range(TP)}
+    hosts.put("a", range(4))
+    hosts.put(holder, range(4, TP))
+    assert hosts.offered() == chunks
+
+
+@pytest.mark.parametrize(("gbit_per_s", "saved"), [(10, CHUNKS), (400, 0)])
+def test_a_worker_saves_what_a_peer_has_unless_all_shards_could_be_fetched(hosts, gbit_per_s, saved):
+    hosts.gbit_per_s = gbit_per_s
+    hosts.put("b", [0])
+    cache, space = (
+        PagedCache([torch.zeros(200, 1, 16, 16, dtype=torch.uint8)], 200),
+        space_of(CACHES[0, 0], "m", "r", "", 256),
+    )
+    worker = MeshConnectorWorker(AgentLink(connect_to(hosts.agents.directory / "a.sock")), {0: cache}, 0)
+    slices = dict.fromkeys(range(TP), HeadSlice(space, space.chain(TOKENS), None, (0, 1)))
+    counts = Counter()
+    worker._put(SaveJob(0, 0, slices, [range(1, 129)], 1.0, 20_000), threading.Event(), counts)
+    worker.close()
+    assert counts["saved_chunks"] == saved
+
+
+def test_workers_report_their_agents(start):
+    engine = start(tp=2)
+    engine.answer(text(20))
+    assert engine.lookups.nodes == {0: "shelf", 1: "shelf"}
+
+
+# --- the prefill rate ------------------------------------------------------------------------------------------------
+def test_steps_of_many_decoding_requests_do_not_lower_the_prefill_rate():
+    rate, now = PrefillRate(), 0.0
+    timer = StepTimer(rate)
+    for step in range(1, 200):
+        tokens, seconds = (2144, 2144 / 20_000) if step % 50 == 1 else (96, 0.025)
+        timer.planned(step, tokens, now, decoded=96)
+        now += seconds
+        timer.processed(step, now)
+        assert rate.tokens_per_s == pytest.approx(20_000)
+
+
+def test_the_scheduler_tells_prompts_from_decoding(start, monkeypatch):
+    timed = []
+    monkeypatch.setattr(PrefillRate, "observe", lambda _, tokens, seconds: timed.append(tokens))
+    engine = start(blocks=400)
+    for seed in range(70):
+        engine.ask(text(3, seed), 5)
+    engine.wait_lookups()
+    engine.run()
+    assert timed == [210]

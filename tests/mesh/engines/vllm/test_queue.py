@@ -1,0 +1,276 @@
+"""Requests that wait in the engine's queue while the mesh changes, and how each request is counted. The scheduler and
+the workers are the real ones (world.py), with real agents where the agent's part matters."""
+
+import itertools
+
+import pytest
+
+from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm import refresher
+from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm.reports import EngineLoad
+from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.web.metrics import exposition_text
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.pool import HYBRID, MODELS, ONE_WINDOW
+from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.support.waiting import wait_until
+
+__all__ = ["shelf", "start"]
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_WAIT_S", 5.0)
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
+
+
+def later(engine, seconds=1.0):
+    """So much time has passed for this engine."""
+    before = engine.planner._clock
+    engine.planner._clock = lambda: before() + seconds
+
+
+def refreshed(engine):
+    for tracker in engine.planner._requests.values():
+        assert tracker.newer is None or tracker.newer.done.wait(10)
+
+
+# --- lookups ---------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("tp", [1, 2])
+@pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
+def test_a_request_that_has_waited_loads_what_was_stored_meanwhile(start, kinds, tp):
+    a, b = (start(kinds=kinds, blocks=200, budget=16, tp=tp) for _ in range(2))
+    request = b.ask(text(50))
+    b.wait_lookups()
+    right = a.answer(text(50)).all_token_ids
+    later(b)
+    b.run()
+    assert (request.loaded_tokens, request.all_token_ids) == (48, right)
+
+
+def test_a_repeated_lookup_that_hangs_costs_no_request_its_turn(start, shelf, monkeypatch):
+    a, b = start(), start()
+    a.answer(text(50))
+    request = b.ask(text(50))
+    b.wait_lookups()
+    later(b)
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_WAIT_S", 0.001)
+    shelf.answers.clear()
+    try:
+        assert b.planner.get_num_new_matched_tokens(request, 0) == 48
+    finally:
+        shelf.answers.set()
+    b.run()
+
+
+@pytest.mark.parametrize("tp", [1, 4])
+def test_repeated_lookups_are_bounded_a_second(start, shelf, tp):
+    engine = start(tp=tp)
+    now = 1000.0
+    engine.planner._clock = lambda: now
+    requests = [engine.ask(text(20, seed)) for seed in range(100)]
+    engine.wait_lookups()
+    shelf.lookups = 0
+    for _ in range(40):
+        now += 0.05
+        for request in requests:
+            engine.planner.get_num_new_matched_tokens(request, 0)
+        engine.planner.build_connector_meta({}, list)
+    assert 100 < shelf.lookups <= refresher.REFRESH_BURST + 2 * refresher.REFRESH_CALLS_PER_S / tp
+
+
+def test_the_head_of_the_queue_is_prefetched(start, shelf):
+    a, b = start(kinds=HYBRID, blocks=300, budget=16), start(kinds=HYBRID, budget=0)
+    for seed in range(10):
+        a.answer(text(50, seed))
+        b.ask(text(50, seed))
+    b.wait_lookups()
+    b.step()
+    refreshed(b)
+    assert sorted(map(len, shelf.prefetches)) == sorted([6, 2, 1] * refresher.QUEUE_HEAD_REQUESTS), "what a load needs"
+    assert not shelf.gets
+
+
+# --- saves -----------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("is_asked_again", [True, False])
+def test_a_prefix_that_the_mesh_lost_is_saved_from_the_engines_own_cache(start, shelf, monkeypatch, is_asked_again):
+    a, b = start(), start()
+    a.answer(text(33), answer_tokens=1)
+    a.ask([*text(32), *text(33, seed=2)], answer_tokens=1)
+    a.wait_lookups()
+    shelf.chunks.clear()
+    later(a)
+    if not is_asked_again:
+        monkeypatch.setattr(refresher.LookupRefresher, "refresh", lambda *_: None)
+    a.run()
+    assert b.answer([*text(32), *text(33, seed=2)]).loaded_tokens == 64
+
+
+# --- with real agents ------------------------------------------------------------------------------------------------
+class Pair:
+    """Two nodes with an engine each."""
+
+    def __init__(self, agents, **how):
+        self.agents = agents
+        agents.start("a")
+        agents.wait_alive(agents.start("b", join=("a",)), "a")
+        self.a, self.b = (Engine(agents.mesh(name), name=name, **how) for name in "ab")
+        self.asked = {"a": 0, "b": 0}
+
+    def answer(self, engine, tokens, **more):
+        """Its row in `explain --last`, after the other node has learnt of its chunks."""
+        engine.ask(tokens, 1, **more)
+        engine.run()
+        return self.last_row(engine)
+
+    def last_row(self, engine):
+        self.asked[engine.name] += 1
+        mesh = self.agents.mesh(engine.name)
+        wait_until(lambda: len(mesh.last_gets(99)["gets"]) == self.asked[engine.name], 10, "it has one row a request")
+        other = self.agents.mesh("b" if engine is self.a else "a")
+        wait_until(lambda: self.chunks(other, engine.name) == self.chunks(mesh, engine.name), 10, "the map has it")
+        return mesh.last_gets(1)["gets"][0]
+
+    @staticmethod
+    def chunks(mesh, name):
+        return next((node["fingerprint"] for node in mesh.map()["nodes"] if node["name"] == name), None)
+
+
+@pytest.fixture
+def pair(request, agents):
+    made = Pair(agents, **getattr(request, "param", {}))
+    yield made
+    made.a.close()
+    made.b.close()
+
+
+def sources(row):
+    return {source: tokens for source, tokens in row["prompt_tokens"].items() if tokens}
+
+
+@pytest.mark.parametrize("pair", [{}, {"tp": 2}, {"kinds": HYBRID, "blocks": 300, "budget": 16}], indirect=True)
+def test_each_request_is_counted_once_by_source(pair):
+    first = pair.answer(pair.a, text(50))
+    assert (first["kind"], sources(first), first["misses"][0]["reason"]) == ("request", {"computed": 50}, "absent")
+    assert sources(pair.answer(pair.b, text(50))) == {"peer": 48, "computed": 2}
+    own = pair.answer(pair.b, text(50))
+    assert (sources(own), own["misses"]) == ({"engine": 48, "computed": 2}, [])
+    assert pair.b.pool.reset()
+    assert sources(pair.answer(pair.b, text(50))) == {"memory": 48, "computed": 2}
+    stats = pair.agents.mesh("b").stats()
+    assert stats["gets"]["prompt_tokens"] == {"engine": 48, "memory": 48, "disk": 0, "peer": 48, "computed": 6}
+    assert not any(stats["gets"]["missed_chunks"].values())
+    assert b'kvmesh_prompt_tokens_total{source="peer"} 48.0' in exposition_text(stats, {}, "")[0]
+
+
+def test_a_prefetched_prefix_counts_for_the_peer_and_a_load_may_begin_within_a_chunk(pair):
+    pair.answer(pair.a, text(50))
+    pair.answer(pair.b, text(CHUNK // 2 + 1))
+    pair.b.budget = 0
+    pair.b.ask(text(50), 1)
+    pair.b.wait_lookups()
+    pair.b.step()
+    mesh = pair.agents.mesh("b")
+    wait_until(lambda: mesh.stats()["store"]["chunks"] == 6, 10, "it is prefetched")
+    pair.b.budget = 100
+    pair.b.run()
+    assert sources(pair.last_row(pair.b)) == {"engine": 4, "peer": 44, "computed": 2}
+
+
+def test_a_preempted_request_is_counted_once(start, shelf):
+    engine = start(blocks=24)
+    requests = [engine.ask(text(40, seed), 30) for seed in range(2)]
+    engine.run()
+    assert any(request.num_preemptions for request in requests)
+    wait_until(lambda: shelf.loads and shelf.loads[-1] == 0, 10, "all is reported")
+    assert [report["prompt_tokens"] for report in shelf.requests] == [40, 40]
+
+
+@pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
+def test_of_a_partial_load_only_what_arrived_counts(start, shelf, kinds):
+    a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
+    a.answer(text(50))
+    shelf.troubles = ["short"]
+    b.answer(text(50))
+    wait_until(lambda: len(shelf.requests) == 2, 10, "both are reported")
+    report = max(shelf.requests, key=lambda report: report["loaded_tokens"])
+    assert report["loaded_tokens"] == (0 if kinds is ONE_WINDOW else 24)
+
+
+def test_chunks_that_came_after_the_last_lookup_have_a_reason_of_their_own(pair, monkeypatch):
+    monkeypatch.setattr(refresher.LookupRefresher, "refresh", lambda *_: None)
+    pair.b.ask(text(50), 1)
+    pair.b.wait_lookups()
+    pair.answer(pair.a, text(50))
+    pair.b.run()
+    assert [(miss["reason"], miss["chunks"]) for miss in pair.last_row(pair.b)["misses"]] == [("late", 6)]
+
+
+def test_a_new_node_uses_its_peers_prefill_rate_and_warming_saves_no_time(pair):
+    pair.a.planner._rate.tokens_per_s = 1.0
+    pair.answer(pair.a, text(50))
+    pair.answer(pair.a, text(50, 2))
+    mesh = pair.agents.mesh("b")
+    row = pair.answer(pair.b, text(50), kv_transfer_params={"kvmesh_warm": True})
+    assert (row["kind"], sources(row)) == ("warm", {"peer": 48, "computed": 2})
+    assert mesh.stats()["gets"]["saved_prefill_s"] == mesh.stats()["gets"]["requests"] == 0
+    pair.answer(pair.b, text(50, 2))
+    assert pair.b.planner._rate.tokens_per_s == 1.0
+    assert 38 < mesh.stats()["gets"]["saved_prefill_s"] <= 48
+
+
+def test_an_idle_engine_does_not_report_the_rate_of_its_peers_as_its_own(pair):
+    """Routers would move conversations to it as soon as the peer measures a lower rate."""
+    pair.b.planner._rate.assume(500.0)
+    pair.b.planner._reporter.send(EngineLoad(7))
+    mesh = pair.agents.mesh("b")
+    space = space_of(next(iter(pair.b.ranks.values())), "m", "r", "", CHUNK)
+
+    def reported():
+        (cost,) = mesh.route(space, [], tokens=1, nodes=["b"], will_send=False)["candidates"]
+        return cost["queue_s"] and cost
+
+    assert wait_until(reported, 10, "the agent has the report")["assumed"] == ["prefill"]
+
+
+def test_the_first_measured_prefill_replaces_the_rate_of_peers():
+    rate = PrefillRate()
+    for peers_rate in (3.0, 1.0, None):
+        rate.assume(peers_rate)
+    assert rate.tokens_per_s == 1.0
+    rate.observe(1000, 1.0)
+    rate.assume(2.0)
+    assert rate.tokens_per_s == 1000
+
+
+@pytest.mark.parametrize("pair", [{}, {"tp": 2}], indirect=True)
+def test_a_conversation_is_kept_whole_also_if_only_a_peer_had_its_prefix(pair):
+    pair.answer(pair.a, text(33))
+    pair.answer(pair.b, text(33))
+    mesh, tokens = pair.agents.mesh("b"), [*text(32), *text(33, 2)]
+    chains = [space_of(cache, "m", "r", "", CHUNK).chain(tokens) for cache in pair.b.ranks.values()]
+    mesh.delete(list(itertools.chain(*chains)))
+    row = pair.answer(pair.b, tokens, kv_transfer_params={"kvmesh": {"keep_s": 600}})
+    assert sources(row) == {"engine": 32, "computed": 33}
+    wait_until(lambda: mesh.stats()["store"]["kept_chunks"] == 8 * len(chains), 10, "all of it is kept")
+    pair.answer(pair.b, [*tokens, 5])  # the next turn ends that, though the engine's own cache has it
+    assert mesh.stats()["store"]["kept_chunks"] == 0
+
+
+def test_top_and_explain_show_the_hit_rate_that_clients_see(pair, capsys, monkeypatch):
+    pair.answer(pair.a, text(50))
+    for _ in range(2):
+        pair.answer(pair.b, text(50))
+    cli, socket = Cli(capsys, monkeypatch), str(pair.agents.directory / "b.sock")
+    for columns in ("80", "120"):
+        top, by_source, last = (
+            [line.split() for line in cli(*words, "--agent", socket, env={"COLUMNS": columns}).out.splitlines()]
+            for words in (("top",), ("top", "--by", "source"), ("explain", "--last", "9"))
+        )
+        assert [line[:2] for line in top[1:]] == [["a", "0.0%"], ["b", "96.0%"]]
+        assert by_source[2] == ["b", "2", "96.0%", "48", "0", "0", "48", "4"]
+        assert len(last) == 3
+        assert "engine memory disk peer computed" in " ".join(last[0]).lower()

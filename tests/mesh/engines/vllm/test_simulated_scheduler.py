@@ -1,0 +1,449 @@
+"""The connector's planner and movers under a scheduler like vLLM's: no request ever reads a wrong byte, and no block is
+held for ever. Most tests are a mistake that another connector has made."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import random
+from typing import Any
+
+import pytest
+from hypothesis import settings
+
+from kvmesh.engines.vllm import hints
+from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm.reports import EngineLoad
+from tests.mesh.engines.vllm import fixtures
+from tests.mesh.engines.vllm.fixtures import Start, text
+from tests.mesh.engines.vllm.pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
+from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm.world import CHUNK, Engine, OurError, Request
+from tests.support.waiting import wait_until
+
+shelf, start = fixtures.shelf, fixtures.start
+
+
+def test_a_second_engine_computes_only_what_the_first_one_has_not(start: Start) -> None:
+    a, b = start(), start()
+    first = a.answer(text(50))
+    second = b.answer(text(50))
+    assert (first.loaded_tokens, second.loaded_tokens) == (0, 48)
+    assert first.all_token_ids == second.all_token_ids
+
+
+def test_a_request_says_how_long_its_chunks_are_kept(start: Start, shelf: Shelf) -> None:
+    a = start()
+    request = a.ask(text(50), kv_transfer_params={"kvmesh": {"keep_s": 600, "label": "ticket"}}, answer_tokens=20)
+    a.run()
+    wait_until(lambda: shelf.kept, 10, "the agent is told")
+    ((chain, keep_s, label),) = shelf.kept
+    assert (keep_s, label) == (600, "ticket")
+    assert set(chain) == set(shelf.puts), "the prompt and the answer"
+    assert len(chain) == (request.num_tokens - 1) // CHUNK
+
+
+@pytest.mark.parametrize("wrong", [{"keep_s": -1}, {"keep_s": "long"}, {"keeps": 1}, "600", {"label": "x" * 200}])
+def test_a_wrong_hint_costs_nothing_but_a_line(
+    start: Start, shelf: Shelf, wrong: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    hints._warn.cache_clear()
+    logging.getLogger("vllm").propagate = True
+    a = start()
+    request = a.ask(text(50), kv_transfer_params={"kvmesh": wrong})
+    a.run()
+    assert request.state == "over"
+    assert "kvmesh ignores" in caplog.text
+    assert not shelf.kept
+
+
+def test_the_last_token_is_computed_whatever_is_stored(start: Start) -> None:
+    """A prompt that is stored to its last token."""
+    a, b = start(), start()
+    a.answer(text(48), answer_tokens=20)
+    assert b.answer(text(48)).loaded_tokens == 48 - CHUNK
+
+
+def test_a_load_begins_where_the_engines_own_cache_ends(start: Start) -> None:
+    """That is a block, not a chunk; blocks that others use are not written."""
+    a, b = start(), start()
+    a.answer(text(60))
+    b.answer([*text(60)[: BLOCK * 3], *text(9, seed=2)])
+    running = b.ask([*text(60)[: BLOCK * 3], *text(9, seed=3)], answer_tokens=30)
+    b.step()
+    assert b.answer(text(60)).loaded_tokens == 56 - BLOCK * 3
+    assert running.state == "over"
+
+
+def test_a_prompt_that_is_computed_in_pieces_is_saved_in_pieces(start: Start, shelf: Shelf) -> None:
+    a = start(budget=7)
+    request = a.ask(text(64))
+    for _ in range(5):
+        a.step()
+    assert request.num_computed_tokens < 64
+    a.run()
+    assert len(shelf.puts) == len(set(shelf.puts)) == (64 + 3) // CHUNK
+    assert start().answer(text(64)).loaded_tokens == 64 - CHUNK
+
+
+def test_drafts_are_not_saved(start: Start, shelf: Shelf) -> None:
+    """The step is planned with tokens that may be refused, and its output comes later."""
+    a = start(asynchronous=True)
+    request = a.ask(text(CHUNK + 3), answer_tokens=40)
+    while request.num_tokens < 2 * CHUNK - 2:
+        a.step()
+    stored = len(shelf.puts)
+    request.num_computed_tokens += 6  # scheduled with drafts: no output yet
+    request.num_in_flight_tokens += 6
+    plan = a.planner.build_connector_meta({request.request_id: 6}, lambda _: request.rows)
+    assert not plan.saves
+    request.num_computed_tokens -= 6
+    request.num_in_flight_tokens -= 6
+    a.run()
+    assert len(shelf.puts) > stored
+
+
+@pytest.mark.parametrize("shares", [True, False])
+def test_a_load_that_fails_is_computed_and_not_tried_for_ever(start: Start, shelf: Shelf, *, shares: bool) -> None:
+    a, b = start(), start(shares=shares)
+    right = a.answer(text(100)).all_token_ids
+    shelf.loses = 1.0
+    request = b.answer(text(100))
+    assert request.all_token_ids == right
+    assert request.offers <= 2
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(1, 2), (2, 1), (4, 2), (2, 4), (2, 2)])
+def test_engines_of_other_tensor_parallel_sizes_share(start: Start, writer: int, reader: int) -> None:
+    """Each worker gets its heads, wherever they are; the cache of every worker is checked by the engine."""
+    a, b = start(tp=writer), start(tp=reader)
+    a.answer(text(50))
+    assert b.answer(text(50)).loaded_tokens == 48
+
+
+def test_each_stage_of_a_pipeline_has_its_layers(start: Start, shelf: Shelf) -> None:
+    a, b, whole = start(tp=2, stages=2), start(tp=2, stages=2), start(tp=2)
+    a.answer(text(50))
+    assert len(shelf.puts) == 4 * ((50 + 3) // CHUNK)
+    assert b.answer(text(50)).loaded_tokens == 48
+    assert whole.answer(text(50)).loaded_tokens == 0
+
+
+def test_an_error_of_ours_costs_a_load_or_a_save(
+    start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """vLLM waits for a load from the moment when it has blocks for it; and another request's load must go out."""
+
+    def fail(*_: Any) -> Any:
+        raise OurError
+
+    a, b = start(), start(shares=False)
+    right = a.answer(text(50)).all_token_ids
+    monkeypatch.setattr(b.lookups, "head_slices", fail)
+    assert b.answer(text(50)).all_token_ids == right
+    monkeypatch.undo()
+    monkeypatch.setattr(b.planner._saves, "_extend_keys", fail)
+    requests = [b.ask(text(50, seed=2)), b.ask(text(50))]
+    b.run()
+    assert [request.loaded_tokens for request in requests] == [0, 48]
+    assert "a request is not saved, by an error of kvmesh" in caplog.text
+
+
+@pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
+@pytest.mark.parametrize("good", [0, 2])
+def test_saves_that_cannot_begin_keep_no_engine_awake(
+    start: Start, monkeypatch: pytest.MonkeyPatch, good: int, kinds: tuple[Kind, ...]
+) -> None:
+    """As with a release of vLLM whose block pool takes other arguments."""
+    a = start(kinds=kinds, blocks=200, budget=16)
+    watch, calls = a.pool.watch, itertools.count()
+
+    def fail(*how: Any) -> None:
+        if next(calls) >= good:
+            raise OurError
+        watch(*how)
+
+    monkeypatch.setattr(a.pool, "watch", fail)
+    a.answer(text(50))
+    assert next(calls) > good
+    assert not a.planner.has_active_saves
+
+
+def test_nothing_is_loaded_unless_every_worker_finds_its_part(start: Start, shelf: Shelf) -> None:
+    a, b = start(tp=2), start(tp=2)
+    a.answer(text(50))
+    lost = next(key for key in shelf.puts if shelf.chunks[key] is not None)
+    del shelf.chunks[lost]
+    assert b.answer(text(50)).loaded_tokens == 0
+
+
+def test_workers_with_equal_heads_store_them_once(start: Start, shelf: Shelf) -> None:
+    """As with MLA, where every worker has all there is."""
+    a, b = start(tp=4, replicas=4), start(tp=2, replicas=2)
+    a.answer(text(50))
+    assert len(shelf.puts) == len(set(shelf.puts)) == (50 + 3) // CHUNK
+    assert b.answer(text(50)).loaded_tokens == 48
+
+
+def test_prompts_with_a_common_beginning_are_all_stored(start: Start) -> None:
+    a, b = start(), start()
+    prompts = [[*text(CHUNK), *text(5 * CHUNK + 3, seed)] for seed in range(2, 5)]
+    for prompt in prompts:
+        a.ask(prompt, answer_tokens=1)
+    a.run()
+    assert [b.answer(prompt).loaded_tokens for prompt in prompts] == [6 * CHUNK, 5 * CHUNK, 5 * CHUNK]
+
+
+def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    engine = start()
+
+    def fail() -> dict[str, Any]:
+        raise ValueError("an adapter's configuration is being written")
+
+    engine.planner._reporter._serves = fail
+    for _ in range(8):
+        engine.planner._reporter.send(EngineLoad(0))
+    wait_until(lambda: caplog.text.count("failed by an error of kvmesh") == 8, 10, "all were taken")
+    engine.planner._reporter._serves = dict
+    engine.answer(text(50))
+
+
+def test_one_load_serves_requests_with_the_same_beginning(start: Start, shelf: Shelf) -> None:
+    a, b = start(), start()
+    a.answer(text(50))
+    requests = [b.ask([*text(50), extra]) for extra in range(5)]
+    b.wait_lookups()
+    b.run()
+    assert len(shelf.gets) == 1
+    assert [request.loaded_tokens for request in requests] == [48, 0, 0, 0, 0]
+
+
+def test_a_scheduler_does_not_wait_for_an_agent_that_hangs(
+    start: Start, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Others go on, and in the end the request is computed."""
+    a, b = start(), start()
+    right = a.answer(text(50)).all_token_ids
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_SHARE", 0.0)
+    shelf.answers.clear()
+    try:
+        request = b.ask(text(50))
+        assert b.planner.get_num_new_matched_tokens(request, 0) is None
+        while request.state == "waiting":
+            b.step()
+        assert request.loaded_tokens == 0
+        assert b.planner.get_num_new_matched_tokens(b.ask(text(50)), 0) == 0, "the next one waits, too"
+        while request.state != "over":
+            b.step()
+        assert request.all_token_ids == right
+        assert b.planner.counts["late_lookups"] == 2
+    finally:
+        shelf.answers.set()
+    b.run()
+
+
+def test_loads_leave_room_for_requests_that_run(start: Start) -> None:
+    """Loads that hold the whole pool would starve it."""
+    a, b = start(blocks=300), start(blocks=40, shares=False)
+    for seed in range(6):
+        a.answer(text(70, seed))
+    requests = [b.ask(text(70, seed)) for seed in range(6)]
+    most = 0
+    while b.requests:
+        b.step()
+        most = max(most, sum(len(request.blocks) for request in requests if request.state == "loading"))
+    assert 0 < most <= 20
+    assert all(request.loaded_tokens for request in requests)
+    b.run()
+
+
+def test_saves_that_take_long_keep_no_block(start: Start, shelf: Shelf) -> None:
+    """An agent that hangs must not take room from the engine: what it needs for other prompts is not saved."""
+    a, b = start(blocks=64), start()
+    shelf.takes.clear()
+    try:
+        for seed in range(8):
+            request = a.ask(text(60, seed))
+            while request.state != "over":
+                a.step()
+            assert a.pool.free == 64
+    finally:
+        shelf.takes.set()
+    a.run()
+    assert 0 < len(shelf.puts) < 8 * 7
+    assert a.planner.take_counts()["computed_chunks"] == 8 * 7
+    for seed in range(8):
+        b.answer(text(60, seed))  # checks every byte that it loads
+
+
+def test_the_prefix_cache_can_be_emptied_at_any_time(start: Start, shelf: Shelf) -> None:
+    a = start()
+    shelf.takes.clear()
+    try:
+        request = a.ask(text(60))
+        while request.state != "over":
+            a.step()
+        assert a.planner.has_active_saves
+        assert a.pool.reset()
+    finally:
+        shelf.takes.set()
+    a.run()
+    assert a.answer(text(60)).loaded_tokens in (0, 8)  # of a save that had begun, the first chunk may be whole
+
+
+def test_with_a_draft_model_a_chunk_is_named_by_the_next_token_too(start: Start, shelf: Shelf) -> None:
+    """The draft's layers have read it: with another one their last keys are others."""
+    a, b = start(ahead=1), start(ahead=1)
+    a.answer(text(CHUNK * 4 + 1), answer_tokens=1)
+    assert len(shelf.puts) == 4
+    assert b.answer([*text(CHUNK * 3), 5, 6, 7]).loaded_tokens == CHUNK * 2
+    assert start(ahead=1).answer(text(CHUNK * 4 + 1)).loaded_tokens == CHUNK * 4
+    assert start().answer(text(CHUNK * 4 + 1)).loaded_tokens == 0
+
+
+def test_blocks_are_saved_when_the_step_that_filled_them_is_over(start: Start) -> None:
+    """A plan goes out before its step runs, so it must not name what that step computes."""
+    a = start(asynchronous=True)
+    request = a.ask(text(50))
+    while request.state == "waiting":
+        a.step()  # computed, and on a GPU perhaps not yet written
+    assert not a.planner.has_active_saves
+    a.run()
+
+
+def test_what_another_request_computes_in_the_same_step_is_not_saved(start: Start) -> None:
+    """The second one finds the blocks of the first in vLLM's prefix cache before anything is in them."""
+    a = start()
+    first, second = a.ask(text(50)), a.ask(text(50))
+    a.wait_lookups()
+    while first.state == "waiting":
+        a.step()
+    assert second.state == "running"
+    assert not a.planner.has_active_saves
+    a.run()
+
+
+def test_a_request_that_is_given_up_while_it_loads(start: Start) -> None:
+    a, b = start(), start()
+    a.answer(text(60))
+    request = b.ask(text(60))
+    while request.state == "waiting":
+        b.step()
+    b.abort(request)
+    b.run()
+    assert b.answer(text(60)).all_token_ids[:60] == text(60)
+
+
+def test_after_a_reset_nothing_old_is_used(start: Start, shelf: Shelf) -> None:
+    a = start(shares=False)
+    a.answer(text(60))
+    request = a.ask(text(60))
+    a.planner.reset_cache()
+    a.run()
+    assert request.loaded_tokens == 0
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_of_layers_that_forget_only_the_end_is_loaded(start: Start, shelf: Shelf, *, asynchronous: bool) -> None:
+    a, b = (start(kinds=HYBRID, blocks=200, budget=16, asynchronous=asynchronous) for _ in range(2))
+    right = a.answer(text(50)).all_token_ids
+    request = b.answer(text(50))
+    assert (request.loaded_tokens, request.all_token_ids) == (48, right)
+    # Six chunks of full attention, two that a window of eleven tokens needs, and one state.
+    assert [len(keys) for keys in shelf.gets] == [6, 2, 1]
+    # A prompt that begins alike goes on where a step has ended: only there a state was left.
+    assert b.answer([*text(40), 5]).loaded_tokens == 32
+
+
+def test_a_window_that_was_evicted_makes_a_hit_shorter(start: Start, shelf: Shelf) -> None:
+    a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
+    a.answer(text(50))
+    windows = [key for key, chunk in shelf.chunks.items() if chunk.shape[1] == 4]
+    del shelf.chunks[windows[-1]]
+    assert b.answer(text(50)).loaded_tokens == 40
+
+
+@pytest.mark.parametrize("kinds", [PLAIN, ONE_WINDOW, WINDOWS])
+def test_what_this_node_had_is_told_apart(start: Start, kinds: tuple[Kind, ...]) -> None:
+    a, b = (start(kinds=kinds, blocks=200) for _ in range(2))
+    a.answer(text(50))
+    request = b.ask(text(50))
+    while request.state == "waiting":
+        b.step()
+    assert b.planner.local_tokens(request, request.loaded_tokens) == 24, "the shelf says half of it"
+    b.run()
+
+
+@pytest.mark.parametrize("kinds", [WINDOWS, HYBRID])
+def test_what_has_landed_of_a_failed_load_is_used(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+    """vLLM gives up such a load as a whole."""
+    a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
+    right = a.answer(text(50)).all_token_ids
+    shelf.troubles = ["short"]
+    request = b.answer(text(50))
+    assert request.all_token_ids == right
+    assert [len(keys) for keys in shelf.gets][:2] == [6, 3]
+    assert request.loaded_tokens == 48 + 24
+    assert b.planner.take_counts()["short_loads"] == 1
+
+
+def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, shelf: Shelf) -> None:
+    """Its name would be that of the old weights."""
+    a, b = (start(kinds=WINDOWS, blocks=200) for _ in range(2))
+    a.answer(text(50))
+    stored = len(shelf.puts)
+    shelf.troubles = ["short"]
+    request = b.ask(text(50), answer_tokens=30)
+    while request.state == "waiting":
+        b.step()
+    b.planner.reset_cache()
+    b.run()
+    assert b.planner.take_counts()["short_loads"] == 1
+    assert len(shelf.puts) == stored
+
+
+@pytest.mark.slow  # some hundred steps
+@pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
+@pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.parametrize("seed", range(settings.default.max_examples // 50))
+def test_any_schedule_gives_right_answers(
+    start: Start, shelf: Shelf, rng: random.Random, seed: int, kinds: tuple[Kind, ...], *, asynchronous: bool
+) -> None:
+    """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
+    rng.seed(f"{rng.random()} {seed}")
+    sizes = (1, 2, 4) if kinds is not HYBRID else (rng.choice((1, 2)),)  # states have no heads to be taken apart
+    engines = [
+        start(
+            tp=rng.choice(sizes),
+            blocks=rng.randrange(40, 90) * sum(len(kind.groups) for kind in kinds),
+            kinds=kinds,
+            shares=rng.random() < 0.7,
+            budget=rng.choice((5, 16, 60, 1000)),
+            asynchronous=asynchronous,
+        )
+        for _ in range(3)
+    ]
+    shelf.loses = rng.choice((0.0, 0.2))
+    asked: list[tuple[Engine, Request]] = []
+    for number in range(30):
+        engine = rng.choice(engines)
+        prompt = text(rng.randrange(1, 60), seed=rng.randrange(4)) + text(rng.randrange(12), seed=number)
+        asked.append((engine, engine.ask(prompt or [1], rng.randrange(1, 24))))
+        for _ in range(rng.randrange(6)):
+            rng.choice(engines).step()
+        if rng.random() < 0.15:
+            given_up = rng.choice(asked)
+            given_up[0].abort(given_up[1])
+    for engine in engines:
+        engine.run()
+    # A state is stored only where a step ended: with a large budget, that is the end of each prompt.
+    if kinds is not HYBRID or any(engine.budget < 1000 for engine in engines):
+        assert sum(request.loaded_tokens for _, request in asked) > 0
+
+
+def test_the_agent_is_told_how_busy_the_engine_is(start: Start, shelf: Shelf) -> None:
+    engine = start()
+    engine.answer(text(50))
+    wait_until(lambda: len(shelf.loads) > 1 and shelf.loads[-1] == 0, 10, "the queue is told, and empty again")
+    assert shelf.loads[0] > 0

@@ -1,0 +1,192 @@
+"""The replay of traces: small ones with results computed by hand, and the policies."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from kvmesh.cli.replay import read_trace
+from kvmesh.replay.baselines import POLICIES
+from kvmesh.replay.hints import followed, hints
+from kvmesh.replay.replay import Machine, Replay, TracedRequest, unbounded
+from kvmesh.transport.errors import SettingsError
+from tests.mesh.cli.fakes import Cli
+
+MACHINE = Machine(1000.0, 0.1, 1e9, 100, 1_000_000)  # 100 tokens take 0.1 s to compute, 1 ms to fetch
+
+
+def requests(*rows: tuple[float, list[int]]) -> list[TracedRequest]:
+    return [TracedRequest(at_s * 1000, len(ids) * 100, 10, ids) for at_s, ids in rows]
+
+
+def replayed(trace: list[TracedRequest], nodes: int = 2, room: int = 1000, policy: str = "kvmesh") -> dict[str, Any]:
+    run = Replay(nodes, room, MACHINE, POLICIES[policy], Random(1))
+    run.run(trace)
+    return run.document()
+
+
+def made(count: int, seed: int = 1) -> list[TracedRequest]:
+    """Growing conversations: each turn begins with the previous one, and all with one of four system prompts."""
+    random, talks, last = Random(seed), [[n, n + 10] for n in range(4)], 100
+    rows = []
+    for number in range(count):
+        before = random.choice(talks)
+        ids = [*before, *range(last, last + random.randint(1, 6))]
+        last += 10
+        talks.append(ids)
+        rows.append((number * 0.2, ids))
+    return requests(*rows)
+
+
+def test_a_trace_by_hand() -> None:
+    found = replayed(requests((0, [1, 2, 3]), (1, [1, 2, 3, 4]), (2, [5])), nodes=1)
+    assert (found["requests"], found["blocks"]) == (3, 8)
+    assert found["hit_rate"] == found["local_hit_rate"] == 3 / 8
+    assert found["ttft_s"] == pytest.approx({"mean": 0.5 / 3, "p50": 0.1, "p90": 0.3, "p99": 0.3})
+    assert found["load"] == pytest.approx({"mean": 0.5 / 2.1, "busiest": 0.5 / 2.1})
+
+
+def test_what_another_node_holds_is_moved() -> None:
+    found = replayed(requests((0, [1, 2, 3]), (1, [1, 2, 3, 4])), policy="round-robin")
+    assert (found["hit_rate"], found["local_hit_rate"], found["bytes_moved"]) == (3 / 7, 0, 3_000_000)
+    assert found["ttft_s"]["p50"] == pytest.approx(0.1 + 0.001 + 0.003)
+
+
+def test_who_waits_for_a_fetch_keeps_nobody_waiting_and_a_node_serves_one_at_a_time() -> None:
+    slow = Machine(1000.0, 0.1, 2e7, 100, 1_000_000)  # 50 ms a chunk
+    run = Replay(3, 1000, slow, POLICIES["round-robin"], Random(1))
+    run.run(requests((0, [1, 2]), (1, [1, 2]), (1, [1, 2])))
+    found = run.document()
+    assert found["bytes_moved"] == 4_000_000
+    assert found["ttft_s"]["p90"] == pytest.approx(2 * 0.101 + 0.001)
+
+
+def test_a_full_node_keeps_the_front_of_what_was_used_last() -> None:
+    trace = requests((0, [1, 2, 3]), (1, [4, 5, 6]), (2, [4, 5, 6]), (3, [1, 2, 3]))
+    assert replayed(trace, nodes=1, room=3)["hit_rate"] == 3 / 12
+    assert replayed(trace, nodes=1)["hit_rate"] == 6 / 12 == unbounded(trace, 100)[0]
+
+
+def with_disk(trace: list[TracedRequest], *, writes_all: bool, rate: float = 1e9, nodes: int = 1) -> dict[str, Any]:
+    machine = msgspec.structs.replace(MACHINE, disk_chunks=10, disk_bytes_per_s=rate, disk_writes_all=writes_all)
+    run = Replay(nodes, 3, machine, POLICIES["round-robin"], Random(1))
+    run.run(trace)
+    return run.document()
+
+
+def test_a_disk_has_what_memory_had_no_room_for() -> None:
+    trace = requests((0, [1, 2, 3]), (1, [4, 5, 6]), (2, [1, 2, 3]), (3, [4, 5, 6]), (4, [1, 2, 3]))
+    found = with_disk(trace, writes_all=True)
+    assert (found["hit_rate"], found["disk_hit_rate"], found["disk_bytes_written"]) == (9 / 15, 9 / 15, 6_000_000)
+    found = with_disk(trace, writes_all=False)
+    assert (found["disk_hit_rate"], found["disk_bytes_written"]) == (3 / 15, 6_000_000), "written when asked for again"
+    assert with_disk(trace, writes_all=True, rate=1e6)["hit_rate"] == 0, "computing is faster"
+
+
+def test_a_peer_reads_from_a_disk() -> None:
+    trace = requests((0, [1, 2, 3]), (1, [7]), (2, [4, 5, 6]), (3, [1, 2, 3]))
+    found = with_disk(trace, writes_all=True, nodes=2)
+    assert (found["disk_hit_rate"], found["bytes_moved"]) == (0, 3_000_000)
+
+
+def test_a_turn_is_followed_by_one_that_has_all_of_it_in_front() -> None:
+    trace = requests((0, [1, 2, 3]), (1, [1, 2, 9]), (2, [1, 2, 3, 4]), (3, [1, 2, 3, 4, 5]), (4, [7, 8]), (5, [7, 8]))
+    assert followed(trace, 100) == {0, 2}
+    trace = made(300)
+    right = followed(trace, 100)
+    said = hints(trace, 100, 0.6, Random(1))
+    assert len(said & right) == pytest.approx(0.6 * len(right), rel=0.2)
+    assert len(said - right) == pytest.approx(0.1 * len(said), abs=1)
+
+
+def test_a_turn_that_says_that_another_one_follows_is_kept() -> None:
+    trace = requests((0, [1, 2]), (3, [3, 4]), (6, [5, 6]), (9, [1, 2, 7]))
+    found = []
+    for keeps in ((), {0}):
+        run = Replay(1, 4, MACHINE, POLICIES["kvmesh"], Random(1))
+        run.run(trace, keeps=keeps)
+        found.append(run.document()["hit_rate"])
+    assert found == [0, 2 / 9]
+
+
+def test_with_room_the_mesh_hits_what_one_cache_would() -> None:
+    trace = made(300)
+    assert replayed(trace, nodes=4)["hit_rate"] >= 0.99 * unbounded(trace, 100)[0]
+
+
+def test_no_policy_beats_ours_by_more_than_chance() -> None:
+    trace = made(300)
+    speed = 60 * 0.7 * 4 * MACHINE.prefill_tokens_per_s / unbounded(trace, 100)[1]
+    found = {}
+    for name, policy in POLICIES.items():
+        run = Replay(4, 200, MACHINE, policy, Random(1))
+        run.run(trace, speed)
+        found[name] = run.document()
+    ours = found["kvmesh"]
+    assert ours["load"]["busiest"] <= 1.5 * ours["load"]["mean"]
+    assert ours["ttft_s"]["p50"] <= 1.05 * min(one["ttft_s"]["p50"] for one in found.values())
+
+
+@pytest.fixture
+def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
+    return Cli(capsys, monkeypatch)
+
+
+def write(path: Path, trace: list[TracedRequest]) -> Path:
+    path.write_text(
+        "".join(
+            json.dumps(
+                {"timestamp": r.timestamp, "input_length": r.input_length, "output_length": 5, "hash_ids": r.hash_ids}
+            )
+            + "\n"
+            for r in trace
+        )
+    )
+    return path
+
+
+def test_traces_as_exports_have_them(tmp_path: Path) -> None:
+    row = '{"timestamp": 27482.0, "input_length": 6955.0, "output_length": 52.0, "hash_ids": [46.0, 47]}'
+    expected = [TracedRequest(27482.0, 6955, 52, [46, 47])] * 2
+    texts = {"lines": f"{row}\n\n{row}\n", "list": f"[{row},\n {row}]", "mark": f"\ufeff{row}\r\n{row}"}
+    for name, text in texts.items():
+        (tmp_path / name).write_bytes(text.encode())
+        assert read_trace(tmp_path / name) == expected
+    for text, said in (("[]", "has no requests"), (f"[{row}, 1]", "Expected `object`"), ("\xff", "line 1")):
+        (tmp_path / "wrong").write_text(text)
+        with pytest.raises(SettingsError, match=said):
+            read_trace(tmp_path / "wrong")
+
+
+def test_the_command(cli: Cli, tmp_path: Path) -> None:
+    trace = write(tmp_path / "t.jsonl", made(20))
+    ran = cli("replay", trace, "--nodes", 2, "--capacity-chunks", 50, "--load", 0.5, "--json")
+    found = json.loads(ran.out)
+    assert (ran.code, found["requests"], found["nodes"], found["policy"]) == (0, 20, 2, "kvmesh")
+    assert set(found["ttft_s"]) == {"mean", "p50", "p90", "p99"}
+    assert found["hit_rate"] <= found["unbounded_hit_rate"]
+    ran = cli("replay", trace, env={"COLUMNS": "80"})
+    assert "first token, p90" in ran.out
+
+
+@pytest.mark.parametrize(
+    ("text", "flags", "said"),
+    [
+        ("", [], "has no requests"),
+        ('{"timestamp": 1}', [], "line 1"),
+        ("x", [], "line 1"),
+        ("", ["--policy", "best"], "use one of kvmesh"),
+        ("", ["--model", "m"], "use one of"),
+        ("", ["--load", "nan"], "above 0"),
+    ],
+)
+def test_what_cannot_be_replayed(cli: Cli, tmp_path: Path, text: str, flags: list[str], said: str) -> None:
+    (tmp_path / "t.jsonl").write_text(text)
+    ran = cli("replay", tmp_path / "t.jsonl", *flags)
+    assert ran.code == 2
+    assert said in ran.err

@@ -1,0 +1,171 @@
+"""The router is a proxy for all of HTTP: headers, redirects, WebSockets, requests that may be repeated."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import logging
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from kvmesh.router.headers import from_engine
+from kvmesh.router.model_name import decompressed, model_outside_json
+from tests.mesh.router.test_server import ASKED, CHAT, router, through
+from tests.support.engine import StubEngine
+from tests.support.waiting import wait_until_async
+
+
+@through(4)
+async def test_a_request_that_has_ended_two_engines_is_not_given_to_a_third(
+    session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
+) -> None:
+    for engine in engines:
+        engine.drops = 1
+    async with session.post(url + CHAT, json=ASKED) as answer:
+        assert answer.status == 502
+    assert sum(engine.drops for engine in engines) == 2
+
+
+@through()
+async def test_what_a_kept_connection_lost_is_asked_again(
+    session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
+) -> None:
+    for _ in range(3):
+        engines[0].drops = 1
+        async with session.post(url + CHAT, json=ASKED) as answer:
+            assert answer.status == 200
+
+
+@through(2)
+async def test_another_engine_gets_what_one_cannot_take(
+    session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
+) -> None:
+    a, b = engines
+    a.status = 503
+    for _ in range(4):
+        async with session.post(url + CHAT, json=ASKED) as answer:
+            assert (answer.status, answer.headers["X-Engine"]) == (200, "b")
+    await b.stop()
+    async with session.post(url + CHAT, json=ASKED) as answer:
+        assert answer.status == 503
+
+
+@through(2)
+async def test_the_model_decides_wherever_it_stands(
+    session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
+) -> None:
+    form = aiohttp.FormData({"model": "b"})
+    form.add_field("file", b"RIFF" * 1000, filename="a.wav")
+    packed = {
+        "data": gzip.compress(json.dumps(ASKED | {"model": "b"}).encode()),
+        "headers": {"Content-Encoding": "gzip"},
+    }
+    ways: list[tuple[str, str, dict[str, Any]]] = [
+        ("GET", "/v1/models/b", {}),
+        ("GET", "/v1/models/b?x=1", {}),
+        ("GET", "/any?model=b", {}),
+        ("POST", CHAT, packed),
+        ("POST", "/v1/audio/transcriptions", {"data": form}),
+    ]
+    for method, path, given in ways:
+        async with session.request(method, url + path, **given) as answer:
+            assert answer.headers["X-Engine"] == "b", path
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "model"),
+    [("/v1/models/org%2Fname", b"", "org/name"), ("/v1/models/org/name", b"", "org/name"), ("/v1/models", b"", ""),
+     ("/x?model=a&model=b", b"", "a"), ("/x", b"\xff\x00", ""), ("/x", b'name="model"', ""),
+     ("/x", b'--x\r\nContent-Disposition: form-data; name="model"\r\nContent-Type: text/plain\r\n\r\nm\r\n--x--', "m")],
+)  # fmt: skip
+def test_models_outside_json(target: str, body: bytes, model: str) -> None:
+    assert model_outside_json(target, body) == model
+
+
+def test_what_cannot_be_decompressed_stays_as_it_is() -> None:
+    for encoding in ("gzip", "br", ""):
+        assert decompressed(b"no gzip", encoding) == b"no gzip"
+
+
+@pytest.mark.parametrize(
+    ("place", "passed"),
+    [("http://127.0.0.1:8001/v1/x?y=%2F", "/v1/x?y=%2F"), ("http://127.0.0.1:8001/base/v1", "/v1"),
+     ("http://elsewhere/v1", "http://elsewhere/v1"), ("/v1", "/v1"), ("http://[", "http://[")],
+)  # fmt: skip
+def test_redirects_lead_to_the_router(place: str, passed: str) -> None:
+    engine = "http://127.0.0.1:8001/base" if "/base" in place else "http://127.0.0.1:8001"
+    assert from_engine({"Location": place}, engine)["Location"] == passed
+
+
+async def raw(url: str, *lines: str) -> str:
+    """The answer to a request that is sent as it is."""
+    reader, writer = await asyncio.open_connection(*url.removeprefix("http://").split(":"))
+    writer.write("\r\n".join([*lines, "Connection: close", "", ""]).encode())
+    answer = (await reader.read()).decode()
+    writer.close()
+    return answer
+
+
+@through()
+async def test_headers(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+    (engine,) = engines
+    token = "Bearer " + "x" * 12_000
+    async with session.post(
+        url + CHAT, json=ASKED, headers={"Authorization": token, "Proxy-Connection": "keep-alive", "Via": "1.1 front"}
+    ) as answer:
+        assert answer.status == 200
+    headers = engine.asked[-1][2]
+    assert (headers["Authorization"], "Proxy-Connection" in headers) == (token, False)
+    assert headers["Via"].startswith("1.1 front, 1.1 kvmesh-")
+    assert "200 OK" in await raw(url, "GET http://front.example/v1/x?y=1 HTTP/1.1", "Host: front.example")
+    assert engine.asked[-1][0] == "/v1/x"
+
+
+def test_no_log_and_no_answer_has_a_part_of_a_key(caplog: pytest.LogCaptureFixture) -> None:
+    @through()
+    async def scene(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+        for header in ("Authorization: Bearer secret" + "x" * 70_000, "Authorization : Bearer secret", "Bearer secret"):
+            answer = await raw(url, "GET /v1/x HTTP/1.1", "Host: x", header)
+            assert answer.startswith("HTTP/1.0 400")
+            assert "not a request of HTTP/1.1" in answer
+            assert "secret" not in answer + caplog.text
+
+    with caplog.at_level(logging.DEBUG):
+        scene()
+
+
+@through()
+async def test_a_websocket(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+    async with session.ws_connect(f"{url}/v1/realtime?model=m", protocols=("other", "realtime")) as socket:
+        assert socket.protocol == "realtime"
+        await socket.send_str("hello")
+        await socket.send_bytes(b"\x00")
+        assert [(await socket.receive()).data for _ in range(2)] == ["hello", b"\x00"]
+        await socket.send_str("end")
+        assert (await socket.receive()).type is aiohttp.WSMsgType.CLOSE
+        assert socket.close_code == 4000
+    async with session.ws_connect(f"{url}/v1/realtime") as socket:
+        pass  # the client leaves
+    engines[0].answer = web.json_response({"detail": "Not Found"}, status=404)
+    with pytest.raises(aiohttp.WSServerHandshakeError) as raised:
+        await session.ws_connect(f"{url}/v1/other")
+    assert raised.value.status == 404
+
+
+def test_a_router_that_is_its_own_engine_says_so() -> None:
+    async def run() -> None:
+        async with StubEngine("a") as stub, aiohttp.ClientSession() as session, router(f"a={stub.url}") as url:
+            await wait_until_async(lambda: bool(stub.asked), 10, "the router knows its models")
+            stub.answer = web.Response()
+            async with session.get(f"{url}/x") as answer:
+                via = stub.asked[-1][2]["Via"]
+                assert answer.status == 200
+            for path in ("/x", "/v1/models"):
+                async with session.get(url + path, headers={"Via": via}) as answer:
+                    assert (answer.status, "--backend" in await answer.text()) == (508, True)
+
+    asyncio.run(run())

@@ -1,0 +1,104 @@
+"""What a full store keeps of a prompt: its front, however it was put."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+import pytest
+
+from kvmesh.store.chunk import ReserveRefusal
+from tests.mesh.store.test_store import PAGE, SPACE, Recorder, key
+
+
+def put(r: Recorder, chain: Sequence[int], places: Sequence[int]) -> list[int]:
+    """Store some places of a chain as one put of a client does."""
+    parents = {number: key(before) for before, number in zip((0, *chain), chain, strict=False)}
+    r.store.touch([key(chain[place]) for place in places] + [parents[chain[place]] for place in places])
+    offsets = [r.store.reserve("me", key(chain[p]), SPACE, PAGE, parent=parents[chain[p]]) for p in places]
+    done = [key(chain[place]) for place, offset in zip(places, offsets, strict=True) if offset >= 0]
+    for one in done:
+        r.store.commit("me", one, 7)
+    r.store.touch(done)
+    return offsets
+
+
+CHAIN = range(1, 9)
+
+
+@pytest.mark.parametrize("step", [1, 3, 8])
+@pytest.mark.parametrize("order", ["front first", "back first", "shuffled", "twice"])
+def test_the_end_goes_first_whatever_the_order_of_puts_was(order: str, step: int) -> None:
+    r = Recorder(8)
+    places = list(range(8))
+    if order == "back first":
+        places.reverse()
+    elif order == "shuffled":
+        random.Random(step).shuffle(places)
+    elif order == "twice":
+        places *= 2
+    for start in range(0, len(places), step):
+        put(r, CHAIN, places[start : start + step])
+    for number in (91, 92, 93):
+        assert r.put(number) >= 0
+    assert r.held() == [1, 2, 3, 4, 5, 91, 92, 93]
+
+
+@pytest.mark.parametrize("step", [1, 3, 12])
+def test_of_a_prompt_longer_than_the_arena_the_front_stays(step: int) -> None:
+    r = Recorder(8)
+    r.put(99)
+    chain = range(1, 13)
+    for _ in range(3):
+        held = r.store.prefix_length([key(number) for number in chain])
+        for start in range(held, 12, step):
+            put(r, chain, range(start, min(start + step, 12)))
+        assert r.held() == list(range(1, 9)), "what was there before makes room, the front does not"
+    assert put(r, [50], [0]) != [ReserveRefusal.FULL], "another prompt finds room"
+    assert put(r, chain, [7]) != [ReserveRefusal.FULL], "and so does the end, in the place of that one"
+    assert r.held() == list(range(1, 9))
+
+
+def test_a_use_of_a_branch_is_one_of_the_common_front() -> None:
+    r = Recorder(8)
+    put(r, [1, 2, 3, 4], range(4))
+    put(r, [1, 2, 5, 6], range(4))
+    r.put(99)
+    r.store.add_owner("reader")
+    leased = r.store.lease_all("reader", [key(5), key(6)], 0.0)
+    assert len(leased) == 2
+    r.store.drop_owner("reader")
+    for number in (91, 92, 93, 94):
+        r.put(number)
+    assert r.held() == [1, 2, 5, 91, 92, 93, 94] or r.held() == [1, 2, 5, 6, 91, 92, 93, 94]
+    for number in (95, 96):
+        r.put(number)
+    assert {1, 2} <= set(r.held())
+
+
+def test_what_is_put_again_is_kept_as_long_as_asked() -> None:
+    r = Recorder(4)
+    reserve = r.store.reserve
+    r.put(1)
+    assert reserve("me", key(1), SPACE, PAGE, pinned=True) == ReserveRefusal.EXISTS
+    assert r.store.stats().pinned_chunks == 1
+
+    reserve("me", key(2), SPACE, PAGE, expires_s=5.0)
+    assert reserve("you", key(2), SPACE, PAGE, pinned=True) == ReserveRefusal.BUSY
+    chunk = r.store.commit("me", key(2), 7)
+    assert chunk is not None
+    assert (chunk.pinned, chunk.expires_s) == (True, None), "somebody else was writing it"
+
+    reserve("me", key(3), SPACE, PAGE, expires_s=5.0)
+    r.store.commit("me", key(3), 7)
+    assert reserve("you", key(3), SPACE, PAGE, expires_s=9.0) == ReserveRefusal.EXISTS
+    assert r.store.sweep(8.0) == 0
+    assert r.store.sweep(9.0) == 1
+
+    reserve("fetch", key(4), SPACE, PAGE, speculative=True)
+    reserve("me", key(4), SPACE, PAGE, pinned=True)
+    r.store.add_owner("fetch")
+    assert reserve("fetch", key(4), SPACE, PAGE, speculative=True) >= 0
+    assert r.store.commit("fetch", key(4), 7) is not None
+    assert r.store.commit("me", key(4), 7) is None, "a peer was first"
+    assert r.store.stats().pinned_chunks == 3

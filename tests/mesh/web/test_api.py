@@ -1,0 +1,238 @@
+"""The paths under ``/api/v1`` of agents and controllers, the document of the page, and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from prometheus_client.parser import text_string_to_metric_families
+
+from kvmesh.keys import descriptions
+from kvmesh.node.agent import Agent
+from kvmesh.web import metrics
+from kvmesh.web.dynamo.workers import AgentEndpoints
+from kvmesh.web.openapi import ABOUT_PROMPTS, ANSWERS
+from kvmesh.web.overview import RATE_PERIOD_MAX_S, bytes_per_s
+from kvmesh.web.prompt import Prompt
+from kvmesh.web.prompt import resolve_prompt as chain_of_prompt
+from tests.support.agents import LocalAgents
+from tests.support.chunks import SPACE, chain_of, put, range_of
+from tests.support.crowd import SPACES, Crowd, controller_of
+from tests.support.engine import StubEngine
+
+ROOT = Path(__file__).parents[3]
+KINDS = {"object": dict, "array": list, "string": str, "number": int | float, "boolean": bool, "null": type(None)}
+TOKENS = range_of(0, 5 * SPACE.chunk_tokens)
+
+
+class Client:
+    """A client of one agent over HTTP."""
+
+    def __init__(self, agents: LocalAgents, agent: Agent) -> None:
+        self._agents = agents
+        self._url = f"http://{agents.do(agent.facts)['http_address'].replace('a:', '127.0.0.1:')}"
+
+    def text(self, method: str, path: str, fields: Any = None) -> tuple[int, str]:
+        async def ask() -> tuple[int, str]:
+            async with (
+                aiohttp.ClientSession() as session,
+                session.request(method, self._url + path, json=fields) as answer,
+            ):
+                return answer.status, await answer.text()
+
+        return self._agents.run(ask())
+
+    def __call__(self, method: str, name: str, fields: Any = None) -> tuple[int, Any]:
+        status, text = self.text(method, f"/api/v1/{name}", fields)
+        return status, json.loads(text)
+
+
+@pytest.fixture
+def client(agents: LocalAgents) -> Client:
+    """A client of agent a, whose engine has stored a prompt and read it again."""
+    agent = agents.start("a", http_port=0)
+    mesh = agents.mesh("a")
+    chain = chain_of(SPACE, 5)
+    put(mesh, SPACE, chain[:3])
+    with mesh.get(SPACE, chain, deadline_s=1.0, prefill_tokens_per_s=10.0) as hit:
+        assert hit.count == 3
+    mesh.tell_load(0, 10.0, serves={"chat": SPACE})
+    return Client(agents, agent)
+
+
+def check(schema: dict[str, Any], value: Any, where: str) -> None:
+    """Check that `value` matches `schema`."""
+    kinds = [schema["type"]] if isinstance(schema["type"], str) else schema["type"]
+    assert any(isinstance(value, KINDS[kind]) for kind in kinds), where
+    for name, inner in schema.get("properties", {}).items():
+        check(inner, value[name], f"{where}.{name}")
+    for one in value if "items" in schema else ():
+        check(schema["items"], one, f"{where}[]")
+
+
+def test_the_documents_are_those_of_the_cli_and_as_described(client: Client, agents: LocalAgents) -> None:
+    prompt = {"model": "chat", "token_ids": TOKENS}
+    for name, (_, schema) in ANSWERS.items():
+        status, document = client(*(("POST", name, prompt) if name in ABOUT_PROMPTS else ("GET", name)))
+        assert status == 200, document
+        check(schema, document, name)
+    mesh = agents.mesh("a")
+    assert client("GET", "map")[1] == mesh.map()
+    space = json.loads(descriptions.namespace_to_json(SPACE))
+    for fields in (prompt, {"space": space, "token_ids": TOKENS}):
+        assert client("POST", "locate", fields)[1] == mesh.locate(chain_of(SPACE, 5))
+    assert mesh.locate(chain_of(SPACE, 5))["holders"] == [{"node": "a", "run_chunks": 3, "tier": "ram"}]
+    assert client("POST", "locate", prompt | {"cache_salt": "x"})[1]["holders"] == []
+    description = client("GET", "openapi.json")[1]
+    assert {path.rpartition("/")[2] for path in description["paths"]} == set(ANSWERS)
+    assert set(description["components"]["schemas"]) == {"Prompt"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "status", "says"),
+    [
+        ({"model": "chat"}, 400, "give the prompt: its token_ids, or the prompt or the messages of a request"),
+        ({"model": "chat", "prompt": "x"}, 404, "no agent has an --engine that tells the tokens of a text"),
+        ({"model": "other"}, 404, "no engine serves 'other'; they serve 'chat'"),
+        ({"space": {"model": "m"}}, 400, "missing required field"),
+        ({"model": "chat", "token_ids": [-1]}, 400, "not what is expected"),
+        ({"model": "chat", "token_ids": [1, 2]}, 400, "the prompt has 2 tokens, less than one chunk of 16"),
+    ],
+)
+def test_what_is_wrong_with_a_question_is_said(client: Client, fields: Any, status: int, says: str) -> None:
+    answer = client("POST", "locate", fields)
+    assert answer[0] == status
+    assert says in answer[1]["error"]
+
+
+def test_a_prompt_may_be_a_request_that_an_engine_counts(agents: LocalAgents) -> None:
+    engine = StubEngine()
+    agents.run(engine.__aenter__())
+    agent = agents.start("a", http_port=0, engines=(engine.url,))
+    mesh = agents.mesh("a")
+    mesh.tell_load(0, 10.0, serves={"chat": SPACE})
+    said = "x" * SPACE.chunk_tokens
+    chain = SPACE.chain(list(f"<user>{said}<assistant>".encode()))
+    put(mesh, SPACE, chain[:1])
+    client, asked = Client(agents, agent), {"messages": [{"role": "user", "content": said}], "temperature": 0.5}
+    text = f"<user>{said}<assistant>"
+    forms = (
+        asked,
+        {"input": said, "cache_salt": None},
+        {"model": "chat", "prompt": text},
+        {"prompt": [*text.encode()]},
+    )
+    for fields in forms:
+        status, document = client("POST", "locate", fields)
+        assert (status, document["chunks"]) == (200, len(chain)), document
+        assert document["holders"] == [{"node": "a", "run_chunks": 1, "tier": "ram"}]
+    agents.run(engine.stop())
+
+
+def test_the_next_engine_counts_a_prompt_where_one_cannot() -> None:
+    async def scene() -> None:
+        async with StubEngine() as engine:
+            place = AgentEndpoints(
+                "a", ("http://x..y:1", engine.url), {"chat": descriptions.namespace_to_json(SPACE).decode()}
+            )
+            text = "x" * SPACE.chunk_tokens
+            _, keys = await chain_of_prompt(Prompt(prompt=text), [place])
+            assert keys == SPACE.chain(list(text.encode()))
+
+    asyncio.run(scene())
+
+
+def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgents) -> None:
+    status, text = client.text("GET", "/metrics")
+    assert status == 200
+    families = {family.name: family for family in text_string_to_metric_families(text)}
+    samples = {
+        (sample.name, *sample.labels.values()): sample.value
+        for family in families.values()
+        for sample in family.samples
+    }
+    stats = agents.mesh("a").stats()
+    assert samples["kvmesh_chunks",] == stats["store"]["chunks"] == 3
+    assert samples["kvmesh_missed_chunks_total", "absent"] == stats["gets"]["missed_chunks"]["absent"] == 2
+    assert samples["kvmesh_found_chunks_total", "local"] == 3
+    assert samples["kvmesh_saved_prefill_seconds_total",] == pytest.approx(4.8, abs=0.1)
+    assert (samples["kvmesh_nodes", "alive"], samples["kvmesh_nodes", "failed"]) == (1, 0)
+    # A static membership has no gossip, and this agent no disk.
+    elsewhere = {name for name in metrics.NAMES if name.startswith("kvmesh_disk_")} | {"kvmesh_gossip_health"}
+    assert {sample[0] for sample in samples} == set(metrics.NAMES) - elsewhere
+
+
+def test_the_manual_lists_all_metrics() -> None:
+    manual = (ROOT / "docs/operations.md").read_text()
+    assert re.findall(r"^\| `(kvmesh_\w+)", manual, re.MULTILINE) == list(metrics.NAMES)
+    assert len(metrics.NAMES) < 30
+
+
+def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:
+    """The page's document from a controller. `before`: runs between a first request and this one."""
+
+    async def scene() -> Any:
+        async with controller_of(crowd) as node, aiohttp.ClientSession() as session:
+            url = f"http://127.0.0.1:{node.http_address.rpartition(':')[2]}/api/v1/overview"
+            for action in filter(None, (before, lambda: None)):
+                async with session.get(url) as answer:
+                    document = await answer.json()
+                action()
+            return document
+
+    return asyncio.run(scene())
+
+
+def test_a_row_says_how_far_from_the_front_each_node_holds_a_prefix() -> None:
+    crowd = Crowd(["n10", "n2", "n1"])
+    keys = [bytes([number]) * 32 for number in range(10)]
+    crowd.hold(SPACES[0], keys, {"n1": 10, "n2": 5})
+    document = look(crowd)
+    assert [node["name"] for node in document["nodes"]] == ["n1", "n2", "n10"]
+    (row,) = document["namespaces"]
+    assert (row["model"], row["fields"]["chunk_tokens"], row["held"]) == (SPACES[0].model, "256", [10, 5, 0])
+    assert {prefix["chunks"]: prefix["held"] for prefix in row["prefixes"]} == {10: [10, 5, 0], 5: [5, 5, 0]}
+    assert sum(document["missed_chunks"].values()) == 5
+    assert document["moves"] == []
+
+
+def test_what_moves_is_told_by_two_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
+    crowd = Crowd(["n1", "n2"])
+    (move,) = look(crowd, before=lambda: crowd.move(1, 1 << 30))["moves"]
+    source, target = (list(crowd.nodes)[move[end]] for end in ("source", "target"))
+    assert crowd.nodes[target].received[source] > 0
+    assert move["bytes_per_s"] > 0
+    before = {"a": {"b": 100}, "b": None, "c": {"a": 50}}
+    now = {"a": {"b": 300, "c": 40}, "b": {"a": 7}, "c": {"a": 0}, "d": {"a": 9}}
+    assert bytes_per_s(before, now, 2.0) == {("b", "a"): 100.0, ("c", "a"): 20.0, ("a", "c"): -25.0}
+    assert bytes_per_s(before, now, RATE_PERIOD_MAX_S) == {}
+
+
+@pytest.mark.slow  # fifty journals
+def test_the_document_of_a_large_mesh_is_small() -> None:
+    document = look(Crowd([f"gpu-{number}" for number in range(50)], 5_000))
+    assert len(json.dumps(document)) < 200_000
+    assert sum(len(space["prefixes"]) for space in document["namespaces"]) == 50
+
+
+def test_the_model_is_asked_for_where_there_are_several() -> None:
+    chat = descriptions.namespace_to_json(SPACE).decode()
+    place = AgentEndpoints("a", (), {"chat": chat, "tuned": chat.replace('"r"', '"s"')})
+    with pytest.raises(web.HTTPBadRequest) as refused:
+        asyncio.run(chain_of_prompt(Prompt(token_ids=TOKENS), [place]))
+    assert refused.value.text == "give the model: engines serve 'chat', 'tuned'"
+
+
+def test_without_an_engine_that_tells_what_it_stores_the_space_is_asked_for() -> None:
+    with pytest.raises(web.HTTPNotFound) as refused:
+        asyncio.run(chain_of_prompt(Prompt(model="chat", token_ids=[1, 2]), []))
+    assert refused.value.text == "no engine tells what it stores, as vLLM does: give the space"
