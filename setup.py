@@ -1,10 +1,36 @@
-"""Three top-level folders form one import package, ``kvmesh`` (see docs/architecture.md, "Folders")."""
+"""Three top-level folders form one import package, ``kvmesh`` (see docs/architecture.md, "Packages")."""
 
+import os
 import shutil
+import subprocess
+from email import message_from_string
 from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
 from setuptools.command.build_py import build_py
+
+ROOT = Path(__file__).parent
+NEXT_RELEASE = "0.2.0"
+
+
+def version() -> str:
+    """``0.2.0.devN+gHASH``, where N counts the commits up to this one. So a commit's version is above its parents',
+    and ``pip install -U`` from git upgrades. N is 0 where the history is missing or shallow."""
+    if given := os.environ.get("KVMESH_BUILD_VERSION"):
+        return given
+    if (sdist := ROOT / "PKG-INFO").exists():
+        return message_from_string(sdist.read_text(encoding="utf-8"))["Version"]
+    try:
+        is_shallow, commit = git("rev-parse", "--is-shallow-repository", "HEAD").split()
+        count = 0 if is_shallow == "true" else int(git("rev-list", "--count", "HEAD"))
+    except (OSError, subprocess.CalledProcessError):
+        return f"{NEXT_RELEASE}.dev0"
+    return f"{NEXT_RELEASE}.dev{count}+g{commit[:7]}"
+
+
+def git(*arguments: str) -> str:
+    """The output of git for this repository, never for one around it."""
+    return subprocess.check_output(["git", f"--git-dir={ROOT / '.git'}", *arguments], text=True)  # noqa: S607
 
 
 class CleanBuild(build_py):
@@ -22,6 +48,7 @@ def packages(folder: str, package: str) -> list[str]:
 
 
 setup(
+    version=version(),
     packages=packages("mesh", "kvmesh")
     + packages("transport", "kvmesh.transport")
     + packages("discovery", "kvmesh.discovery"),

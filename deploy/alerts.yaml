@@ -1,4 +1,4 @@
-# Alerts for Prometheus; docs/operations.md says what to do. The job that scrapes the nodes is called kvmesh.
+# Alerts for Prometheus; docs/monitoring.md says what to do. The job that scrapes the nodes is called kvmesh.
 groups:
   - name: kvmesh
     rules:

@@ -1,4 +1,4 @@
-"""Documents that are computed once and then used at any place of a prompt. This is approximate: see docs/state.md.
+"""Documents that are computed once and then used at any place of a prompt. This is approximate: see docs/rag.md.
 
 kvmesh agent &
 kvmesh check HuggingFaceTB/SmolLM2-360M-Instruct DOCUMENT.txt …

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
         UnsupportedModelError,
         VersionMismatchError,
     )
+    from kvmesh.version import __version__ as __version__
 
 _HOMES = {
     "kvmesh.client.mesh": ("Mesh", "connect"),
@@ -44,6 +45,7 @@ _HOMES = {
     "kvmesh.client.hit": ("Hit",),
     "kvmesh.keys.namespace": ("Namespace", "TensorSpec"),
     "kvmesh.keys.parts": ("Part",),
+    "kvmesh.version": ("__version__",),
     "kvmesh.transport.errors": (
         "AgentUnavailableError", "CallerError", "ChunkTooLargeError", "CorruptChunkError", "KVMeshError", "LeaseError",
         "NamespaceError", "PeerError", "ProtocolError", "SettingsError", "TensorError", "UncheckedModelError",
@@ -52,7 +54,6 @@ _HOMES = {
 }  # fmt: skip
 _HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
 
-__version__ = "0.1.0"
 __all__ = [
     "AgentUnavailableError",
     "CallerError",

@@ -16,9 +16,9 @@ from kvmesh.cli.warm import warm
 
 def _version(wanted: bool) -> None:
     if wanted:
-        from importlib.metadata import version
+        from kvmesh.version import __version__
 
-        typer.echo(f"kvmesh {version('kvmesh')}")
+        typer.echo(f"kvmesh {__version__}")
         raise typer.Exit
 
 

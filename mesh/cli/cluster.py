@@ -84,6 +84,7 @@ NODE_COLUMNS = (
     Column("role", lambda node: node["role"]),
     Column("state", lambda node: node["state"]),
     Column("address", lambda node: node["address"]),
+    Column("version", lambda node: (node.get("version") or NOTHING).partition("+")[0], name=True, spare=True),
     Column("up", lambda node: human_age(node.get("up_s")), number=True, wide=True),
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),

@@ -214,4 +214,4 @@ def print_ready(facts: dict[str, Any], *, as_json: bool) -> None:
     parts = [f"{name} {address}" for name, address in addresses.items() if address]
     if facts["role"] == "agent":
         parts += [f"socket {facts['socket']}", human_bytes(facts["memory_bytes"])]
-    print_line(f"{facts['role']} {facts['name']} is ready: {', '.join(parts)}")
+    print_line(f"{facts['role']} {facts['name']} is ready: {', '.join(parts)}, version {facts['version']}")

@@ -1,4 +1,4 @@
-"""The records of the chunks on a disk, and its head: version 1 of the format. docs/operations.md describes it. Later
+"""The records of the chunks on a disk, and its head: version 1 of the format. docs/disk-format.md describes it. Later
 versions must open it.
 
 Pure functions.

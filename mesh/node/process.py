@@ -51,6 +51,7 @@ from kvmesh.settings import LOOPBACK_ONLY, NodeSettings, is_loopback, parse_addr
 from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError, SettingsError
+from kvmesh.version import __version__
 from kvmesh.web.guard import Guard
 from kvmesh.web.port import listen
 
@@ -112,6 +113,7 @@ class MeshProcess:
         return {
             "name": self.name,
             "role": self.role,
+            "version": __version__,
             "pid": os.getpid(),
             "epoch": self.epoch,
             "mesh_address": self.discovery.identity.address,
@@ -163,7 +165,7 @@ async def open_node(
         host = str(ip_address(node.gossip.network.endpoint.ip))
     own_host, _, own_port = node.transport.address.rpartition(":")
     host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
-    meta = host_facts().to_meta() | _way_in(bind, settings)
+    meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__}
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries

@@ -135,6 +135,7 @@ class QueryHandler:
                     "name": member.name,
                     "role": member.role,
                     "state": member.state.value,
+                    "version": member.meta.get("version") if member.protocol_version else None,
                     "address": member.address,
                     "epoch": member.epoch,
                     "seq": member.head.seq if member.head else 0,

@@ -15,6 +15,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 
 from kvmesh.discovery import MemberState
+from kvmesh.version import __version__
 
 Document = Mapping[str, Any]
 
@@ -32,6 +33,9 @@ class MetricSpec(NamedTuple):
 
 
 METRICS: Final = (
+    MetricSpec("build_info", "Always 1; the label has the version of kvmesh", "build", "version"),
+    MetricSpec("nodes", "Members of the mesh that this node knows, by state", "members", "state"),
+    MetricSpec("start_time_seconds", "Start time of this process, in seconds since the Unix epoch", "started_s"),
     MetricSpec("prompt_tokens_total", "Prompt tokens of requests, by source", "gets.prompt_tokens", "source"),
     MetricSpec("gets_total", "Gets of this node's engines", "gets.gets"),
     MetricSpec("found_chunks_total", "Chunks that gets gave, by where they were", "gets", "source", "local fetched"),
@@ -65,7 +69,7 @@ METRICS: Final = (
            "reason", "calls_failed protocol_errors unexpected_errors"),
     MetricSpec("gossip_health", "How badly this node does by its own probes: 0 is well", "discovery.gossip.health"),
 )  # fmt: skip
-NAMES: Final = tuple(f"kvmesh_{name}" for name in ("nodes", "start_time_seconds", *(one.name for one in METRICS)))
+NAMES: Final = tuple(f"kvmesh_{one.name}" for one in METRICS)
 
 
 class _Families(Collector):
@@ -81,17 +85,9 @@ class _Families(Collector):
 def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: str) -> tuple[bytes, str]:
     """The text for a scrape, and its type. `states`: the number of nodes in each state. `accept`: the formats that
     Prometheus accepts."""
-    started_s = stats["epoch"] / 1000
-    families = [
-        _family(
-            "nodes",
-            "Members of the mesh that this node knows, by state",
-            "state",
-            {state: states.get(state, 0) for state in MemberState},
-        ),
-        _family("start_time_seconds", "When this process started, in seconds since 1970", "", {"": started_s}),
-        *(_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS),
-    ]
+    members = {state: states.get(state, 0) for state in MemberState}
+    stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
+    families = [_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS]
     encode, content_type = exposition.choose_encoder(accept)
     return encode(_Families([family for family in families if family.samples])), content_type
 

@@ -27,11 +27,10 @@ def test_what_is_copied_is_enough_to_build_and_torch_is_not_needed(tmp_path: Pat
             else:
                 shutil.copy(ROOT / source, tmp_path / target)
     subprocess.run([sys.executable, "-c", METADATA], check=True, cwd=tmp_path, capture_output=True)
-    (listing,) = (rest for instruction, rest in stages()["build"] if rest.startswith("python -c"))
-    subprocess.run(listing.replace("python", sys.executable, 1), shell=True, check=True, cwd=tmp_path)
-    needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    left_out = set(needed) - set((tmp_path / "needed.txt").read_text().splitlines())
-    assert {one.partition(">")[0] for one in left_out} == {"torch", "safetensors"}
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    needed = project["dependencies"] + project["optional-dependencies"]["gateway"]
+    slim = {line for line in (tmp_path / "requirements-slim.txt").read_text().splitlines() if line[0] != "#"}
+    assert {one.partition(">")[0] for one in slim ^ set(needed)} == {"torch", "safetensors"}
 
 
 def test_the_image_has_no_compiler_and_runs_as_a_user_who_owns_its_folders(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,7 +48,7 @@ def test_alerts_fire_when_they_should() -> None:
 
 
 def test_the_manual_says_what_to_do_about_each_alert() -> None:
-    manual = (ROOT / "docs/operations.md").read_text()
+    manual = (ROOT / "docs/monitoring.md").read_text()
     assert re.findall(r"^\| `(Kvmesh\w+)", manual, re.MULTILINE) == [rule["alert"] for rule in RULES]
 
 

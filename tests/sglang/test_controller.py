@@ -50,7 +50,7 @@ FLAG = (
     '{"backend_name": "kvmesh", "module_path": "kvmesh.engines.sglang", "class_name": "MeshStorage", '
     '"interface_v1": 1, "hicache_storage_pass_prefix_keys": true}'
 )
-"""What a user gives as ``--hicache-storage-backend-extra-config``, and docs/engines.md says."""
+"""What a user gives as ``--hicache-storage-backend-extra-config``, and docs/sglang.md says."""
 TIMEOUT_S = 20
 
 

@@ -17,7 +17,7 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     identity.py      what a page's bytes depend on
     updates.py       notices that the engine's weights were replaced
 
-docs/engines.md says how to use it and what works.
+docs/sglang.md says how to use it and what works.
 """
 
 from typing import TYPE_CHECKING, Any

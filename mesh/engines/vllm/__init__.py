@@ -23,7 +23,7 @@ not import vLLM, and are tested without it:
 
 Images, audio and video have a connector of their own (`encoder.py`), whose work is done in `outputs.py`.
 
-docs/engines.md says how to use it and what works.
+docs/vllm.md says how to use it and what works.
 """
 
 import sys

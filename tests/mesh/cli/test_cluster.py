@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -66,6 +67,8 @@ def test_a_prompt_goes_from_one_node_to_another(cli: Cli, cluster: Cluster, file
         nodes = json.loads(cli("nodes", *at(process), "--json").out)["nodes"]
         assert {node["name"]: node["state"] for node in nodes} == {"a": "alive", "b": "alive", "c1": "alive"}
         assert {node["name"]: node["chunks"] for node in nodes} == {"a": CHUNKS, "b": 0, "c1": 0}
+        assert {node["version"] for node in nodes} == {process.ready["version"]} == {version("kvmesh")}
+        assert version("kvmesh").partition("+")[0] in cli("nodes", *at(process)).out
         document = json.loads(cli("map", *at(process), "--json").out)
         assert document["entries"] == CHUNKS
         assert [space["id"] for space in document["namespaces"]] == [Namespace(**SPACE).id]

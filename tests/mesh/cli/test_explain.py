@@ -186,5 +186,5 @@ def test_what_is_wrong_is_said(cli: Cli, agents: LocalAgents, files: Path) -> No
 def test_each_reason_is_explained(cli: Cli) -> None:
     """By the command and in the documentation."""
     pages = Path(__file__).parents[3] / "docs"
-    for text in (cli("explain", "--help").out, (pages / "operations.md").read_text()):
+    for text in (cli("explain", "--help").out, (pages / "troubleshooting.md").read_text()):
         assert not [reason for reason in Reason if reason not in text]

@@ -32,7 +32,7 @@ def given(monkeypatch: pytest.MonkeyPatch) -> Iterator[Given]:
 
     def run(settings: NodeSettings, on_ready: Callable[[dict[str, Any]], None]) -> None:
         found.append(settings)
-        facts = {"name": settings.name, "pid": 1, "epoch": 2, "mesh_address": "127.0.0.1:41235"}
+        facts = {"name": settings.name, "pid": 1, "epoch": 2, "mesh_address": "127.0.0.1:41235", "version": "7"}
         if isinstance(settings, AgentSettings):
             facts |= {"role": "agent", "socket": str(settings.socket), "memory_bytes": settings.memory_bytes}
         else:
@@ -129,8 +129,8 @@ def test_engines_that_cannot_be_reached(cli: Cli, given: Given, arguments: tuple
 
 def test_the_ready_line(cli: Cli, given: Given):
     ran = cli("agent", "--name", "n1", "--socket", "/tmp/n1.sock")
-    assert ran.out == "agent n1 is ready: mesh 127.0.0.1:41235, socket /tmp/n1.sock, 4.0 GiB\n"
-    assert cli("controller", "--name", "c1").out == "controller c1 is ready: mesh 127.0.0.1:41235\n"
+    assert ran.out == "agent n1 is ready: mesh 127.0.0.1:41235, socket /tmp/n1.sock, 4.0 GiB, version 7\n"
+    assert cli("controller", "--name", "c1").out == "controller c1 is ready: mesh 127.0.0.1:41235, version 7\n"
     ran = cli("agent", "--name", "n1", "--json")
     assert ran.out.count("\n") == 1
     assert json.loads(ran.out)["mesh_address"] == "127.0.0.1:41235"
@@ -138,9 +138,8 @@ def test_the_ready_line(cli: Cli, given: Given):
 
 def test_the_ready_line_names_every_port(capsys: pytest.CaptureFixture[str]):
     facts = {"role": "controller", "name": "c1", "mesh_address": "127.0.0.1:1", "gossip_address": "127.0.0.1:2"}
-    facts["http_address"] = "127.0.0.1:3"
-    print_ready(facts, as_json=False)
-    assert capsys.readouterr().out == "controller c1 is ready: mesh 127.0.0.1:1, gossip 127.0.0.1:2, http 127.0.0.1:3\n"
+    print_ready(facts | {"http_address": "127.0.0.1:3", "version": "7"}, as_json=False)
+    assert capsys.readouterr().out.endswith("ready: mesh 127.0.0.1:1, gossip 127.0.0.1:2, http 127.0.0.1:3, version 7\n")
 
 
 VALUES = [

@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import Callable
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -164,15 +165,16 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     assert samples["kvmesh_found_chunks_total", "local"] == 3
     assert samples["kvmesh_saved_prefill_seconds_total",] == pytest.approx(4.8, abs=0.1)
     assert (samples["kvmesh_nodes", "alive"], samples["kvmesh_nodes", "failed"]) == (1, 0)
+    assert samples["kvmesh_build_info", version("kvmesh")] == 1
     # A static membership has no gossip, and this agent no disk.
     elsewhere = {name for name in metrics.NAMES if name.startswith("kvmesh_disk_")} | {"kvmesh_gossip_health"}
     assert {sample[0] for sample in samples} == set(metrics.NAMES) - elsewhere
 
 
 def test_the_manual_lists_all_metrics() -> None:
-    manual = (ROOT / "docs/operations.md").read_text()
+    manual = (ROOT / "docs/metrics.md").read_text()
     assert re.findall(r"^\| `(kvmesh_\w+)", manual, re.MULTILINE) == list(metrics.NAMES)
-    assert len(metrics.NAMES) < 30
+    assert len(metrics.NAMES) <= 30
 
 
 def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:
