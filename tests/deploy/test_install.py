@@ -1,0 +1,109 @@
+"""Versions, upgrades and the slim install, with pip, on a copy of the source in a repository of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.support import DEPLOY, ROOT
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")]
+GIT = ("git", "-c", "user.name=test", "-c", "user.email=test@example.invalid", "-c", "commit.gpgsign=false")
+
+
+def run(*command: object, cwd: Path | None = None, **variables: str) -> str:
+    done = subprocess.run(
+        [*map(str, command)], cwd=cwd, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+def commit(source: Path) -> str:
+    """Make a commit. Returns the version that it must build."""
+    run(*GIT, "commit", "--allow-empty", "--message", "A change", cwd=source)
+    hashes = run("git", "log", "--format=%H", cwd=source).split()
+    return f"0.2.0.dev{len(hashes)}+g{hashes[0][:7]}"
+
+
+def version_of(source: Path, **variables: str) -> str:
+    return run(sys.executable, "setup.py", "--version", cwd=source, **variables)
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    folder = tmp_path / "source"
+    for name in ("mesh", "transport", "discovery"):
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, folder)
+    run("git", "init", cwd=folder)
+    run("git", "add", ".", cwd=folder)
+    commit(folder)
+    return folder
+
+
+def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Path) -> None:
+    expected = commit(source)
+    assert version_of(source) == expected
+    run(sys.executable, "-c", f"from setuptools import build_meta; build_meta.build_sdist('{tmp_path}')", cwd=source)
+    commit(source)
+    with tarfile.open(tmp_path / f"kvmesh-{expected}.tar.gz") as sdist:
+        sdist.extraction_filter = lambda member, _: member
+        sdist.extractall(source)  # inside a repository, which must not count
+    assert version_of(source / f"kvmesh-{expected}") == expected
+
+
+def test_without_history_the_version_is_an_argument_or_the_lowest(source: Path, tmp_path: Path) -> None:
+    commit_hash = commit(source).partition("+")[2]
+    run("git", "clone", "--depth=1", f"file://{source}", "shallow", cwd=source)
+    assert version_of(source / "shallow") == f"0.2.0.dev0+{commit_hash}"
+    shutil.rmtree(source / "shallow/.git")
+    assert version_of(source / "shallow", KVMESH_BUILD_VERSION="") == "0.2.0.dev0"
+    assert version_of(source / "shallow", KVMESH_BUILD_VERSION="0.2.0.dev7") == "0.2.0.dev7"
+
+
+@pytest.mark.skipif("KVMESH_TEST_INSTALL" not in os.environ, reason="it downloads packages: make test-install")
+@pytest.mark.timeout(900)
+def test_the_slim_install_upgrades_and_runs_all_three_processes(source: Path, tmp_path: Path) -> None:
+    run(sys.executable, "-m", "venv", tmp_path / "slim")
+    pip, kvmesh = tmp_path / "slim/bin/pip", tmp_path / "slim/bin/kvmesh"
+    run(pip, "install", "--requirement", DEPLOY / "requirements-slim.txt")
+    for _ in range(2):
+        expected = commit(source)
+        run(pip, "install", "--no-deps", "--upgrade", f"kvmesh @ git+file://{source}")
+        assert run(kvmesh, "--version") == f"kvmesh {expected}"
+    assert "torch" not in run(pip, "list")
+
+    with ExitStack() as stack:
+
+        def start(role: str, *flags: str) -> dict[str, str]:
+            ports = ["--mesh-port=0", "--gossip-port=0", "--http-port=0"]
+            command = [kvmesh, role, f"--name={role}", f"--state-dir={tmp_path}", "--json", *ports, *flags]
+            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path))
+            stack.callback(process.send_signal, signal.SIGTERM)
+            return json.loads(process.stdout.readline())
+
+        def versions() -> dict[str, str]:
+            nodes = json.loads(run(kvmesh, "nodes", "--agent=a.sock", "--json", cwd=tmp_path))["nodes"]
+            return {node["name"]: node["version"] for node in nodes}
+
+        agent = start("agent", "--memory=16MiB", "--socket=a.sock", f"--disk={tmp_path}:64MiB")
+        start("controller", "--join", agent["gossip_address"])
+        start("router", "--join", agent["gossip_address"], "--port=0", "--gateway-port=0")
+        wait_until(lambda: versions() == dict.fromkeys(("agent", "controller", "router"), expected), 30, "all join")
+        for name in ("map", "top"):
+            run(kvmesh, name, "--agent=a.sock", cwd=tmp_path)
+        with urllib.request.urlopen(f"http://{agent['http_address']}/metrics") as response:
+            assert f'kvmesh_build_info{{version="{expected}"}} 1.0' in response.read().decode()
