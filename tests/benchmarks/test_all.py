@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as all_of_them
-from benchmarks.__main__ import BEGIN, END, LINE_CHARS_MAX, main, markdown, subjects, write
+from benchmarks.__main__ import BEGIN, END, SECTIONS, main, markdown, subjects, write
 from benchmarks.figures import Figure, machine, skipped
 
 ROWS = [
     Figure("bytes | moved", 2.0, "GB/s", "a socket", 1.0, goal_ratio=0.9),
     Figure("bytes | moved", 3.0, "GB/s", "a socket", 1.0, goal_ratio=0.9),
-    Figure("time taken", 3.0, "ms", goal=2.0),
+    Figure("time taken", 1_134_567.0, "ms", goal=2.0),
     Figure("something without a goal", 2.0, "GB/s", "a socket", 1.0),
-    skipped("bytes moved", "GB/s", "a server", "it is not\ninstalled " * 20, goal_ratio=4.0),
+    skipped("bytes moved", "GB/s", "a server", "it is not\ninstalled", goal_ratio=4.0),
     Figure("a section", None, "", skipped="it failed"),
 ]
 DOCUMENT = {"machine": machine(), "rounds": 7, "figures": [{"benchmark": "wire", **row.document()} for row in ROWS]}
@@ -38,17 +38,19 @@ def test_every_subject_is_found() -> None:
         "wide",
         "wire",
     ]
-    assert subjects() == names
+    assert subjects() == names == sorted(name for section in SECTIONS.values() for name in section)
 
 
-def test_one_table_for_a_page_has_each_figure_with_a_goal_once() -> None:
-    where, _, *table = markdown(DOCUMENT).splitlines()
-    assert where.endswith("medians of interleaved rounds.")
-    assert table[2:4] == ["|bytes \\| moved|2 GB/s|2.00|a socket|", "|time taken|3 ms|missed||"]
-    assert table[4].startswith("|bytes moved|||not measured: it is not installed it is")
-    assert table[4].endswith("…|")
-    assert table[5:] == ["|a section|||not measured: it failed|"]
-    assert max(map(len, table)) <= LINE_CHARS_MAX
+def test_the_page_has_each_main_result_once_beside_its_baseline_and_no_goals() -> None:
+    lines = markdown(DOCUMENT).splitlines()
+    assert lines[0].endswith("medians of up to 7 interleaved rounds.")
+    assert lines[2] == "### Transfers"
+    assert lines[6:] == [
+        "| bytes \\| moved | 3 GB/s | 1 GB/s: a socket |",
+        "| time taken | 1,130,000 ms |  |",
+        "| bytes moved |  | not measured: it is not installed |",
+        "| a section |  | not measured: it failed |",
+    ]
 
 
 def test_the_table_replaces_what_stood_between_the_marks(tmp_path: Path) -> None:

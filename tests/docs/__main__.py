@@ -28,6 +28,7 @@ FOREIGN = ("vllm/", "sglang/")
 """Our docstrings also name files of the engines."""
 
 LONG_LINE = re.compile(r"^.{121,}$", re.MULTILINE)
+GENERATED = re.compile(r"<!-- Generated.*?(<!-- end|\Z)", re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 HEADING = re.compile(r"^#+ +(.+)", re.MULTILINE)
 CODE = re.compile(r"^```.*?^```|`[^`]+`", re.MULTILINE | re.DOTALL)
@@ -96,7 +97,8 @@ def wrong_names(project: Project, text: str) -> Iterator[Fault]:
 
 def wrong_in_page(project: Project, page: Path, text: str) -> Iterator[Fault]:
     """Whatever can be wrong in any page."""
-    yield from ((line.start(), f"a line of {len(line[0])} characters") for line in LONG_LINE.finditer(text))
+    written = GENERATED.sub(lambda part: "\n" * len(part[0]), text)  # a generated table cannot be made narrower
+    yield from ((line.start(), f"a line of {len(line[0])} characters") for line in LONG_LINE.finditer(written))
     for code in CODE.finditer(text):
         yield from ((code.start() + at, what) for at, what in wrong_names(project, code[0]))
         for found in COMMAND.finditer(code[0]):

@@ -12,7 +12,8 @@ PROJECT = {
     "Makefile": "test: setup\n",
     "README.md": "See [the parts](docs/architecture.md#the-parts-of-it), [here](#use) and [there](https://x.example/y).\n"
     "# Use\n`make test`, `kvmesh nodes --json`, `python -m benchmarks.wire`, `python -m vllm.server`, `plan.py`,\n"
-    "`kvmesh.store.disk`, `kvmesh.connect()`, `kvmesh.transport.Want`, `mesh/store/*.py`, `T.json`, `/metrics`\n",
+    "`kvmesh.store.disk`, `kvmesh.connect()`, `kvmesh.transport.Want`, `mesh/store/*.py`, `T.json`, `/metrics`\n"
+    f"<!-- Generated -->\n{'x' * 121}\n<!-- end -->\n",
     "docs/architecture.md": "# The parts, of it\n| `mesh` | The node |\n| `mesh/store` | What is kept |\n"
     "| `transport` | Moves bytes |\n",
     "benchmarks/wire.py": "",

@@ -1,0 +1,47 @@
+"""The generated references: complete, and reported when they are stale."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+import kvmesh
+from tests.docs.reference import main
+
+pytestmark = [pytest.mark.slow, pytest.mark.model]  # transformers is imported
+
+
+@pytest.fixture(scope="module")
+def docs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("docs")
+    assert main([], folder) is None
+    return folder
+
+
+def test_every_released_flag_is_in_the_section_of_its_command(docs: Path) -> None:
+    parts = (docs / "cli.md").read_text().split("\n## kvmesh ")
+    sections = dict(part.split("\n", 1) for part in parts[1:])
+    released = json.loads((Path(__file__).parents[1] / "compat/released.json").read_text())["flags"]
+    flags = [(name, flag) for name in released if name for flag in released[name] if flag.startswith("--")]
+    assert len(flags) > 100
+    assert {flag for name, flag in flags if f"`{flag}" not in sections[name]} <= {"--json", "--help"}
+    assert "| `4GiB` | `KVMESH_MEMORY` | `memory` |" in sections["agent"]
+
+
+def test_every_public_name_and_method_is_there(docs: Path) -> None:
+    text = (docs / "python-api.md").read_text()
+    assert [name for name in kvmesh.__all__ if f"## kvmesh.{name}\n" not in text and f"| `{name}` |" not in text] == []
+    methods = [name for name in dir(kvmesh.Mesh) if name[0] != "_"]
+    assert [name for name in methods if f"### Mesh.{name}\n" not in text and f"| `{name}` |" not in text] == []
+
+
+def test_a_stale_or_missing_page_is_reported_and_left_alone(docs: Path, tmp_path: Path) -> None:
+    assert main(["--check"], docs) is None
+    (tmp_path / "cli.md").write_text("old")
+    assert main(["--check"], tmp_path).splitlines() == [
+        "docs/cli.md is stale: run `make docs`",
+        "docs/python-api.md is stale: run `make docs`",
+    ]
+    assert (tmp_path / "cli.md").read_text() == "old"
