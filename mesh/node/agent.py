@@ -38,6 +38,8 @@ from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.descriptions import describe, mismatch_notes, namespace_from_json
 from kvmesh.keys.namespace import Namespace
+from kvmesh.kv_events.gpu_cache import GpuChange
+from kvmesh.kv_events.gpu_events import EngineEvents
 from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.node import prefault
 from kvmesh.node.memory import memory_now
@@ -45,8 +47,6 @@ from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, op
 from kvmesh.protocol.messages import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
 from kvmesh.queries.chunk_facts import ChunkFacts
-from kvmesh.queries.gpu_cache import GpuChange
-from kvmesh.queries.gpu_events import EngineEvents
 from kvmesh.queries.labels import Labels
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.directory import Directory

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvmesh.keys.namespace import Namespace, salted
-from kvmesh.queries import gpu_cache
-from kvmesh.queries.gpu_cache import EngineCache
+from kvmesh.kv_events import gpu_cache
+from kvmesh.kv_events.gpu_cache import EngineCache
 from tests.support.chunks import SPACE
 from tests.support.engineevents import CLEARED, batch, removed, stored
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvmesh.keys import descriptions
+from kvmesh.kv_events import gpu_events
 from kvmesh.node.agent import Agent
-from kvmesh.queries import gpu_events
 from kvmesh.routing import loads
 from kvmesh.transport.errors import SettingsError
 from tests.support.agents import LocalAgents

@@ -21,7 +21,7 @@ import pytest
 import torch
 
 from kvmesh.keys.descriptions import namespace_from_json
-from kvmesh.queries.gpu_cache import EngineCache
+from kvmesh.kv_events.gpu_cache import EngineCache
 from tests.mesh.conftest import agents
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until

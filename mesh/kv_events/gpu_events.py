@@ -27,7 +27,7 @@ from zmq.utils.monitor import parse_monitor_message
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.namespace import Namespace, salted
-from kvmesh.queries.gpu_cache import EngineCache, GpuChange
+from kvmesh.kv_events.gpu_cache import EngineCache, GpuChange
 from kvmesh.routing.loads import EngineLoads
 from kvmesh.settings import parse_engine_events
 from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, MIB
