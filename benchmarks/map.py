@@ -179,10 +179,10 @@ def _served(node: Discovery) -> Iterator[str]:
 
 
 def _serve(node: Discovery, pipe: Connection) -> None:
-    answers = QueryHandler(node, dict, _no_call)
+    queries = QueryHandler(node, dict, _no_call)
 
     async def answer(request: bytes) -> bytes:
-        answer = answers.answer(request[1:])
+        answer = queries.answer(request[1:])
         assert isinstance(answer, bytes)
         return answer
 

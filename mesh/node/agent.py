@@ -46,8 +46,8 @@ from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol.messages import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
-from kvmesh.queries.chunk_facts import ChunkFacts
 from kvmesh.queries.labels import Labels
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.directory import Directory
 from kvmesh.sessions.held_chunks import HeldChunks
@@ -78,9 +78,8 @@ log = logging.getLogger(__name__)
 class Agent:
     """A node that holds chunks. Use `open_agent`."""
 
-    def __init__(self, settings: AgentSettings, arena: Arena, open_transport: OpenTransport) -> None:
+    def __init__(self, settings: AgentSettings, arena: Arena) -> None:
         self.settings = settings
-        self._open_transport = open_transport
         self.arena = arena
         self.epoch = epoch_now()
         self.journal = Journal(settings.name, self.epoch)
@@ -96,7 +95,9 @@ class Agent:
         )
         self.inspector = Inspector(self.store, arena)
         self.leases = ClientLeaseTable(self.store)
+        self._labels = Labels(self.store)
         self.node: MeshProcess
+        self._directory: Directory
         self.fetcher: Fetcher
         self.listener: Listener
         self.engine_events: EngineEvents
@@ -123,11 +124,11 @@ class Agent:
                 "fallback_engines": len(self._gpu_fallbacks),
                 "fallbacks": [{"pid": pid, "error": error} for pid, error in self._gpu_fallbacks.items()],
             },
-            "gets": self.node.answers.usage.stats(),
+            "gets": self.node.queries.usage.stats(),
             **({} if self.disk is None else {"disk": self.disk.stats()}),
         }
 
-    async def open(self, stack: AsyncExitStack) -> None:
+    async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:
         """Listen to peers and to clients, and join the mesh."""
         if self.settings.disks:
             self.disk = DiskTier(
@@ -145,38 +146,14 @@ class Agent:
             if self.disk is None
             else BringingStoreSource(self.store, self.arena, self.inspector, self.disk.bring)
         )
-        self.node = await open_node(
-            stack,
-            self.settings,
-            "agent",
-            source,
-            self.journal,
-            self.epoch,
-            self.stats,
-            self._open_transport,
-            self._paths,
-        )
-        directory = Directory(self.node.discovery, self.node.transport.call, self.disk)
-        self.fetcher = Fetcher(
-            self.store,
-            self.arena,
-            self.node.transport if self.disk is None else WithDisk(self.disk, self.node.transport),
-            directory,
-            lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else self.node.discovery.reach(name),
-            node=self.settings.name,
-            shuffle=random.shuffle,
+        await open_node(
+            stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
         self.engine_events = EngineEvents(
-            self.settings.engine_events, _space_in(self.settings.engine_space), self.node.answers.engines, self._in_gpu
+            self.settings.engine_events, _space_in(self.settings.engine_space), self.node.queries.engines, self._in_gpu
         )
         stack.push_async_callback(self.inspector.close)
-        answers = self.node.answers
-        answers.explainer.local = self.store, self.fetcher
-        answers.labels = Labels(self.store)
-        answers.chunks = ChunkFacts(self.store, self.disk, answers.labels, self.node.discovery.map)
-        answers.engines.urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
-        answers.prefetch = self._prefetch
-        self.held = HeldChunks(self.store, self.disk, answers.tell_label)
+        self.held = HeldChunks(self.store, self.disk, self._labels.tell)
         context = AgentContext(
             node=self.settings.name,
             epoch=self.epoch,
@@ -185,8 +162,8 @@ class Agent:
             leases=self.leases,
             inspector=self.inspector,
             fetcher=self.fetcher,
-            directory=directory,
-            answers=answers,
+            directory=self._directory,
+            queries=self.node.queries,
             held=self.held,
             on_space=self._describe,
             disk=self.disk,
@@ -212,6 +189,24 @@ class Agent:
                 self.disk.sweep(time.monotonic())
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    def _attach(self, node: MeshProcess) -> LocalNode:
+        """Make the parts that need the node's transport and discovery."""
+        self.node = node
+        self._directory = Directory(node.discovery, node.transport.call, self.disk)
+        self.fetcher = Fetcher(
+            self.store,
+            self.arena,
+            node.transport if self.disk is None else WithDisk(self.disk, node.transport),
+            self._directory,
+            lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else node.discovery.reach(name),
+            node=self.settings.name,
+            shuffle=random.shuffle,
+        )
+        urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
+        return LocalNode(
+            self.store, self.disk, self.journal, self.fetcher, self._labels, urls, self._prefetch, self._paths
+        )
+
     def _prefetch(self, query: PrefetchQuery) -> int:
         space = namespace_from_json(query.space)
         self._describe(space)
@@ -368,8 +363,8 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
     async with AsyncExitStack() as stack:
         arena = Arena.create(page_aligned(settings.memory_bytes), huge_pages=settings.huge_pages)
         stack.callback(arena.close)
-        agent = Agent(settings, arena, open_transport)
-        await agent.open(stack)
+        agent = Agent(settings, arena)
+        await agent.open(stack, open_transport)
         work = [agent.sweep(), agent.engine_events.run(), *([] if agent.disk is None else [agent.disk.run()])]
         tasks = [asyncio.create_task(one) for one in work]
         try:

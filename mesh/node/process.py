@@ -46,6 +46,7 @@ from kvmesh.protocol.queries import (
     decode,
     encode,
 )
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.settings import LOOPBACK_ONLY, NodeSettings, is_loopback, parse_address
 from kvmesh.transport import ChunkSource, Transport, open_zmq
@@ -75,7 +76,7 @@ class MeshProcess:
         self.transport: Transport
         self.gossip: Gossip | None = None
         self.discovery: Discovery
-        self.answers: QueryHandler
+        self.queries: QueryHandler
         self.http_address = ""
         self.fault: Callable[[], str] = str
         """Why the process should be restarted; empty: it need not be."""
@@ -90,7 +91,7 @@ class MeshProcess:
         if request.startswith(discovery.CALL_PREFIX):
             return await self.discovery.handle(request[1:])
         if request.startswith(CALL_PREFIX):
-            answer = self.answers.answer(request[1:])
+            answer = self.queries.answer(request[1:])
             return answer if isinstance(answer, bytes) else await answer()
         raise ProtocolError("a call of an unknown kind: the peer's version of kvmesh differs")
 
@@ -141,10 +142,10 @@ async def open_node(
     epoch: int,
     stats: Callable[[], dict[str, Any]],
     open_transport: OpenTransport = open_zmq,
-    paths: Callable[[], list[dict[str, Any]]] = list,
+    open_local: Callable[[MeshProcess], LocalNode] | None = None,
 ) -> MeshProcess:
-    """A node whose transport listens. The caller starts its discovery. `stack` closes it. `stats` and `paths`: the
-    role's own counters, and its measured rates to peers."""
+    """A node whose transport listens. The caller starts its discovery. `stack` closes it. `stats`: the role's own
+    counters. `open_local` makes the parts of an agent, once the node has its transport and its discovery."""
     node = MeshProcess(settings.name, role, epoch)
     bind, keyring = bind_address(settings.bind), None
     if settings.key_file is not None:
@@ -170,7 +171,8 @@ async def open_node(
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries
     )
-    node.answers = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, paths)
+    local = None if open_local is None else open_local(node)
+    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
     node.is_whole = True
     if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
         watching = asyncio.create_task(_tell_moves(node, host, settings.join, is_v6=":" in bind))
@@ -195,7 +197,7 @@ async def _open_http(
     from kvmesh.web.health import Health
     from kvmesh.web.server import serve
 
-    router = node.answers.route
+    router = node.queries.route
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
     health = Health(node.discovery, lambda: node.fault(), joins=bool(settings.join))
     routes = [*health.routes(), *Api(node.handle, node.discovery, router).routes(), *SelectionApi(router).routes()]

@@ -13,16 +13,16 @@ from typing import Any, Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.fetch.events import FetchRequest
-from kvmesh.fetch.fetcher import Estimate, Fetcher
+from kvmesh.fetch.fetcher import Estimate
 from kvmesh.fetch.price import fetch_s, prefill_s
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
 from kvmesh.protocol.reasons import Reason
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.routing.node_selector import BYTES_PER_S_ASSUMED
 from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
 from kvmesh.store.extents import page_aligned
-from kvmesh.store.store import Store
 from kvmesh.transport.errors import CallerError
 
 EXPLAINED_CHUNKS_MAX: Final = 4096
@@ -33,11 +33,10 @@ HOLDERS_NAMED_MAX: Final = 8
 class Explainer:
     """Explains prompts, from the discovery of one process."""
 
-    def __init__(self, discovery: Discovery, misses: MissReasons) -> None:
+    def __init__(self, discovery: Discovery, misses: MissReasons, local: LocalNode | None) -> None:
         self._discovery = discovery
         self._misses = misses
-        self.local: tuple[Store, Fetcher] | None = None
-        """The store and the fetches of this node, if it is an agent."""
+        self._local = local
 
     def explain(self, query: queries.ExplainQuery, prefill_tokens_per_s: float | None) -> dict[str, Any]:
         """The document. `prefill_tokens_per_s`: the rate of the engines here, if the query has none."""
@@ -55,11 +54,12 @@ class Explainer:
             "node": self._discovery.identity.name,
             "chunks": len(keys),
             "found": found,
-            "local": None if self.local is None else found - sum(index < found for index in estimate.missing),
+            "local": None if self._local is None else found - sum(index < found for index in estimate.missing),
             "deadline_s": query.deadline_s,
             "prefill_tokens_per_s": rate,
             "map_complete": self._discovery.map.complete,
             "by_chunk": self._by_chunk(keys, estimate, wanted, reasons),
+            "label": "" if self._local is None else self._local.labels.of_prompt(keys),
         }
 
     def _by_chunk(
@@ -93,15 +93,14 @@ class Explainer:
 
     def _estimate(self, keys: Sequence[bytes], wanted: FetchRequest) -> Estimate:
         """What a get would give."""
-        if self.local is None:  # the chunks that a node without any of them could get
+        if self._local is None:  # the chunks that a node without any of them could get
             reach, runs = self._discovery.reach, self._discovery.map.runs
             lacks = (index for index, key in enumerate(keys) if not any(reach(run.node) for run in runs([key])))
             found = next(lacks, len(keys))
             return Estimate(found, Reason.ABSENT if found < len(keys) else None, range(len(keys)))
-        store, fetcher = self.local
-        estimate = fetcher.estimate(keys, wanted)
+        estimate = self._local.fetcher.estimate(keys, wanted)
         coming = [index for index in estimate.missing if index < estimate.chunks]
-        room = store.room_bytes() // page_aligned(wanted.size_bytes) - (estimate.chunks - len(coming))
+        room = self._local.store.room_bytes() // page_aligned(wanted.size_bytes) - (estimate.chunks - len(coming))
         if len(coming) > room:
             estimate = estimate._replace(chunks=coming[max(0, room)], reason=Reason.NO_ROOM)
         return estimate

@@ -24,9 +24,8 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.keys import descriptions
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
-from kvmesh.queries.chunk_facts import ChunkFacts
 from kvmesh.queries.explain import Explainer
-from kvmesh.queries.labels import Labels
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.top import Top
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage, Usage
@@ -49,27 +48,21 @@ class QueryHandler:
         discovery: Discovery,
         stats: Callable[[], dict[str, Any]],
         call: queries.Call,
-        paths: Callable[[], list[dict[str, Any]]] = list,
+        local: LocalNode | None = None,
     ) -> None:
-        """`stats` gives this process's own counters, `call` asks other nodes (`Transport.call`), `paths` gives the
-        measured rates to peers and disks (`Rates.document`)."""
-        self.engines = EngineLoads()
+        """`stats` gives this process's own counters, `call` asks other nodes (`Transport.call`). `local`: None unless
+        this process is an agent."""
+        self.stats = stats
+        self.engines = EngineLoads(() if local is None else local.engine_urls)
         """What the engines of this node have reported, if it is an agent."""
-        self.prefetch: Callable[[queries.PrefetchQuery], int] | None = None
-        """Starts to fetch a chain, if this node is an agent. Returns how many chunks are on their way."""
-        self.route = RouteQueryHandler(discovery, self.load, call)
-        self.chunks: ChunkFacts | None = None
-        """What is known of this node's chunks, if it is an agent."""
-        self.labels: Labels | None = None
-        """Of this node's chunks, if it is an agent."""
         self.usage = Usage()
         """What these engines have got."""
+        self.route = RouteQueryHandler(discovery, self.load, call)
         self.misses = MissReasons(discovery)
-        self.explainer = Explainer(discovery, self.misses)
-        self._top = Top(discovery, self.node_usage, call)
+        self.top = Top(discovery, self.node_usage, call)
+        self._explainer = Explainer(discovery, self.misses, local)
         self._discovery = discovery
-        self._stats = stats
-        self._paths = paths
+        self._local = local
 
     def answer(self, body: bytes) -> bytes | Later:
         """The JSON document that answers `body`, or a function that gets it from other nodes. Raises `ProtocolError` if
@@ -85,36 +78,25 @@ class QueryHandler:
             case queries.RouteQuery():
                 return functools.partial(_document, functools.partial(self.route.answer, query))
             case queries.ExplainQuery():
-                document = self.explainer.explain(query, self.load().prefill_tokens_per_s)
-                keys = protocol.unpack_keys(query.keys)
-                document["label"] = self.labels.of_prompt(keys) if self.labels is not None else ""
+                document = self.explain(query)
             case queries.OrderQuery():
                 document = self.order(query)
             case queries.InspectQuery():
-                self._check_for_engines()
-                assert self.chunks is not None
-                keys = protocol.unpack_keys(query.keys)
-                rate = self.load().prefill_tokens_per_s
-                document = {
-                    "node": self._discovery.identity.name,
-                    "chunks": self.chunks.inspect(keys, query.label, rate),
-                }
+                document = self.inspect(protocol.unpack_keys(query.keys), query.label)
             case queries.LastGetsQuery():
                 document = self.gets(query.count)
             case queries.UsageQuery():
                 return msgspec.json.encode(self.node_usage())
             case queries.TopQuery():
-                return functools.partial(_document, self._top.document)
+                return functools.partial(_document, self.top.document)
             case queries.LoadQuery():
-                return msgspec.json.encode(self.load()) if self.prefetch is not None else self._all_models
+                return msgspec.json.encode(self.load()) if self._local is not None else self._all_models
             case queries.PeersRateQuery():
                 return functools.partial(_document, functools.partial(self._peers_rate, query.space_id))
             case queries.PrefetchQuery():
-                if self.prefetch is None:
-                    raise CallerError("only an agent fetches chunks")
-                document = {"chunks": self.prefetch(query)}
+                document = {"chunks": self._agent().prefetch(query)}
             case queries.StatsQuery():
-                document = self._stats()
+                document = self.stats()
             case queries.ChangesQuery():
                 document = self.changes(protocol.unpack_keys(query.keys), query.epoch, query.seq)
             case queries.KeysQuery():
@@ -124,8 +106,7 @@ class QueryHandler:
     def nodes(self) -> dict[str, Any]:
         """Every member, this process first."""
         held = {node.name: node.totals for node in self._discovery.map.summary().nodes}
-        own, now = self._discovery.identity.name, time.monotonic()
-        paths = {path["peer"]: path for path in sorted(self._paths(), key=_newest_last)}
+        own, now, paths = self._discovery.identity.name, time.monotonic(), self._paths()
         found = []
         for member in self._discovery.members():
             totals = held.get(member.name)
@@ -160,8 +141,8 @@ class QueryHandler:
 
     def load(self) -> NodeLoad:
         """How busy the engines of this node are, and how fast it reads from peers."""
-        paths = {path["peer"]: path["bytes_per_s"] for path in sorted(self._paths(), key=_newest_last)}
-        return self.engines.load(time.monotonic(), {peer: rate for peer, rate in paths.items() if rate})
+        rates = {peer: path["bytes_per_s"] for peer, path in self._paths().items() if path["bytes_per_s"]}
+        return self.engines.load(time.monotonic(), rates)
 
     async def _all_models(self) -> bytes:
         """A process without engines tells the models of all others."""
@@ -181,18 +162,16 @@ class QueryHandler:
 
     def gets(self, count: int) -> dict[str, Any]:
         """The last gets of this node's engines, the newest first."""
-        self._check_for_engines()
+        self._agent()
         return {"node": self._discovery.identity.name, "gets": self.usage.last(count, time.monotonic())}
 
     def node_usage(self) -> NodeUsage:
         """This node's part of *top*."""
-        self._check_for_engines()
-        stats = self._stats()
+        labels, stats = self._agent().labels, self.stats()
         gets, transport, store = stats["gets"], stats["transport"], stats["store"]
         prefixes = self.usage.prefixes(PREFIXES_TOLD_MAX)
-        if self.labels is not None:
-            for prefix, label in zip(prefixes, self.labels.of([one.marks[-1] for one in prefixes]), strict=True):
-                prefix.label = label
+        for prefix, label in zip(prefixes, labels.of([one.marks[-1] for one in prefixes]), strict=True):
+            prefix.label = label
         received: Counter[str] = Counter()
         for path in stats["fetch"]["paths"]:
             if path["peer"] != OWN_DISK:
@@ -215,14 +194,24 @@ class QueryHandler:
             gets["prompt_tokens"],
         )
 
-    def tell_label(self, chain: Sequence[bytes], label: str) -> None:
-        """Somebody has given a name to a prompt."""
-        if self.labels is not None:
-            self.labels.tell(chain, label)
+    def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
+        """What a get of a chain would do now."""
+        return self._explainer.explain(query, self.load().prefill_tokens_per_s)
 
-    def _check_for_engines(self) -> None:
-        if self._discovery.journal is None:
-            raise CallerError("a controller has no engines: ask an agent")
+    def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:
+        """What this agent knows of the chunks of a chain, or of a label."""
+        chunks = self._agent().inspect(self._discovery.map, chain, label, self.load().prefill_tokens_per_s)
+        return {"node": self._discovery.identity.name, "chunks": chunks}
+
+    def _agent(self) -> LocalNode:
+        if self._local is None:
+            raise CallerError("only an agent has engines and chunks: send this query to one")
+        return self._local
+
+    def _paths(self) -> dict[str, dict[str, Any]]:
+        """The newest measurement for each peer."""
+        paths = [] if self._local is None else self._local.paths()
+        return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
 
     async def _keys(self, query: queries.KeysQuery) -> dict[str, Any]:
         return keys_document(await self._discovery.keys(query.operation, query.key))
@@ -234,7 +223,7 @@ class QueryHandler:
             "complete": summary.complete,
             "entries": summary.entries,
             "missing": self._discovery.missing(),
-            "labels": self.labels.summary() if self.labels is not None else [],
+            "labels": [] if self._local is None else self._local.labels.summary(),
             "namespaces": [
                 {
                     "model": "",
@@ -267,9 +256,7 @@ class QueryHandler:
     def changes(self, keys: Sequence[bytes], epoch: int, seq: int) -> dict[str, Any]:
         """Which of `keys` this agent holds, by their indexes, and what it has evicted since; None if that is unknown.
         It does not hold a chunk that is only in a GPU."""
-        journal = self._discovery.journal
-        if journal is None:
-            raise CallerError("a controller holds no chunks: ask an agent")
+        journal = self._agent().journal
         evicted = journal.evicted_since(seq) if epoch == journal.epoch else None
         return {
             "epoch": journal.epoch,

@@ -132,9 +132,8 @@ async def open_router(
     async with AsyncExitStack() as stack:
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
         engines = EnginePool(await stack.enter_async_context(open_session()), map(parse_backend, settings.backends))
-        assert node.answers.route is not None
-        router = RequestRouter(node.answers.route.routes, settings.max_wait_s)
-        tasks = RouterTasks(node, node.answers.route, router, engines)
+        router = RequestRouter(node.queries.route.routes, settings.max_wait_s)
+        tasks = RouterTasks(node, node.queries.route, router, engines)
         stack.push_async_callback(tasks.stop)
         stack.push_async_callback(node.discovery.stop)
         await node.discovery.start()

@@ -64,8 +64,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
 class EngineLoads:
     """The reports of the engines of one node."""
 
-    def __init__(self) -> None:
-        self.urls: tuple[str, ...] = ()
+    def __init__(self, urls: tuple[str, ...] = ()) -> None:
+        self.urls = urls
         """The URLs at which they take requests (``--engine``)."""
         self._queues: dict[int, tuple[tuple[float, int], float]] = {}  # process → tokens and requests, time
         self._rates: dict[int, tuple[float, float]] = {}  # process → tokens a second, time

@@ -31,7 +31,7 @@ class AgentContext:
     inspector: Inspector
     fetcher: Fetcher
     directory: Directory
-    answers: QueryHandler
+    queries: QueryHandler
     held: HeldChunks
     on_space: Callable[[Namespace], list[str]]
     """Called for each namespace that a session opens. Returns what will keep its chunks from being found."""

@@ -26,12 +26,12 @@ from kvmesh.transport.limits import DEADLINE_MAX_S
 
 def count_request(context: AgentContext, engine: int, space: Namespace | None, report: RequestReport) -> int:
     """Count the report of the process `engine`. Returns how many chunks of the prompt were not computed."""
-    answers, now = context.answers, time.monotonic()
+    queries, now = context.queries, time.monotonic()
     cached = report.engine_tokens + report.loaded_tokens
     if cached > report.prompt_tokens:
         raise CallerError(f"{cached} tokens of a prompt of {report.prompt_tokens} cannot be cached")
     chains = [chain_of(blob) for blob in report.chains]
-    rate = answers.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
+    rate = queries.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
     keys = chains[0] if chains and space is not None else ()
     wanted = FetchRequest(b"", 1, 1, now)
     if space is not None:
@@ -40,13 +40,13 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
         context.held.requested(chain)
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
-    misses = _misses(context.fetcher, answers.misses, keys, found, wanted, report.reason)
+    misses = _misses(context.fetcher, queries.misses, keys, found, wanted, report.reason)
     fetched = -(-tokens["peer"] // wanted.chunk_tokens)
     record = GetRecord(
         "warm" if report.is_warm_up else "request", engine, "" if space is None else space.model, now, report.load_s,
         len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
     )  # fmt: skip
-    answers.usage.count_request(record, keys, wanted, rate or answers.engines.rate(now))
+    queries.usage.count_request(record, keys, wanted, rate or queries.engines.rate(now))
     return found
 
 

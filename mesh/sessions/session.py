@@ -97,7 +97,7 @@ class Session(asyncio.Protocol):
             if not self._context.connections[self._engine]:
                 del self._context.connections[self._engine]
                 self._context.gpu_fallbacks.pop(self._engine, None)
-                self._context.answers.engines.ended(self._engine)
+                self._context.queries.engines.ended(self._engine)
         self._on_gone(self)
 
     def data_received(self, data: bytes) -> None:
@@ -237,7 +237,7 @@ class Session(asyncio.Protocol):
             case protocol.DeleteRequest():
                 return protocol.CountReply(request.id, sum(map(held.delete, protocol.unpack_keys(request.keys))))
             case protocol.LoadReport():
-                self._context.answers.engines.tell(
+                self._context.queries.engines.tell(
                     self._engine,
                     time.monotonic(),
                     queue_tokens=request.queue_tokens,
@@ -251,7 +251,7 @@ class Session(asyncio.Protocol):
                 space = self._space(request.space_id) if request.space_id else None
                 return protocol.CountReply(request.id, count_request(self._context, self._engine, space, request))
             case protocol.QueryRequest():
-                answer = self._context.answers.answer(request.body)
+                answer = self._context.queries.answer(request.body)
                 if isinstance(answer, bytes):
                     return protocol.QueryReply(request.id, answer)
                 if self._is_busy:
@@ -328,7 +328,7 @@ class Session(asyncio.Protocol):
             self._context.held.got(keys)
             if self._context.disk is not None:
                 self._context.disk.asked(keys[found.chunks :])  # a get asks for the others
-            misses = self._context.answers.misses.find(keys, found.chunks, found.reason, wanted.space_id)
+            misses = self._context.queries.misses.find(keys, found.chunks, found.reason, wanted.space_id)
             took_s = time.monotonic() - now
             found_by = GetRecord(
                 "lookup",
@@ -343,7 +343,7 @@ class Session(asyncio.Protocol):
                 misses,
                 space.chunk_tokens,
             )
-            self._context.answers.usage.count_lookup(found_by)
+            self._context.queries.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
         if not node and (disk := self._context.disk) is not None:  # it has chunks, too, which are not in memory
             while local < len(keys) and (self._context.store.get(keys[local]) or disk.get(keys[local])):
@@ -359,7 +359,7 @@ class Session(asyncio.Protocol):
         part: Slice | None = None,
     ) -> FetchRequest:
         """What to fetch for a request. The request also says how fast its engine computes, and nothing else does."""
-        rate = self._context.answers.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
+        rate = self._context.queries.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
         # A client may send any number as its deadline.
         within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
         return FetchRequest.of(space, now + within_s, rate, part)
@@ -409,7 +409,7 @@ class Session(asyncio.Protocol):
                 request.id,
                 context.store,
                 context.fetcher,
-                context.answers.misses,
+                context.queries.misses,
                 self._send,
                 functools.partial(self._end_get, space, request.is_reported),
                 lease,
@@ -446,7 +446,7 @@ class Session(asyncio.Protocol):
             self._context.disk.asked(() if is_reported else keys)  # a request counts once
             self._context.disk.touch(keys[:found])
         if is_reported:
-            self._context.answers.usage.count_chunks(found, fetched)
+            self._context.queries.usage.count_chunks(found, fetched)
             return
         took_s, moved = time.monotonic() - began_s, fetched * wanted.size_bytes
         got = GetRecord(
@@ -462,9 +462,9 @@ class Session(asyncio.Protocol):
             misses,
             space.chunk_tokens,
         )
-        answers = self._context.answers
-        rate = wanted.prefill_tokens_per_s or answers.engines.rate(began_s)
-        answers.usage.count_get(got, keys, wanted, space.shard[1], rate)
+        queries = self._context.queries
+        rate = wanted.prefill_tokens_per_s or queries.engines.rate(began_s)
+        queries.usage.count_get(got, keys, wanted, space.shard[1], rate)
 
     def _done(self, lease: ClientLease) -> None:
         """End a lease if nothing is leased by it any more, and nothing will be."""

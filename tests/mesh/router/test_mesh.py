@@ -53,7 +53,7 @@ def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents: LocalAgents, mo
             return answer.headers.get("x-kvmesh-node", ""), answer.headers.get("x-kvmesh-reason", "")
 
     with engine(agents, "a") as at_a, engine(agents, "b") as at_b:
-        a.node.answers.engines.urls, b.node.answers.engines.urls = (at_a.url,), (at_b.url,)
+        a.node.queries.engines.urls, b.node.queries.engines.urls = (at_a.url,), (at_b.url,)
         for mesh in (mesh_a, mesh_b):
             mesh.tell_load(0, 100.0, serves={"m": SPACE})
         node, addresses = agents._enter("r", open_router(settings, agents._opens("r")))
@@ -78,12 +78,12 @@ def test_an_agent_fetches_what_it_is_told_of(agents: LocalAgents) -> None:
     put(agents.mesh("a"), SPACE, chain)
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     question = queries.PrefetchQuery(descriptions.namespace_to_json(SPACE), pack_keys(chain), None)
-    answer = agents.do(lambda: b.node.answers.answer(queries.encode(question)))
+    answer = agents.do(lambda: b.node.queries.answer(queries.encode(question)))
     assert json.loads(answer) == {"chunks": 4}
     agents.wait(b, lambda: all(b.store.get(key) is not None for key in chain))
     controller = agents.start_controller("c", join=("a",))
     with pytest.raises(CallerError, match="only an agent"):
-        agents.do(lambda: controller.answers.answer(queries.encode(question)))
+        agents.do(lambda: controller.queries.answer(queries.encode(question)))
 
 
 def test_a_router_follows_engines_again_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,8 +46,8 @@ def test_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
                 """Add a node with a malicious name."""
                 return (await node.handle(question)).replace(b'"n3"', f'"{MARKUP}"'.encode())
 
-            assert node.answers.route is not None
-            routes = Api(handle, node.discovery, node.answers.route).routes()
+            assert node.queries.route is not None
+            routes = Api(handle, node.discovery, node.queries.route).routes()
             close = await server.serve(listening, Guard(lambda: [KEY], on_loopback=False), routes)
             stack.push_async_callback(close)
             await page.open(f"http://127.0.0.1:{listening.getsockname()[1]}/", width=380)

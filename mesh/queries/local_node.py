@@ -1,41 +1,50 @@
-"""The answer to *inspect*: what an agent knows of each chunk of a prompt. Runs on the loop."""
+"""The parts of an agent that queries read. Controllers and routers have none. Runs on the loop."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
-from kvmesh.discovery import ClusterMap
+from kvmesh.discovery import ClusterMap, Journal
 from kvmesh.disk.tier import DiskTier
+from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
+from kvmesh.protocol.queries import PrefetchQuery
 from kvmesh.queries.labels import Labels
 from kvmesh.store.store import Store
 
 
-class ChunkFacts:
-    """Looks chunks up in memory and on disk."""
+class LocalNode(NamedTuple):
+    """The agent in this process."""
 
-    def __init__(self, store: Store, disk: DiskTier | None, labels: Labels, cluster: ClusterMap) -> None:
-        self._store = store
-        self._disk = disk
-        self._labels = labels
-        self._map = cluster
+    store: Store
+    disk: DiskTier | None
+    journal: Journal
+    fetcher: Fetcher
+    labels: Labels
+    engine_urls: tuple[str, ...]
+    prefetch: Callable[[PrefetchQuery], int]
+    """Starts to fetch a chain. Returns how many chunks are on their way."""
+    paths: Callable[[], list[dict[str, Any]]]
+    """The measured bandwidth to peers and disks (`Rates.document`)."""
 
-    def inspect(self, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None) -> list[dict[str, Any]]:
+    def inspect(
+        self, cluster: ClusterMap, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None
+    ) -> list[dict[str, Any]]:
         """A row for each chunk of `chain`, or of those with the label. `prefill_tokens_per_s`: how fast engines
         compute, for what reading a chunk has saved."""
         spaces = {
             space.namespace_id: descriptions.description_fields(space.description)
-            for space in self._map.summary().namespaces
+            for space in cluster.summary().namespaces
         }
         now, rows = time.time(), []
-        keys = chain or self._labels.chain_of(label)
-        for key, known in zip(keys, self._labels.of(keys), strict=True):
-            in_memory, on_disk = self._store.get(key), None if self._disk is None else self._disk.get(key)
+        keys = chain or self.labels.chain_of(label)
+        for key, known in zip(keys, self.labels.of(keys), strict=True):
+            in_memory, on_disk = self.store.get(key), None if self.disk is None else self.disk.get(key)
             chunk, tier = (in_memory, "ram") if in_memory is not None else (on_disk, "disk")
-            keeps = [place.keep_of(key) for place in (self._store, self._disk) if place is not None]
+            keeps = [place.keep_of(key) for place in (self.store, self.disk) if place is not None]
             row: dict[str, Any] = {"key": key.hex(), "label": known, "tier": None}
             if chunk is not None:
                 fields = spaces.get(chunk.space_id, {})
