@@ -197,11 +197,10 @@ async def _open_http(
     from kvmesh.web.health import Health
     from kvmesh.web.server import serve
 
-    router = node.queries.route
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
     health = Health(node.discovery, lambda: node.fault(), joins=bool(settings.join))
-    routes = [*health.routes(), *Api(node.handle, node.discovery, router).routes(), *SelectionApi(router).routes()]
-    stack.push_async_callback(await serve(listening, guard, routes))
+    routes = [*Api(node.queries, node.discovery).routes(), *SelectionApi(node.queries.route).routes()]
+    stack.push_async_callback(await serve(listening, guard, [*health.routes(), *routes]))
     node.http_address = join_host_port(host, listening.getsockname()[1])
 
 

@@ -6,7 +6,7 @@ The documents under ``/api/v1`` are the answers to the queries of `kvmesh.protoc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,20 +19,9 @@ from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.messages import pack_keys
-from kvmesh.protocol.queries import (
-    CALL_PREFIX,
-    ClusterQuery,
-    ExplainQuery,
-    InspectQuery,
-    LocateQuery,
-    MapQuery,
-    NodesQuery,
-    StatsQuery,
-    TopQuery,
-    encode,
-)
+from kvmesh.protocol.queries import ExplainQuery
+from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.web import metrics, openapi
-from kvmesh.web.dynamo.selection import RouteProvider
 from kvmesh.web.guard import PAGE_PATHS
 from kvmesh.web.overview import Overview
 from kvmesh.web.prompt import Prompt, resolve_prompt
@@ -51,80 +40,68 @@ names are."""
 
 
 class Api:
-    """Answers by `handle`, which takes encoded queries. `router` knows the models of the engines."""
+    """Serves the documents of a `QueryHandler`."""
 
-    def __init__(
-        self, handle: Callable[[bytes], Awaitable[bytes]], discovery: Discovery, router: RouteProvider
-    ) -> None:
-        self._handle = handle
+    def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
+        self._queries = queries
         self._discovery = discovery
-        self._router = router
-        self._overview = Overview(self._ask, discovery.map)
+        self._overview = Overview(queries, discovery.map)
 
     def routes(self) -> list[web.RouteDef]:
         """All paths."""
-        queries: dict[str, ClusterQuery] = {
-            "nodes": NodesQuery(), "map": MapQuery(), "stats": StatsQuery(), "top": TopQuery()
-        }  # fmt: skip
+        documents = {"nodes": self._queries.nodes, "map": self._queries.map, "stats": self._queries.stats}
         return [
             *(web.get(path, partial(_file, PAGE / name)) for path, name in PAGE_PATHS.items()),
             web.get("/metrics", self._metrics),
-            web.get("/api/v1/openapi.json", _describe),
+            web.get("/api/v1/openapi.json", partial(_document, partial(openapi.describe, Prompt))),
             web.get("/api/v1/overview", self._overview_document),
             web.get("/api/v1/models", self._models),
-            *(web.get(f"/api/v1/{name}", partial(self._answer, query)) for name, query in queries.items()),
+            web.get("/api/v1/top", self._top),
+            *(web.get(f"/api/v1/{name}", partial(_document, make)) for name, make in documents.items()),
             web.post("/api/v1/locate", self._locate),
             web.post("/api/v1/explain", self._explain),
             web.post("/api/v1/inspect", self._inspect),
         ]
 
-    async def _ask(self, query: ClusterQuery) -> bytes:
-        return await self._handle(CALL_PREFIX + encode(query))
-
-    async def _answer(self, query: ClusterQuery, _: web.Request) -> web.Response:
-        return _json(await self._ask(query))
+    async def _top(self, _: web.Request) -> web.Response:
+        return json_response(await self._queries.top.document())
 
     async def _overview_document(self, _: web.Request) -> web.Response:
-        return _json(await self._overview.document())
+        return web.Response(body=await self._overview.document(), content_type="application/json")
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        stats = msgspec.json.decode(await self._ask(StatsQuery()))
         states = Counter(member.state for member in self._discovery.members())
-        text, content_type = metrics.exposition_text(stats, states, request.headers.get("Accept", ""))
+        text, content_type = metrics.exposition_text(self._queries.stats(), states, request.headers.get("Accept", ""))
         return web.Response(body=text, headers={"Content-Type": content_type})
 
     async def _locate(self, request: web.Request) -> web.Response:
         _, keys = await self._prompt(await read(request, Prompt))
-        return _json(await self._ask(LocateQuery(keys)))
+        return json_response(self._queries.locate(keys))
 
     async def _explain(self, request: web.Request) -> web.Response:
         space, keys = await self._prompt(await read(request, Prompt))
         text, sizes = msgspec.json.encode(descriptions.describe(space)), (space.chunk_tokens, space.chunk_bytes)
-        return _json(await self._ask(ExplainQuery(keys, space.digest[:16], text, *sizes, GET_DEADLINE_DEFAULT_S)))
+        query = ExplainQuery(pack_keys(keys), space.id_bytes, text, *sizes, GET_DEADLINE_DEFAULT_S)
+        return json_response(self._queries.explain(query))
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)
-        keys = b"" if prompt.label else (await self._prompt(prompt))[1]
-        return _json(await self._ask(InspectQuery(keys, prompt.label)))
+        keys = [] if prompt.label else (await self._prompt(prompt))[1]
+        return json_response(self._queries.inspect(keys, prompt.label))
 
     async def _models(self, _: web.Request) -> web.Response:
         """The models that engines serve, by their names in requests."""
-        agents = (await self._router.agents()).values()
+        agents = (await self._queries.route.agents()).values()
         return json_response({"models": sorted({name for agent in agents for name in agent.models})})
 
-    async def _prompt(self, prompt: Prompt) -> tuple[Namespace, bytes]:
-        """The namespace and the packed keys of a prompt."""
+    async def _prompt(self, prompt: Prompt) -> tuple[Namespace, list[bytes]]:
+        """The namespace and the keys of a prompt."""
         is_complete = prompt.space is not None and prompt.token_ids is not None
-        space, chain = await resolve_prompt(prompt, () if is_complete else (await self._router.agents()).values())
-        return space, pack_keys(chain)
+        return await resolve_prompt(prompt, () if is_complete else (await self._queries.route.agents()).values())
 
 
-def _json(body: bytes) -> web.Response:
-    return web.Response(body=body, content_type="application/json")
-
-
-async def _describe(_: web.Request) -> web.Response:
-    return json_response(openapi.describe(Prompt))
+async def _document(make: Callable[[], object], _: web.Request) -> web.Response:
+    return json_response(make())
 
 
 async def _file(path: Path, _: web.Request) -> web.FileResponse:

@@ -11,15 +11,15 @@ import asyncio
 import re
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from kvmesh.discovery import ClusterMap, NamespaceSummary
 from kvmesh.keys import descriptions
-from kvmesh.protocol.queries import ClusterQuery, NodesQuery, TopQuery
 from kvmesh.protocol.reasons import SOURCES
+from kvmesh.queries.query_handler import QueryHandler
 
 NODES_SHOWN_MAX: Final = 256
 NAMESPACES_SHOWN_MAX: Final = 32
@@ -39,8 +39,8 @@ _FIELDS: Final = ("revision", "dtype", "layout", "chunk_tokens", "shard")
 class Overview:
     """Makes the document of one process."""
 
-    def __init__(self, ask: Callable[[ClusterQuery], Awaitable[bytes]], cluster: ClusterMap) -> None:
-        self._ask = ask
+    def __init__(self, queries: QueryHandler, cluster: ClusterMap) -> None:
+        self._queries = queries
         self._map = cluster
         self._asking = asyncio.Lock()
         self._made = b""
@@ -51,7 +51,7 @@ class Overview:
         """The document as JSON."""
         async with self._asking:  # callers that wait here find a fresh document
             if time.monotonic() - self._made_at >= FRESH_S:
-                nodes, top = [msgspec.json.decode(await self._ask(query)) for query in (NodesQuery(), TopQuery())]
+                nodes, top = self._queries.nodes(), await self._queries.top.document()
                 now, received = time.monotonic(), {node["name"]: node.get("received") for node in top["nodes"]}
                 rates = bytes_per_s(self._received, received, now - self._made_at)
                 self._made_at, self._received = now, received

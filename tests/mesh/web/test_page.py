@@ -8,6 +8,7 @@ import re
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -41,13 +42,14 @@ def test_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         listening = port.listen("127.0.0.1", 0)
         assert listening is not None
         async with controller_of(crowd) as node, browser(tmp_path) as page, AsyncExitStack() as stack:
+            nodes, top = node.queries.nodes, node.queries.top.document
 
-            async def handle(question: bytes) -> bytes:
-                """Add a node with a malicious name."""
-                return (await node.handle(question)).replace(b'"n3"', f'"{MARKUP}"'.encode())
+            async def renamed_top() -> Any:
+                return renamed(await top())
 
-            assert node.queries.route is not None
-            routes = Api(handle, node.discovery, node.queries.route).routes()
+            monkeypatch.setattr(node.queries, "nodes", lambda: renamed(nodes()))
+            monkeypatch.setattr(node.queries.top, "document", renamed_top)
+            routes = Api(node.queries, node.discovery).routes()
             close = await server.serve(listening, Guard(lambda: [KEY], on_loopback=False), routes)
             stack.push_async_callback(close)
             await page.open(f"http://127.0.0.1:{listening.getsockname()[1]}/", width=380)
@@ -117,6 +119,11 @@ def test_what_is_on_a_disk_takes_no_memory(tmp_path: Path, agents: LocalAgents) 
             assert [int(re.sub(r"\D", "", part)) <= 100 for part in parts] == [True] * 3
 
     asyncio.run(scene())
+
+
+def renamed(document: Any) -> Any:
+    """The document with markup as the name of node n3."""
+    return json.loads(json.dumps(document).replace('"n3"', f'"{MARKUP}"'))
 
 
 async def enter(page: Page, secret: str, said: str) -> None:
