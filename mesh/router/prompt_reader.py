@@ -8,7 +8,6 @@ the tokens stay unknown, and there is one warning in the log.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -17,17 +16,14 @@ import msgspec
 
 from kvmesh.router.engines import UNREACHABLE, Engine, is_own_fault
 from kvmesh.router.model_name import model_outside_json
-from kvmesh.routing.body import Body, Tokenized, first_prompt, to_tokenize, tokens_left_out
+from kvmesh.routing.body import Body, first_prompt, to_tokenize, tokens_left_out
 from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
 
 PATHS: Final = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages")
 """Requests to these have a prompt."""
 ANSWER_TIMEOUT_S: Final = 1.0
 """A prompt of 100,000 tokens takes a fifth of it. An engine that takes longer is busy, and the request waits."""
-MISSING_ROUTE_S: Final = 60.0
-"""If an engine does not have a route, we try it again after this time."""
-NO_TOKENS: Final = (aiohttp.ClientError, msgspec.DecodeError, TimeoutError, ValueError, RecursionError, IndexError)
-"""Errors of an engine or of a request, after which the tokens stay unknown."""
 
 log = logging.getLogger(__name__)
 
@@ -47,16 +43,13 @@ class _Rendered(msgspec.Struct):
 _head: Final = msgspec.json.Decoder(_Head)
 _body: Final = msgspec.json.Decoder(Body)
 _rendered: Final = msgspec.json.Decoder(_Rendered | list[_Rendered])
-_tokenized: Final = msgspec.json.Decoder(Tokenized)
 
 
 class PromptReader:
     """Reads requests, with the help of engines. Runs on the loop."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._session = session
-        self._missing_routes: dict[str, float] = {}
-        """URLs that an engine does not have, and when to try them again."""
+        self._client = TokenizerClient(session, timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S))
         self._has_warned = False
 
     async def read(
@@ -97,31 +90,12 @@ class PromptReader:
             return None, 0
         if not (question.prompt or question.messages):
             return ([], more) if more else (None, 0)
-        if not has_media and (answer := await self._post(f"{engine}{path}/render", body, headers)) is not None:
+        if not has_media and (answer := await self._client.post(f"{engine}{path}/render", body, headers)) is not None:
             rendered = _rendered.decode(answer)
             return (rendered[0] if isinstance(rendered, list) else rendered).token_ids, 0
-        if (answer := await self._post(f"{engine}/tokenize", msgspec.json.encode(question), headers)) is not None:
-            return _tokenized.decode(answer).tokens, more
+        if (tokens := await self._client.tokenize(engine, question, headers)) is not None:
+            return tokens, more
         if not self._has_warned:
             self._has_warned = True
             log.warning("%s has no route that tells a prompt's tokens: its requests are routed by load alone", engine)
         return None, 0
-
-    async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
-        """The answer, or None if the engine does not have this route."""
-        now = time.monotonic()
-        if self._missing_routes.get(url, now) > now:
-            return None
-        async with self._session.post(
-            url,
-            data=body,
-            headers={**headers, "Content-Type": "application/json"},
-            timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S),
-        ) as response:
-            answer = await response.read()
-            # vLLM also answers 404 for an unknown model, but then its message contains "model".
-            if response.status in (403, 404, 405, 501) and b"model" not in answer:
-                self._missing_routes[url] = now + MISSING_ROUTE_S
-                return None
-            response.raise_for_status()
-            return answer

@@ -17,9 +17,10 @@ from aiohttp import web
 
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace, salted
-from kvmesh.routing.body import Body, Tokenized, first_prompt, to_tokenize
+from kvmesh.routing.body import Body, first_prompt, to_tokenize
 from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import description_of
+from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
 
 TOKENIZE_TIMEOUT: Final = aiohttp.ClientTimeout(total=2)
 
@@ -66,10 +67,10 @@ async def _tokenize(request: Prompt, engines: Iterable[str]) -> list[int]:
     question, _ = to_tokenize(request)
     if not (question.prompt or question.messages):
         raise web.HTTPBadRequest(text="give the prompt: its token_ids, or the prompt or the messages of a request")
-    body, headers = msgspec.json.encode(question), {"Content-Type": "application/json"}
-    async with aiohttp.ClientSession(timeout=TOKENIZE_TIMEOUT, headers=headers) as session:
+    async with aiohttp.ClientSession(timeout=TOKENIZE_TIMEOUT) as session:
+        client = TokenizerClient(session, allow_redirects=False)
         for engine in engines:
-            with suppress(aiohttp.ClientError, TimeoutError, msgspec.DecodeError, ValueError):  # it may not be a URL
-                async with session.post(f"{engine}/tokenize", data=body, allow_redirects=False) as answer:
-                    return msgspec.json.decode(await answer.read(), type=Tokenized).tokens
+            with suppress(*NO_TOKENS):
+                if (tokens := await client.tokenize(engine, question, {})) is not None:
+                    return tokens
     raise web.HTTPNotFound(text="no agent has an --engine that tells the tokens of a text: give token_ids")

@@ -1,0 +1,47 @@
+"""The HTTP client of an engine's ``/tokenize`` and ``/render``, for the router and the HTTP API. Runs on the loop."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+
+from kvmesh.routing.body import Body, Tokenized
+
+MISSING_ROUTE_S: Final = 60.0
+"""If an engine does not have a route, we try it again after this time."""
+NO_TOKENS: Final = (aiohttp.ClientError, msgspec.DecodeError, TimeoutError, ValueError, RecursionError, IndexError)
+"""Errors of an engine or of a request, after which the tokens stay unknown."""
+
+
+class TokenizerClient:
+    """Gets the tokens of prompts from engines. `options`: aiohttp's, for each request."""
+
+    def __init__(self, session: aiohttp.ClientSession, **options: Any) -> None:
+        self._session = session
+        self._options = options
+        self._missing_routes: dict[str, float] = {}
+        """URLs that an engine does not have, and when to try them again."""
+
+    async def tokenize(self, engine: str, question: Body, headers: Mapping[str, str]) -> list[int] | None:
+        """The tokens of a request that `to_tokenize` made, or None if the engine does not have this route."""
+        answer = await self.post(f"{engine}/tokenize", msgspec.json.encode(question), headers)
+        return None if answer is None else msgspec.json.decode(answer, type=Tokenized).tokens
+
+    async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
+        """The answer, or None if the engine does not have this route."""
+        now = time.monotonic()
+        if self._missing_routes.get(url, now) > now:
+            return None
+        headers = {**headers, "Content-Type": "application/json"}
+        async with self._session.post(url, data=body, headers=headers, **self._options) as response:
+            answer = await response.read()
+            # vLLM also answers 404 for an unknown model, but then its message contains "model".
+            if response.status in (403, 404, 405, 501) and b"model" not in answer:
+                self._missing_routes[url] = now + MISSING_ROUTE_S
+                return None
+            response.raise_for_status()
+            return answer
