@@ -31,7 +31,8 @@ from benchmarks.wire_baselines import FOLDER, free_port
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys import descriptions
-from kvmesh.router.decision import RequestRouter
+from kvmesh.router.engines import EnginePool
+from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import PromptRouter
@@ -252,10 +253,14 @@ def decisions(rounds: int) -> list[Figure]:
         cluster.open(name).admit(keys[: CHUNKS - number // 4], bytes(16), 1 << 20, TIER_BITS["ram"])
     paths = {name: random.uniform(1e9, 1e10) for name in names}
     serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
-    decider = RequestRouter(PromptRouter(cluster))
-    decider.loads = {name: NodeLoad(random.uniform(0, 50_000), 12_000.0, paths, serves) for name in names}
-    running, request = dict.fromkeys(names, 1), InferenceRequest("m", "", tokens)
-    whole, chain = in_turns(lambda: decider.decide(request, running), lambda: SPACE.chain(tokens), rounds=20 * rounds)
+    no_session: Any = None  # a decision does no I/O
+    engines = EnginePool(no_session, [(name, f"http://{name}") for name in names])
+    engines.loads = {name: NodeLoad(random.uniform(0, 50_000), 12_000.0, paths, serves) for name in names}
+    for engine in engines.all():
+        engine.running_requests, engine.models = 1, {"m"}
+    proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session)
+    request = InferenceRequest("m", "", tokens)
+    whole, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)
     return [Figure(f"decision for {NODES} nodes and {CHUNKS} chunks", 1e6 * (whole - chain), "µs", goal=GOAL_US)]
 
 

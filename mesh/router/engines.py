@@ -105,6 +105,8 @@ class EnginePool:
     def __init__(self, session: aiohttp.ClientSession, backends: Iterable[tuple[str, str]]) -> None:
         """`backends`: node and URL of the engines that are always in the pool."""
         self.session = session
+        self.loads: Mapping[str, NodeLoad] = {}
+        """What agents last reported, by node."""
         self._backends = dict.fromkeys(backends)
         self._known = {backend: Engine(*backend) for backend in self._backends}
         self._must_check = asyncio.Event()
@@ -113,7 +115,7 @@ class EnginePool:
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
         """Take over the engines that agents report, by node. An engine works without its agent, so it stays in the pool
         if the agent is gone, and for `TELL_AGAIN_S` after that is back."""
-        now = time.monotonic()
+        self.loads, now = loads, time.monotonic()
         keys = self._backends | dict.fromkeys((node, url) for node, load in loads.items() for url in load.engines)
         urls = {url for _, url in keys}  # an agent that starts again may have another name
         for engine in self.all():

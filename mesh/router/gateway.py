@@ -35,10 +35,9 @@ from google.protobuf.struct_pb2 import ListValue
 from grpc_health.v1 import health_pb2 as health
 
 from kvmesh.node.addresses import bind_address, join_host_port
-from kvmesh.router.decision import Decision
 from kvmesh.router.engines import Engine
 from kvmesh.router.health import Attempt
-from kvmesh.router.server import BODY_BYTES_MAX, NO_ENGINE, Proxy, refusal
+from kvmesh.router.server import BODY_BYTES_MAX, NO_ENGINE, Decision, Proxy, refusal
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
@@ -129,7 +128,7 @@ class EndpointPicker:
                     if isinstance(selected, web.Response):
                         yield _refuse(selected)
                         return
-                    engine, decision = selected
+                    engine, decision = selected.engine, selected
                     attempt = running.enter_context(engine.request(exchange.model, is_stream=exchange.is_stream))
                     _add_address(engine.address, delayed[0])
                     for answer in delayed:
@@ -146,7 +145,7 @@ class EndpointPicker:
         status = health.HealthCheckResponse
         return status(status=status.SERVING if works else status.NOT_SERVING)
 
-    async def _select(self, exchange: Exchange) -> tuple[Engine, Decision] | web.Response:
+    async def _select(self, exchange: Exchange) -> Decision | web.Response:
         request = await self._proxy.read(exchange.headers.get(":path", ""), bytes(exchange.body), exchange.headers)
         exchange.body.clear()
         exchange.model, exchange.is_stream = request.model, request.is_stream
@@ -160,7 +159,7 @@ class EndpointPicker:
         attempt.answer(int(status) if status.isdecimal() else 200, time.monotonic())
         if attempt.status == 503:
             self._proxy.engines.check_soon()
-        _set(answer.header_mutation, {"x-kvmesh-node": decision.node, "x-kvmesh-reason": decision.reason})
+        _set(answer.header_mutation, {"x-kvmesh-node": decision.engine.node, "x-kvmesh-reason": decision.reason})
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:

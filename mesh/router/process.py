@@ -22,12 +22,11 @@ from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, op
 from kvmesh.protocol import queries
 from kvmesh.protocol.messages import pack_keys
 from kvmesh.router.connections import open_session
-from kvmesh.router.decision import Decision, RequestRouter
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.headers import LINE_BYTES_MAX
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import LOAD_FRESH_S
-from kvmesh.routing.route import RouteQueryHandler
+from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq
 from kvmesh.transport.errors import PeerError, SettingsError
@@ -46,10 +45,8 @@ log = logging.getLogger(__name__)
 class RouterTasks:
     """The tasks of a router beside its requests."""
 
-    def __init__(self, node: MeshProcess, route: RouteQueryHandler, router: RequestRouter, engines: EnginePool) -> None:
+    def __init__(self, node: MeshProcess, engines: EnginePool) -> None:
         self._node = node
-        self._route = route
-        self._router = router
         self._engines = engines
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -64,15 +61,14 @@ class RouterTasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def prefetch(self, decision: Decision) -> None:
+    def prefetch(self, node: str, prompt: ChunkedPrompt) -> None:
         """Let the chosen node fetch the chunks that its engine will ask for."""
-        if decision.space is not None and len(self._tasks) < PREFETCHES_MAX:
-            space, keys = descriptions.namespace_to_json(decision.space), pack_keys(decision.chain)
-            self._spawn(self._prefetch(decision.node, space, keys))
+        if prompt.space is not None and len(self._tasks) < PREFETCHES_MAX:
+            self._spawn(self._prefetch(node, descriptions.namespace_to_json(prompt.space), pack_keys(prompt.keys)))
 
     async def _prefetch(self, node: str, space: bytes, keys: bytes) -> None:
         route = self._node.discovery.reach(node)
-        if route is not None and (load := self._router.loads.get(node)) is not None:
+        if route is not None and (load := self._engines.loads.get(node)) is not None:
             query = queries.PrefetchQuery(space, keys, load.prefill_tokens_per_s)
             with suppress(PeerError):
                 request = queries.CALL_PREFIX + queries.encode(query)
@@ -80,8 +76,7 @@ class RouterTasks:
 
     async def _follow(self) -> None:
         while True:
-            self._router.loads = await self._route.loads()
-            self._engines.update_from_agents(self._router.loads)
+            self._engines.update_from_agents(await self._node.queries.route.loads())
             await asyncio.sleep(LOAD_FRESH_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -132,13 +127,13 @@ async def open_router(
     async with AsyncExitStack() as stack:
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
         engines = EnginePool(await stack.enter_async_context(open_session()), map(parse_backend, settings.backends))
-        router = RequestRouter(node.queries.route.routes, settings.max_wait_s)
-        tasks = RouterTasks(node, node.queries.route, router, engines)
+        tasks = RouterTasks(node, engines)
         stack.push_async_callback(tasks.stop)
         stack.push_async_callback(node.discovery.stop)
         await node.discovery.start()
         tasks.start()
-        proxy = Proxy(engines, router, tasks.prefetch, await stack.enter_async_context(open_session(keep=False)))
+        new_connections = await stack.enter_async_context(open_session(keep=False))
+        proxy = Proxy(engines, node.queries.route.routes, tasks.prefetch, new_connections, settings.max_wait_s)
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:
             addresses["gateway_address"] = await gateway.serve(stack, settings, gateway.EndpointPicker(proxy))

@@ -12,16 +12,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import random
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final
+from math import inf
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
-from kvmesh.router.decision import Decision, RequestRouter
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.engines import KEY_HEADERS, MODELS_TIMEOUT, UNREACHABLE, Engine, EnginePool, is_own_fault
 from kvmesh.router.headers import VIA, from_engine, to_engine
@@ -29,7 +30,8 @@ from kvmesh.router.health import Attempt
 from kvmesh.router.model_name import decompressed
 from kvmesh.router.prompt_reader import PATHS, PromptReader
 from kvmesh.router.websocket import is_websocket, pass_websocket
-from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
+from kvmesh.routing.route import PromptRouter, loads_of, prompts_of, reason
 from kvmesh.transport.limits import MIB
 
 BODY_BYTES_MAX: Final = 256 * MIB
@@ -52,21 +54,32 @@ SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 log = logging.getLogger(__name__)
 
 
+class Decision(NamedTuple):
+    """Where a request goes."""
+
+    engine: Engine
+    reason: str
+    expected_s: float | None = None
+    """Until its first token. None: the engine was chosen by load alone."""
+
+
 class Proxy:
     """Passes requests to engines."""
 
     def __init__(
         self,
         engines: EnginePool,
-        router: RequestRouter,
-        prefetch: Callable[[Decision], None],
+        routes: PromptRouter,
+        prefetch: Callable[[str, ChunkedPrompt], None],
         new_connections: aiohttp.ClientSession,
+        max_wait_s: float = inf,
     ) -> None:
-        """`prefetch` is called with each decision whose node has chunks to fetch. `new_connections`: a session that
-        uses none twice."""
+        """`prefetch` is called with the chosen node and the prompt if the node has chunks to fetch. `new_connections`:
+        a session that uses none twice."""
         self.engines = engines
-        self._router = router
+        self._routes = routes
         self._prefetch = prefetch
+        self._max_wait_s = max_wait_s
         self._new_connections = new_connections
         self._prompts = PromptReader(engines.session)
         self._orders = DocumentOrders()
@@ -78,19 +91,26 @@ class Proxy:
         plain = decompressed(body, headers.get("content-encoding", ""))
         return await self._prompts.read(target, plain, self.engines.least_busy, key)
 
-    def select(
-        self, request: InferenceRequest, excluded: Collection[Engine]
-    ) -> tuple[Engine, Decision] | web.Response | None:
-        """The engine that gets a request, the refusal if all are too busy, or None if no engine is left."""
-        candidates = self.engines.candidates(request.model, excluded)
+    def select(self, request: InferenceRequest, excluded: Collection[Engine]) -> Decision | web.Response | None:
+        """The engine that gets a request, the refusal if all are too busy, or None if no engine is left. No I/O: it
+        needs only the map and what agents last reported. Later decisions count on the request being sent there."""
+        candidates, loads = self.engines.candidates(request.model, excluded), self.engines.loads
         if not candidates:
             return None
-        decision = self._router.decide(request, {node: one.running_requests for node, one in candidates.items()})
-        if decision is None:
+        running = {node: engine.running_requests for node, engine in candidates.items()}
+        if request.tokens is None or not any(node in loads for node in running):
+            fewest = min(running.values())
+            node = random.choice([node for node, requests in running.items() if requests == fewest])  # noqa: S311
+            return Decision(candidates[node], f"by load alone, it has the fewest open requests: {fewest}")
+        length = max(len(request.tokens) + request.more_tokens, 1)
+        prompts = prompts_of(request, length, loads_of(running, loads))
+        waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
+        prompt, best, _ = self._routes.weigh(prompts, waiting, running, max_wait_s=self._max_wait_s)
+        if best.queue_s > self._max_wait_s:
             return refusal(429, "every engine has too many requests waiting: try again later")
-        if decision.fetch_chunks:
-            self._prefetch(decision)
-        return candidates[decision.node], decision
+        if best.fetch_chunks:
+            self._prefetch(best.node, prompt)
+        return Decision(candidates[best.node], reason(best), best.total_s)
 
     def app(self) -> web.Application:
         """The application of the HTTP server."""
@@ -113,10 +133,10 @@ class Proxy:
         gone: set[Engine] = set()
         tries = 0
         # The only engine gets a request again, over a new connection: it may have closed the kept one at that moment.
-        while (selected := self.select(prompt, failed) or self.select(prompt, gone)) is not None:
-            if isinstance(selected, web.Response):
-                return selected
-            engine, decision = selected
+        while (decision := self.select(prompt, failed) or self.select(prompt, gone)) is not None:
+            if isinstance(decision, web.Response):
+                return decision
+            engine = decision.engine
             with engine.request(prompt.model, is_stream=prompt.is_stream) as attempt:
                 try:
                     if is_websocket(request):
@@ -130,7 +150,7 @@ class Proxy:
                         max(error.status, 400), f"{engine.url} does not take this WebSocket: {error.message}"
                     )
                 except (aiohttp.ClientError, TimeoutError) as error:
-                    fault = _reason(error)
+                    fault = _error_text(error)
                     if is_own_fault(error):
                         return refusal(503, f"the router cannot open another connection: {fault}")
                     if isinstance(error, UNREACHABLE):
@@ -142,7 +162,7 @@ class Proxy:
                     fault = f"status {answer.status}"
                     if not (is_first and answer.status in UNAVAILABLE and self._has_other(prompt, {*failed, engine})):
                         body, prompt = b"", InferenceRequest()  # the answer may take minutes, and they many MiB
-                        return await _pass_on(request, answer, data, engine, decision, attempt, order)
+                        return await _pass_on(request, answer, data, decision, attempt, order)
                     answer.close()
             failed[engine] = f"{engine.url}: {fault}"
             log.warning("%s of %s gave no answer: %s", engine.url, engine.node, fault)
@@ -208,14 +228,13 @@ async def _pass_on(
     request: web.Request,
     answer: aiohttp.ClientResponse,
     data: bytes,
-    engine: Engine,
     decision: Decision,
     attempt: Attempt,
     order: Sequence[int],
 ) -> web.StreamResponse:
     """Stream the engine's answer to the client. `data`: its first bytes. `order`: that of the request's documents."""
-    headers = from_engine(answer.headers, engine.url)
-    headers["x-kvmesh-node"] = decision.node
+    headers = from_engine(answer.headers, decision.engine.url)
+    headers["x-kvmesh-node"] = decision.engine.node
     headers["x-kvmesh-reason"] = decision.reason
     if order:
         headers["x-kvmesh-order"] = ",".join(map(str, order))
@@ -233,7 +252,7 @@ async def _pass_on(
     return response
 
 
-def _reason(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     """The error without aiohttp's words on TLS and on the address, which the message already has."""
     if isinstance(error, aiohttp.ClientConnectorError) and (error.errno or 0) > 0:
         return os.strerror(error.errno or 0)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import replace
+from math import inf
 from random import Random
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -13,16 +15,18 @@ from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import salted
-from kvmesh.router.decision import RequestRouter
+from kvmesh.router.engines import EnginePool
+from kvmesh.router.server import Proxy
 from kvmesh.routing import route
 from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter
 from tests.support.chunks import SPACE, range_of
 
 TOKENS = range_of(0, 10 * SPACE.chunk_tokens)
 SERVES = {"m": descriptions.namespace_to_json(SPACE).decode()}
 IDLE = {"a": 0, "b": 0}
+NO_CHUNKS = "no whole chunk of the prompt is known: it begins soonest"
 
 
 @pytest.fixture
@@ -35,10 +39,23 @@ def cluster() -> ClusterMap:
     return cluster
 
 
-def decider(cluster: ClusterMap, **loads: NodeLoad) -> RequestRouter:
-    decider = RequestRouter(PromptRouter(cluster))
-    decider.loads = loads
-    return decider
+class Decider:
+    """A proxy whose engines are set anew for each request."""
+
+    def __init__(self, cluster: ClusterMap, max_wait_s: float = inf, **loads: NodeLoad) -> None:
+        self.loads = loads
+        self.prefetched: list[tuple[str, ChunkedPrompt]] = []
+        self._proxy = Proxy(
+            EnginePool(None, []), PromptRouter(cluster), lambda *call: self.prefetched.append(call), None, max_wait_s
+        )
+
+    def decide(self, request: InferenceRequest, running: dict[str, int]) -> Any:
+        """Select among one engine for each node in `running`, with so many open requests."""
+        pool = self._proxy.engines = EnginePool(None, [(node, f"http://{node}") for node in running])
+        pool.loads = self.loads
+        for engine in pool.all():
+            engine.running_requests = running[engine.node]
+        return self._proxy.select(request, ())
 
 
 def load(queue: float | None = 0, serves: dict[str, str] = SERVES, **paths: float) -> NodeLoad:
@@ -49,38 +66,39 @@ def load(queue: float | None = 0, serves: dict[str, str] = SERVES, **paths: floa
 @pytest.mark.parametrize("model", ["m", ""])
 def test_the_holder_gets_it_and_the_others_fetch_while_it_is_busy(cluster: ClusterMap, model: str, salt: str) -> None:
     request = InferenceRequest(model, salt, TOKENS)
-    found = decider(cluster, a=load(), b=load(a=1e6)).decide(request, IDLE)
-    assert (found.node, found.reason, found.fetch_chunks) == ("a", "it has 8 of 10 chunks", 0)
+    idle, busy = (Decider(cluster, a=load(queue), b=load(a=1e6)) for queue in (0, 10_000))
+    found = idle.decide(request, IDLE)
+    assert (found.engine.node, found.reason, idle.prefetched) == ("a", "it has 8 of 10 chunks", [])
     assert found.expected_s == pytest.approx(0.32)
-    found = decider(cluster, a=load(10_000), b=load(a=1e6)).decide(request, IDLE)
-    assert (found.node, found.reason) == ("b", "it has 0 of 10 chunks and fetches 8")
-    assert found.space is not None
-    assert found.fetch_chunks == 8
-    assert list(found.chain) == found.space.chain(TOKENS)
+    found = busy.decide(request, IDLE)
+    assert (found.engine.node, found.reason) == ("b", "it has 0 of 10 chunks and fetches 8")
+    ((node, prompt),) = busy.prefetched
+    assert prompt.space is not None
+    assert (node, list(prompt.keys)) == ("b", prompt.space.chain(TOKENS))
 
 
 def test_a_node_where_it_would_wait_too_long_is_left_out(cluster: ClusterMap) -> None:
     busy, request = load(10_000), InferenceRequest("m", "", TOKENS)
-    patient = RequestRouter(PromptRouter(cluster), max_wait_s=50.0)
+    patient = Decider(cluster, max_wait_s=50.0)
     patient.loads = {"a": busy, "b": load(4_000)}
-    assert patient.decide(request, IDLE).node == "b"
+    assert patient.decide(request, IDLE).engine.node == "b"
     patient.loads = {"a": busy, "b": busy}
     for _ in range(3):
-        assert patient.decide(request, IDLE) is None
+        assert patient.decide(request, IDLE).status == 429
     assert busy.sent_tokens == 0
-    assert patient.decide(InferenceRequest("m"), IDLE) is not None  # its tokens are unknown
+    assert patient.decide(InferenceRequest("m"), IDLE).engine.node in IDLE  # its tokens are unknown
 
 
 def test_requests_with_images_spread_though_their_texts_are_short(cluster: ClusterMap) -> None:
-    decide = decider(cluster, a=load(), b=load(100)).decide
-    nodes = [decide(InferenceRequest("m", "", range(1000, 1010), more_tokens=1000), IDLE).node for _ in range(6)]
+    decide = Decider(cluster, a=load(), b=load(100)).decide
+    nodes = [decide(InferenceRequest("m", "", range(1000, 1010), more_tokens=1000), IDLE).engine.node for _ in range(6)]
     assert sorted(nodes) == ["a"] * 3 + ["b"] * 3
 
 
 def test_the_holder_shares_a_prefix_when_it_has_more_requests_that_decode(cluster: ClusterMap) -> None:
     request = InferenceRequest("m", "", TOKENS)
     for running, node in (({"a": 1, "b": 1}, "a"), ({"a": 1, "b": 0}, "b")):
-        assert decider(cluster, a=load(), b=load(a=1e6)).decide(request, running).node == node
+        assert Decider(cluster, a=load(), b=load(a=1e6)).decide(request, running).engine.node == node
 
 
 @pytest.mark.parametrize("dies_at", [0, 24], ids=["before the first request", "later"])
@@ -92,29 +110,30 @@ def test_an_engine_without_its_agent_keeps_its_share(monkeypatch: pytest.MonkeyP
     table = cluster.open("b")
     for prefix in prefixes:
         table.admit(SPACE.chain(prefix), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
-    router, running, got = decider(cluster), deque(maxlen=7), Counter()
+    router, running, got = Decider(cluster), deque(maxlen=7), Counter()
     for number in range(dies_at + 48):
         monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda number=number: number * 0.1))
         router.loads = {node: NodeLoad(0, 2400.0, {}, SERVES) for node in ("ab" if number < dies_at else "b")}
         tokens = [*random.choice(prefixes), *range_of(20_000 + 100 * number, 100)]
-        node = router.decide(InferenceRequest("m", "", tokens), {one: running.count(one) for one in "ab"}).node
+        node = router.decide(InferenceRequest("m", "", tokens), {one: running.count(one) for one in "ab"}).engine.node
         running.append(node)
         got[node] += number >= dies_at
     assert 48 / 4 <= got["a"] <= 48 * 3 / 4
 
 
 def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing(cluster: ClusterMap) -> None:
-    decide, request = decider(cluster, a=load()).decide, InferenceRequest("m", "", TOKENS)
-    found = decide(request, {"a": 9, "b": 0})
-    assert (found.node, found.fetch_chunks, found.expected_s) == ("b", 0, 1.6)
-    assert decide(request, {"a": 0}).node == "a"
-    assert decide(request, {"a": 9, "b": 0})[:2] == ("b", "it has 10 of 10 chunks")
+    router, request = Decider(cluster, a=load()), InferenceRequest("m", "", TOKENS)
+    found = router.decide(request, {"a": 9, "b": 0})
+    assert (found.engine.node, router.prefetched, found.expected_s) == ("b", [], 1.6)
+    assert router.decide(request, {"a": 0}).engine.node == "a"
+    found = router.decide(request, {"a": 9, "b": 0})
+    assert (found.engine.node, found.reason) == ("b", "it has 10 of 10 chunks")
 
 
 def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
     cluster: ClusterMap, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    decide = decider(cluster, a=NodeLoad(0, 1e6, {}, SERVES)).decide
+    decide = Decider(cluster, a=NodeLoad(0, 1e6, {}, SERVES)).decide
     for now, is_expected in ((0.0, False), (0.9, True), (2.0, False)):
         monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda now=now: now))
         found = decide(InferenceRequest("m", "new", TOKENS), {"a": 0})
@@ -123,21 +142,21 @@ def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
 
 def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
     nodes = {
-        decider(cluster, a=load(), b=load(a=1e6)).decide(InferenceRequest("m", "t", TOKENS), IDLE).node
+        Decider(cluster, a=load(), b=load(a=1e6)).decide(InferenceRequest("m", "t", TOKENS), IDLE).engine.node
         for _ in range(30)
     }
     assert nodes == {"a", "b"}
 
 
 def test_a_queue_that_nobody_tells_is_guessed_from_the_open_requests(cluster: ClusterMap) -> None:
-    decide = decider(cluster, a=load(None), b=load()).decide
-    assert decide(InferenceRequest("m", "", TOKENS), {"a": 1, "b": 1}).node == "b"
+    decide = Decider(cluster, a=load(None), b=load()).decide
+    assert decide(InferenceRequest("m", "", TOKENS), {"a": 1, "b": 1}).engine.node == "b"
 
 
 @pytest.mark.parametrize("serves", [{}, {"m": "{}"}, {"m": "no JSON"}, {"other": SERVES["m"]}])
 def test_a_node_whose_chunks_have_no_known_names_computes_all(cluster: ClusterMap, serves: dict[str, str]) -> None:
-    found = decider(cluster, a=load(serves=serves)).decide(InferenceRequest("m", "", TOKENS), {"a": 0, "gone": 3})
-    assert (found.node, found.expected_s, found.chain) == ("a", 1.6, ())
+    found = Decider(cluster, a=load(serves=serves)).decide(InferenceRequest("m", "", TOKENS), {"a": 0, "gone": 3})
+    assert (found.engine.node, found.expected_s, found.reason) == ("a", 1.6, NO_CHUNKS)
 
 
 @pytest.mark.parametrize(
@@ -151,8 +170,8 @@ def test_a_node_whose_chunks_have_no_known_names_computes_all(cluster: ClusterMa
 def test_else_the_fewest_requests_decide(
     cluster: ClusterMap, request_: InferenceRequest, loads: dict[str, NodeLoad]
 ) -> None:
-    found = decider(cluster, **loads).decide(request_, {"a": 2, "b": 1, "d": 4})
-    assert (found.node, found.reason, found.expected_s) == (
+    found = Decider(cluster, **loads).decide(request_, {"a": 2, "b": 1, "d": 4})
+    assert (found.engine.node, found.reason, found.expected_s) == (
         "b",
         "by load alone, it has the fewest open requests: 1",
         None,
@@ -160,5 +179,5 @@ def test_else_the_fewest_requests_decide(
 
 
 def test_tokens_that_are_none_have_no_keys(cluster: ClusterMap) -> None:
-    found = decider(cluster, a=load()).decide(InferenceRequest("m", "", [-1, 2]), {"a": 0})
-    assert (found.node, found.chain) == ("a", ())
+    found = Decider(cluster, a=load()).decide(InferenceRequest("m", "", [-1, 2]), {"a": 0})
+    assert (found.engine.node, found.reason) == ("a", NO_CHUNKS)

@@ -20,7 +20,6 @@ from grpc_health.v1 import health_pb2
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
 from kvmesh.router import gateway
-from kvmesh.router.decision import RequestRouter
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.health import FAILURES_MAX
@@ -47,10 +46,10 @@ class World:
         self.engines = EnginePool(None, [("a", f"http://{A}"), ("b", f"http://{B}")])  # type: ignore[arg-type]
         for engine in self.engines.all():
             engine.address = engine.url.removeprefix("http://")
-        self.router = RequestRouter(PromptRouter(ClusterMap(random=Random(1))), max_wait_s)
+        self.routes = PromptRouter(ClusterMap(random=Random(1)))
         serves = {"m": descriptions.namespace_to_json(SPACE).decode()}
-        self.router.loads = {"a": NodeLoad(5000, 100.0, serves=serves), "b": NodeLoad(0, 100.0, serves=serves)}
-        self.picker = EndpointPicker(Proxy(self.engines, self.router, lambda _: None, None))
+        self.engines.loads = {"a": NodeLoad(5000, 100.0, serves=serves), "b": NodeLoad(0, 100.0, serves=serves)}
+        self.picker = EndpointPicker(Proxy(self.engines, self.routes, lambda *_: None, None, max_wait_s))
 
     def running(self) -> list[int]:
         return [engine.running_requests for engine in self.engines.all()]
@@ -186,7 +185,7 @@ def test_without_an_engine_that_answers_there_is_none() -> None:
         engine.is_up = False
     assert refused(world.talk(headers(), body()))[0] == 503
     world.engines = EnginePool(None, [])  # type: ignore[arg-type]
-    world.picker = EndpointPicker(Proxy(world.engines, world.router, lambda _: None, None))
+    world.picker = EndpointPicker(Proxy(world.engines, world.routes, lambda *_: None, None))
     assert "give --backend" in refused(world.talk(headers(), body()))[1]
 
 
