@@ -179,10 +179,10 @@ def _served(node: Discovery) -> Iterator[str]:
 
 
 def _serve(node: Discovery, pipe: Connection) -> None:
-    queries = QueryHandler(node, dict, _no_call)
+    handler = QueryHandler(node, dict, _no_call)
 
     async def answer(request: bytes) -> bytes:
-        answer = queries.answer(request[1:])
+        answer = handler.answer(request[1:])
         assert isinstance(answer, bytes)
         return answer
 

@@ -331,18 +331,9 @@ class Session(asyncio.Protocol):
             misses = self._context.queries.misses.find(keys, found.chunks, found.reason, wanted.space_id)
             took_s = time.monotonic() - now
             found_by = GetRecord(
-                "lookup",
-                self._engine,
-                space.model,
-                now,
-                took_s,
-                len(keys),
-                found.chunks,
-                0,
-                0,
-                misses,
+                "lookup", self._engine, space.model, now, took_s, len(keys), found.chunks, 0, 0, misses,
                 space.chunk_tokens,
-            )
+            )  # fmt: skip
             self._context.queries.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
         if not node and (disk := self._context.disk) is not None:  # it has chunks, too, which are not in memory
@@ -450,18 +441,9 @@ class Session(asyncio.Protocol):
             return
         took_s, moved = time.monotonic() - began_s, fetched * wanted.size_bytes
         got = GetRecord(
-            "get",
-            self._engine,
-            space.model,
-            began_s,
-            took_s,
-            len(keys),
-            found,
-            fetched,
-            moved,
-            misses,
+            "get", self._engine, space.model, began_s, took_s, len(keys), found, fetched, moved, misses,
             space.chunk_tokens,
-        )
+        )  # fmt: skip
         queries = self._context.queries
         rate = wanted.prefill_tokens_per_s or queries.engines.rate(began_s)
         queries.usage.count_get(got, keys, wanted, space.shard[1], rate)
