@@ -123,7 +123,7 @@ def wait_until_known(at: kvmesh.Mesh, chain: Sequence[bytes], *, holders: int = 
     ends = time.monotonic() + KNOWN_TIMEOUT_S
     while sum(one["run_chunks"] >= len(chain) for one in at.locate(chain)["holders"]) < holders:
         if time.monotonic() > ends:
-            raise TimeoutError(f"agent {at.node} did not hear that its peers hold {len(chain)} chunks")
+            raise TimeoutError(f"agent {at.node} did not learn that its peers hold {len(chain)} chunks")
         time.sleep(0.02)
 
 

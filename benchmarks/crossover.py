@@ -30,7 +30,7 @@ LINKS_MBIT = (1000, 250, 100)
 ROUNDS_MAX = 7
 """A round over all lengths and links takes some 40 s."""
 FIRST_TOKEN = 1000
-TITLE = f"crossover: computing n tokens of {NAME} against fetching them from another agent"
+TITLE = f"crossover: prefilling n tokens of {NAME} against fetching their KV cache from a peer"
 
 
 def measured(
@@ -128,7 +128,7 @@ def fetch(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: list[bytes]) -> Pre
             for at, view in enumerate(hit):
                 assert isinstance(view, torch.Tensor)
                 buffer[..., at * size : (at + 1) * size, :].copy_(view)
-            assert hit.fetched == len(chain), f"{hit.fetched} of {len(chain)} chunks came: {hit.reason}"
+            assert hit.fetched == len(chain), f"{hit.fetched} of {len(chain)} chunks were received: {hit.reason}"
 
     return Prepared(get, lambda: mesh.delete(chain))
 
@@ -136,7 +136,7 @@ def fetch(mesh: kvmesh.Mesh, space: kvmesh.Namespace, chain: list[bytes]) -> Pre
 def figures_of(link: str, measured: list[tuple[int, float, float]], space: kvmesh.Namespace) -> list[Figure]:
     """The rows of one link, and the shortest length from which on all that were measured are fetched faster."""
     rows = [
-        Figure(f"{length} tokens over {link}", fetched_s * 1e3, "ms", "computing them", computed_s * 1e3)
+        Figure(f"{length} tokens over {link}", fetched_s * 1e3, "ms", "prefill", computed_s * 1e3)
         for length, fetched_s, computed_s in measured
     ]
     lost = [length for length, fetched_s, computed_s in measured if fetched_s >= computed_s]
@@ -148,7 +148,7 @@ def figures_of(link: str, measured: list[tuple[int, float, float]], space: kvmes
         bytes_per_token, length * bytes_per_token / fetched_s, 0.0, length / computed_s, space.chunk_tokens
     )
     if not won:
-        return [*rows, Figure(name, None, "tokens", skipped=f"computing won at every length up to {length}")]
+        return [*rows, Figure(name, None, "tokens", skipped=f"prefill won at every length up to {length}")]
     return [*rows, Figure(name, won[0], "tokens", against if formula else None, formula)]
 
 

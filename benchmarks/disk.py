@@ -29,7 +29,7 @@ from benchmarks.wire_bulk import MIB, size_words
 from kvmesh.disk.disk import DISK_READ_THREADS
 from kvmesh.disk.record import HEAD, Record, pack
 
-TITLE = "disk: chunks that memory has no room for"
+TITLE = "disk: KV cache offloading to disk"
 TOTAL = 256 * MIB
 PROMPTS = (0, 10_000_000, 20_000_000)
 """The first tokens of those that are on disk."""
@@ -80,7 +80,7 @@ def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float)
         for turn in range(2 * rounds + 1):
             before, start = sum(process.cpu_times()[:2]), time.perf_counter()
             with agent.mesh.get(of, prompts[turn % 3], deadline_s=WAIT_S) as hit:
-                assert hit.count == count, f"{hit.count} of {count} chunks came: {hit.reason}"
+                assert hit.count == count, f"{hit.count} of {count} chunks were received: {hit.reason}"
                 took_s = time.perf_counter() - start
             if turn:  # the first one warms up
                 ours.append(took_s)
@@ -91,10 +91,10 @@ def _reads(rounds: int, total: int, chunk_mib: int, in_flight: int, goal: float)
     rate = total / statistics.median(ours) / 1e9
     return [
         Figure(
-            name, rate, "GB/s", f"fio, {in_flight} threads that read as much at random", statistics.median(theirs),
+            name, rate, "GB/s", f"fio, {in_flight} threads, random reads of the same size", statistics.median(theirs),
             goal_ratio=goal,
         ),
-        Figure(f"processor time a GB, {name}", used_s / (2 * rounds * total / 1e9), "s", goal=CPU_S_A_GB),
+        Figure(f"CPU time per GB, {name}", used_s / (2 * rounds * total / 1e9), "s", goal=CPU_S_A_GB),
     ]  # fmt: skip
 
 
@@ -199,7 +199,7 @@ def start(rounds: int, count: int = 100_000) -> list[Figure]:
                     time.sleep(0.05)
                 took.append(sum(psutil.Process(agent.pid).cpu_times()[:2]))
     value, base = map(statistics.median, times)
-    name = f"processor time until {count:,} chunks on disk are known"
+    name = f"CPU time to index {count:,} chunks on disk"
     return [Figure(name, max(0.0, value - base), "s", goal=START_CPU_S)]
 
 

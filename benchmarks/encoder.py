@@ -26,7 +26,7 @@ from kvmesh.engines.vllm.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, Mediu
 from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import PYTHON, Servers
 
-TITLE = "encoder: images that another engine has seen"
+TITLE = "encoder: sharing multimodal encoder outputs"
 ROUNDS_MAX = 5
 PIXELS, OUTPUT = (4096, 1176), (1024, 3584)
 """An image of 896 by 896 pixels, as the encoder of Qwen2.5-VL-7B gets it and puts it out."""
@@ -37,7 +37,7 @@ TOLD_S = 1.0
 def served(rounds: int) -> list[Figure]:
     """One server is asked about a new image, then the other one."""
     if not PYTHON:
-        raise Skip("vLLM is not installed: make test-vllm does that, and KVMESH_VLLM names its interpreter")
+        raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
     with (
         tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder,
         agents(["a", "b"], memory="256MiB") as nodes,
@@ -57,8 +57,8 @@ def served(rounds: int) -> list[Figure]:
             assert (again, encoded(second)) == (answer, 0)
             times.append((loading_s, encoding_s))
     value, base = map(statistics.median, zip(*times[1:], strict=True))
-    name = "time to the first token about an image that another node has encoded"
-    return [Figure(name, value, "s", "encoding it", base, goal_ratio=4)]
+    name = "TTFT with an image that a peer has encoded"
+    return [Figure(name, value, "s", "encoding it locally", base, goal_ratio=4)]
 
 
 def hooks(rounds: int, images: int = 8) -> list[Figure]:
@@ -77,7 +77,7 @@ def hooks(rounds: int, images: int = 8) -> list[Figure]:
             assert all(saved.save("1", medium.digest(), output, "") for medium in media)
             time.sleep(TOLD_S)
             times.append(_schedule(lookups, media))
-        assert reader.mesh.stats()["store"]["chunk_bytes"] >= output.nbytes, "no output has come"
+        assert reader.mesh.stats()["store"]["chunk_bytes"] >= output.nbytes, "no encoder output was received"
         os.kill(reader.pid, signal.SIGSTOP)
         try:
             hanging_s, _ = _schedule(lookups, [Medium("new", len(output), len(output), inputs)])

@@ -40,19 +40,19 @@ TITLE = "engines: vLLM with the connector"
 def sharing(rounds: int) -> list[Figure]:
     """A prompt that another node has computed, and one that nobody has."""
     computed, loaded, loading = _shared(rounds, PROMPT_TOKENS)
-    name = f"time to the first of {PROMPT_TOKENS} tokens, when another node has computed them"
-    hidden = "of which loading, that would be hidden at best if layers were loaded while others are computed"
+    name = f"TTFT, {PROMPT_TOKENS}-token prompt, remote cache hit"
+    hidden = "of which loading: the most that layer-wise loading could hide"
     return [
-        Figure(name, loaded, "s", "computing them", computed, goal_ratio=3),
-        Figure(hidden, loading, "s", "all of it", loaded),
+        Figure(name, loaded, "s", "full prefill", computed, goal_ratio=3),
+        Figure(hidden, loading, "s", "the whole TTFT", loaded),
     ]
 
 
 def windows(rounds: int) -> list[Figure]:
     """The same for Gemma 3 270M, in which five layers of six see the last 512 tokens only."""
     computed, loaded, _ = _shared(rounds, LONG_TOKENS, LONG_CACHE, lambda: gemma(PYTHON))
-    name = f"time to the first of {LONG_TOKENS} tokens of Gemma 3, when another node has computed them"
-    return [Figure(name, loaded, "s", "computing them", computed, goal_ratio=5)]
+    name = f"TTFT, {LONG_TOKENS}-token prompt, Gemma 3, remote cache hit"
+    return [Figure(name, loaded, "s", "full prefill", computed, goal_ratio=5)]
 
 
 def _shared(
@@ -69,11 +69,11 @@ def _shared(
         for turn in range(FILLING + min(rounds, ROUNDS_MAX)):
             prompt = _prompt(tokens)
             first = servers["a"].ask(prompt, max_tokens=1)
-            wait_until(servers["a"].idle, SAVED_S, "the first node has stored what its engine computed")
+            wait_until(servers["a"].idle, SAVED_S, "the first node has stored its engine's KV cache")
             time.sleep(1.0)  # it tells others four times a second
             before = servers["b"].metric(LOAD_US)
             second = servers["b"].ask(prompt, max_tokens=1)
-            assert second.cached == tokens // 256 * 256, f"{second.cached} tokens came from the other node"
+            assert second.cached == tokens // 256 * 256, f"{second.cached} tokens came from the peer"
             if turn >= FILLING:
                 computed.append(first.first_s)
                 loaded.append(second.first_s)
@@ -107,7 +107,7 @@ def _servers(
 ) -> Iterator[tuple[dict[str, Server], list[Agent]]]:
     """Servers with an agent each, and one without the connector if it is `plain`."""
     if not PYTHON:
-        raise Skip("vLLM is not installed: make test-vllm does that, and KVMESH_VLLM names its interpreter")
+        raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
     cores = dict.fromkeys(names, READING)
     with (
         tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as folder,

@@ -221,14 +221,14 @@ def where_text(here: Mapping[str, Any]) -> str:
 def show(figures: Sequence[Figure], title: str, here: Mapping[str, Any]) -> None:
     """The table for people, on stdout."""
     table = Table(title=title, title_justify="left")
-    table.add_column("figure")
+    table.add_column("benchmark")
     for heading in ("value", "baseline", "ratio", "goal"):
         table.add_column(heading, justify="right", no_wrap=True)
     for figure in figures:
         row = figure.document()
         lines = [figure.name]
         if figure.baseline:
-            lines.append(f"  against {figure.baseline}")
+            lines.append(f"  baseline: {figure.baseline}")
         if figure.skipped:
             lines.append(f"  not measured: {figure.skipped}")
         table.add_row(
@@ -243,7 +243,7 @@ def arguments(description: str) -> argparse.ArgumentParser:
     """What every benchmark can be told."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--json", action="store_true", help="print one JSON document instead of a table")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help=f"per figure (default {ROUNDS})")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help=f"per result (default {ROUNDS})")
     return parser
 
 
@@ -281,7 +281,7 @@ def main(sections: Mapping[str, Section], title: str, *, file: Path | None = Non
         show(rows, title, here)
     if file is not None:
         file.write_text(f"{document}\n")
-        print(f"The same figures as JSON: {file}", file=sys.stderr)
+        print(f"The same results as JSON: {file}", file=sys.stderr)
     if not whole:
         sys.exit(1)
 

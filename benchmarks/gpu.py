@@ -28,7 +28,7 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.vllm.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
 from tests.vllm.servers import PYTHON, Server, Servers
 
-TITLE = "gpu: copies between the arena and a GPU"
+TITLE = "gpu: copies between the host memory cache and a GPU"
 DTYPES = (torch.uint8, torch.bfloat16, torch.float8_e4m3fn)
 KERNELS = 300
 """A step of a small model launches about as many."""
@@ -63,7 +63,7 @@ def right_bytes(rounds: int) -> list[Figure]:
         for heads, order, dtype in cases:
             if wrong := wrong_bytes(mesh, Shape("", 5, heads, 128), order, dtype):
                 raise AssertionError(f"{wrong} wrong bytes: {heads} heads, order {order}, {dtype}")
-    return [Figure("forms of cache with right bytes", len(cases), "forms", goal=len(cases))]
+    return [Figure("KV cache layouts copied correctly", len(cases), "forms", goal=len(cases))]
 
 
 def speed(rounds: int) -> list[Figure]:
@@ -170,9 +170,9 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
     taken_bytes = used_on_other_gpus() - used_before()
     return [
         beside,
-        Figure("registering an arena of 2 GiB", pinned_s, "s"),
+        Figure("registering a 2 GiB host memory cache", pinned_s, "s"),
         Figure("the slowest such step meanwhile", slowest * 1000, "ms"),
-        Figure("memory taken on other GPUs", taken_bytes / 2**20, "MiB", goal=64),
+        Figure("memory used on other GPUs", taken_bytes / 2**20, "MiB", goal=64),
     ]
 
 
@@ -212,9 +212,9 @@ def engine(rounds: int) -> list[Figure]:
         if torch.cuda.is_available():  # vLLM offloads from GPUs alone
             started["offloading"] = servers.start("offloading", None, flags=(*flags, *OFFLOADING))
         times = first_tokens(started, min(rounds, 5))
-    name = f"first of {PROMPT_TOKENS} tokens, with kvmesh"
+    name = f"TTFT, {PROMPT_TOKENS}-token prompt, with kvmesh"
     return [
-        Figure(name, times["kvmesh"], "s", {"neither": "computing them"}.get(other, "vLLM's own offloading"), seconds)
+        Figure(name, times["kvmesh"], "s", {"neither": "full prefill"}.get(other, "vLLM's own offloading"), seconds)
         for other, seconds in times.items()
         if other != "kvmesh"
     ]
@@ -236,7 +236,7 @@ def first_tokens(servers: dict[str, Server], rounds: int) -> dict[str, float]:
             if turn:
                 times[name].append(again.first_s)
         if any(answer != answers[0] for answer in answers):
-            raise AssertionError(f"the answers differ: {answers}")
+            raise AssertionError(f"the outputs differ: {answers}")
     return {name: statistics.median(taken) for name, taken in times.items()}
 
 

@@ -27,7 +27,7 @@ MIB = 1 << 20
 GETS_A_ROUND = 64
 MEDIAN_GOAL_US = 200.0
 P99_GOAL_US = 1000.0
-TITLE = "local: an engine and its own agent; 128 chunks of 1 MiB through the arena, 64 chunks a get"
+TITLE = "local: an engine and its own agent; 128 chunks of 1 MiB through shared memory, 64 chunks per get"
 
 
 def copies(rounds: int, count: int = 128) -> list[Figure]:

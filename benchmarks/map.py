@@ -62,7 +62,7 @@ def filled(entries: int = ENTRIES) -> tuple[Discovery, Chains, float]:
 
 def memory(rounds: int) -> list[Figure]:
     """What the map takes of the process's memory."""
-    return [Figure("an entry of the map, of 10 million", filled()[2], "bytes", goal=48)]
+    return [Figure("memory per cluster index entry, with 10 million", filled()[2], "bytes", goal=48)]
 
 
 def lookup(rounds: int) -> list[Figure]:
@@ -82,7 +82,7 @@ def lookup(rounds: int) -> list[Figure]:
         timed(
             f"{SAMPLE:,} lookups of {CHAIN} chunks",
             lambda: [node.map.runs(chain) for chain in sample],
-            "a dict from key to a mask of holders",
+            "a dict from key to a bitmask of nodes",
             lambda: [holders(chain) for chain in sample],
             goal_ratio=0.5,
             rounds=rounds,
@@ -159,7 +159,7 @@ def journals(rounds: int) -> list[Figure]:
 
     (seconds,) = in_turns(Prepared(apply, begin), rounds=rounds)
     return [
-        Figure("entries of a journal that a follower applies", JOURNAL_ENTRIES / seconds, "entries/s", goal=200_000)
+        Figure("journal entries applied by a follower", JOURNAL_ENTRIES / seconds, "entries/s", goal=200_000)
     ]
 
 
@@ -213,7 +213,7 @@ async def _no_answer(_: bytes) -> bytes:
     raise AssertionError("nobody calls")
 
 
-TITLE = "The map of a large cluster"
+TITLE = "map: the cluster index of a large cluster"
 if __name__ == "__main__":
     sections = {"memory": memory, "lookup": lookup, "socket": over_the_socket, "death": lost_node, "journals": journals}
     main(sections, TITLE)

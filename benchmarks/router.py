@@ -38,7 +38,7 @@ from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import PromptRouter
 from kvmesh.transport.limits import MIB
 
-TITLE: Final = "router: requests through kvmesh router and through nginx, to an engine that answers at once"
+TITLE: Final = "router: requests through kvmesh router and through nginx, to an engine that responds at once"
 SPACE: Final = replace(space(64 << 10), chunk_tokens=256, tensors={})
 TOKENS: Final = 1024
 """Of each prompt."""
@@ -167,7 +167,7 @@ async def _settle(run: World) -> None:
         except ConnectionRefusedError:
             pass
         if time.monotonic() > until:
-            raise TimeoutError("the router does not hear from its agents")
+            raise TimeoutError("the router gets no load reports from its agents")
         await asyncio.sleep(0.1)
     client.close()
     other.close()
@@ -215,7 +215,7 @@ def streams(_rounds: int) -> list[Figure]:
 
     with world() as run:
         whole = [asyncio.run(measure(port)) for port in (run.router, run.nginx)]
-    name = f"{STREAMS:,} streams at once, that end as they should"
+    name = f"{STREAMS:,} concurrent streams that complete"
     return [Figure(name, whole[0], "streams", "through nginx", whole[1], goal=STREAMS)]
 
 
@@ -240,7 +240,7 @@ def memory(_rounds: int) -> list[Figure]:
         before = run.process.memory_info().rss
         asyncio.run(ask(run, MANY))
         grown = (run.process.memory_info().rss - before) / MIB
-    return [Figure(f"memory that {MANY:,} requests leave behind", max(grown, 0.0), "MiB", goal=GROWTH_MIB)]
+    return [Figure(f"memory growth after {MANY:,} requests", max(grown, 0.0), "MiB", goal=GROWTH_MIB)]
 
 
 def decisions(rounds: int) -> list[Figure]:
@@ -261,7 +261,7 @@ def decisions(rounds: int) -> list[Figure]:
     proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session)
     request = InferenceRequest("m", "", tokens)
     whole, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)
-    return [Figure(f"decision for {NODES} nodes and {CHUNKS} chunks", 1e6 * (whole - chain), "µs", goal=GOAL_US)]
+    return [Figure(f"routing decision, {NODES} nodes, {CHUNKS} chunks", 1e6 * (whole - chain), "µs", goal=GOAL_US)]
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Server, Servers
 
-TITLE = "state: documents in any order, and texts at other places"
+TITLE = "state: document reordering for RAG, and non-prefix KV reuse"
 DOCUMENTS, DOCUMENT_TOKENS = 300, (300, 700)
 REQUESTS, ASKED = 400, 5
 FRONT = [7] * 120
@@ -45,7 +45,7 @@ def order(rounds: int, requests: int = REQUESTS) -> list[Figure]:
     with agents(["a"], memory="64MiB") as (agent,):
         for chunk_tokens in CHUNKS:
             ordered, plain = (_spared(agent.mesh, chunk_tokens, requests, is_ordered) for is_ordered in (True, False))
-            name = f"tokens that need no computing, ordered, chunks of {chunk_tokens}"
+            name = f"token hit rate, reordered, chunks of {chunk_tokens}"
             rows.append(Figure(name, 100 * ordered, "%", "as retrieved", 100 * plain, goal_ratio=1.8))
         rng = random.Random(5)
         space = _space(CHUNKS[0], "ordered")
@@ -57,7 +57,7 @@ def order(rounds: int, requests: int = REQUESTS) -> list[Figure]:
             found = agent.mesh.order(space, FRONT, texts)
             times.append(time.perf_counter() - start)
             assert found[0] == 3
-    return [*rows, Figure("order of 8 documents of 500 tokens", 1000 * statistics.median(times), "ms", goal=5)]
+    return [*rows, Figure("reordering 8 documents of 500 tokens", 1000 * statistics.median(times), "ms", goal=5)]
 
 
 def _spared(mesh: kvmesh.Mesh, chunk_tokens: int, requests: int, is_ordered: bool) -> float:
@@ -95,7 +95,7 @@ def _leave(_: object) -> None:
 def served(_: int) -> list[Figure]:
     """Two servers, asked about four of twelve documents. Each way has documents of its own."""
     if not PYTHON:
-        raise Skip("vLLM is not installed: make test-vllm does that, and KVMESH_VLLM names its interpreter")
+        raise Skip("vLLM is not installed: run make test-vllm, and set KVMESH_VLLM to its interpreter")
     with (
         tempfile.TemporaryDirectory(prefix="kvmesh-bench-") as name,
         Cluster(folder := Path(name)) as cluster,
@@ -112,13 +112,13 @@ def served(_: int) -> list[Figure]:
             server.wait_ready()
         router = cluster.router("r", join=gossip, flags=["--port", "0"])
         url = f"http://{router.ready['proxy_address']}/v1"
-        wait_until(lambda: _answers(f"{url}/models"), 30, "the router has heard of the engines")
+        wait_until(lambda: _answers(f"{url}/models"), 30, "the router has discovered the engines")
         times: dict[bool, list[float]] = {True: [], False: []}
         for number in range(SERVED_REQUESTS):
             for is_ordered, taken in times.items():
                 taken.append(_first_s(f"{url}/chat/completions", number, is_ordered))
     ordered, plain = (statistics.median(times[is_ordered]) for is_ordered in (True, False))
-    name = f"time to the first token behind the router, {SERVED_ASKED} of {SERVED_TEXTS} documents, ordered"
+    name = f"TTFT behind the router, {SERVED_ASKED} of {SERVED_TEXTS} documents, reordered"
     return [Figure(name, ordered, "s", "as retrieved", plain)]
 
 
@@ -146,7 +146,7 @@ def _first_s(url: str, number: int, is_ordered: bool) -> float:
         for line in answer:
             if line.startswith(b"data: {") and json.loads(line[6:])["choices"][0]["delta"].get("content"):
                 return time.perf_counter() - start
-    raise RuntimeError("the engine has given no token")
+    raise RuntimeError("the engine returned no token")
 
 
 SECTIONS: dict[str, Section] = {"order": order, "served": served, "splice": splice}

@@ -42,7 +42,7 @@ TUNED = "-Instruct"
 POSITIONS_MIN = 200
 TIME_GOAL = 12
 TIMED_ROUNDS_MAX = 7
-REVERSED = "in reverse order, all computed"
+REVERSED = "in reverse order, full prefill"
 GOALS: dict[str, dict[str, float]] = {
     "composed": {"equal": 96, "kl": 0.035, "lost": 1},
     REVERSED: {},
@@ -103,7 +103,7 @@ def splice(rounds: int, name: str = MODEL) -> list[Figure]:
             cached = len(prompts.front) + sum(len(prompts.documents[one]) for one in names)
             state = spliced(corrected[:-1], [], old.state[..., :cached, :])  # exact: all the rest is computed
             followed += has_fact(exact.answer(corrected, state), changed)
-    errata = f"changed facts that are given, with a correction behind the documents, {short}"
+    errata = f"changed facts in the output, with a correction after the documents, {short}"
     return [
         *times,
         *(row for what, way in ways.items() for row in _rows(way, f"{what}, {short}", GOALS[what])),
@@ -134,7 +134,7 @@ def _first_tokens(model: Any, prompts: Prompts, rounds: int, short: str) -> list
             computed_s = plain.generate(ids, use_mesh=False, **asked).ttft_s
             for what, engine in engines.items():
                 shares[what].append(100 * engine.generate(ids, near=documents, **asked).ttft_s / computed_s)
-    name = "first token of MeshModel {}, beside computing all, composed, " + short
+    name = "TTFT of MeshModel {}, relative to a full prefill, composed, " + short
     return [Figure(name.format(what), median(found[1:]), "% time", goal=TIME_GOAL) for what, found in shares.items()]
 
 
@@ -156,8 +156,8 @@ def _correction(text: str, fact: str, changed: str) -> str:
 def _rows(found: Comparison, about: str, goals: dict[str, float]) -> list[Figure]:
     verdict, goal = found.verdict(), goals.get
     return [
-        Figure(f"equal next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
+        Figure(f"matching next tokens of {verdict.positions}, {about}", 100 * verdict.equal, "%", goal=goal("equal")),
         Figure(f"KL, {about}", verdict.kl, "nats", goal=goal("kl")),
-        Figure(f"of {verdict.answers} right answers, {about}", verdict.lost, "lost", goal=goal("lost")),
-        Figure(f"first token without loading, beside computing all, {about}", 100 * found.time_share, "% time"),
+        Figure(f"of {verdict.answers} correct answers, {about}", verdict.lost, "lost", goal=goal("lost")),
+        Figure(f"TTFT without loading, relative to a full prefill, {about}", 100 * found.time_share, "% time"),
     ]

@@ -30,7 +30,7 @@ def strangers(address: str) -> Iterator[None]:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
-            assert process.stdout.readline(), "they did not come"
+            assert process.stdout.readline(), "the unauthenticated clients did not connect"
             yield
         finally:
             process.terminate()

@@ -35,7 +35,7 @@ TURNS: Final = 4
 """In a round: the difference is smaller than what other tenants of a machine take now and then."""
 START_TIMEOUT_S: Final = 60.0
 OVERVIEW, METRICS, EXPLAIN = "/api/v1/overview", "/metrics", "/api/v1/explain"
-TITLE: Final = f"watching: an agent that knows {NODES} others with {ENTRIES:,} chunks"
+TITLE: Final = f"watching: monitoring an agent with {NODES} peers and {ENTRIES:,} chunks"
 
 
 def costs(rounds: int) -> list[Figure]:
@@ -73,11 +73,11 @@ def costs(rounds: int) -> list[Figure]:
     scrape, document, explain = (1000 * seconds for seconds in took)
     return [
         Figure("a scrape of the metrics", scrape, "ms", goal=20),
-        Figure("the page's document", document, "ms", goal=100),
-        Figure("the size of the page's document", size, "bytes", goal=200_000),
+        Figure("the web UI's overview", document, "ms", goal=100),
+        Figure("size of the web UI's overview", size, "bytes", goal=200_000),
         Figure(f"explanation of {CHUNKS} chunks", explain, "ms", goal=20),
         Figure(
-            "gets while all three are asked each second", GETS / beside, "gets/s", "gets alone", GETS / alone,
+            "gets while all three are polled every second", GETS / beside, "gets/s", "gets alone", GETS / alone,
             goal_ratio=0.97,
         ),
     ]  # fmt: skip

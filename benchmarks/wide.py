@@ -16,7 +16,7 @@ from benchmarks.figures import Figure, Prepared, in_turns, main
 from benchmarks.wire_bulk import MIB, fetched, size_words
 from kvmesh.cli.bench_wire import checksum_s
 
-TITLE = "wide: bulk over several threads"
+TITLE = "wide: the data plane on several threads"
 TOTAL = 256 * MIB
 CHUNKS = (32 * MIB, 4 * MIB)
 COPY_NS, COLD_NS = 0.3, 0.03
@@ -59,9 +59,9 @@ def lock(rounds: int, total: int = TOTAL) -> list[Figure]:
             used = [sum_s + end - start for sum_s, end, start in zip(used, after, before, strict=True)]
     read_ms, held_ms, checksum_ms = (seconds * 1e12 / (4 * rounds * total) for seconds in (*used, checksum))
     return [
-        Figure("Python's lock at the reader, a GB", max(0.0, read_ms - checksum_ms), "ms", goal=40),
-        Figure("the same at the holder", held_ms, "ms", goal=28),
-        Figure("the checksum of a GB, which shows the processor's speed", checksum_ms, "ms"),
+        Figure("GIL time per GB, receiver", max(0.0, read_ms - checksum_ms), "ms", goal=40),
+        Figure("GIL time per GB, sender", held_ms, "ms", goal=28),
+        Figure("checksum time per GB, a measure of CPU speed", checksum_ms, "ms"),
     ]
 
 

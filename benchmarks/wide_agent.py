@@ -59,7 +59,7 @@ def send(fd: int, buffers: Iterable[Any], *_: int) -> int:
         if isinstance(buffer, memoryview):
             pass_time(len(buffer))
         elif len(buffer) != os.write(fd, buffer):
-            raise OSError("a header that was cut")
+            raise OSError("truncated header")
         total += len(buffer)
     return total
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from benchmarks import local, wire_bulk, wire_cost, wire_many, wire_sealed
 from benchmarks.figures import Section, main
 
-TITLE = "wire: chunks from other nodes, on loopback"
+TITLE = "wire: fetching chunks from peers, on loopback"
 SECTIONS: dict[str, Section] = {
     "tcp": wire_bulk.tcp,
     "shm": wire_bulk.shm,

@@ -128,7 +128,7 @@ def _one_sided(kind: str, chunk_bytes: int, count: int) -> Iterator[Call]:
             return answer
 
         size = chunk_bytes * count
-        assert read()["sample"] == pattern(size)[:: max(1, size // 64)].tolist(), f"{kind} delivered other bytes"
+        assert read()["sample"] == pattern(size)[:: max(1, size // 64)].tolist(), f"{kind} delivered wrong bytes"
         yield read
 
 
@@ -203,7 +203,7 @@ def _line(stdout: IO[str], kind: str) -> dict[str, Any]:
         if line.startswith("{"):
             document: dict[str, Any] = json.loads(line)
             return document
-    raise Skip(f"{kind} ended: python -m benchmarks.peers {kind} 65536 4 {FOLDER} says why")
+    raise Skip(f"{kind} exited: python -m benchmarks.peers {kind} 65536 4 {FOLDER} says why")
 
 
 def need_package(name: str) -> None:
@@ -212,7 +212,7 @@ def need_package(name: str) -> None:
     if str(FOLDER) not in sys.path:
         sys.path.append(str(FOLDER))
     if find_spec(name) is None:
-        raise Skip(f"the package {name} is not installed, nor in {FOLDER}: make bench does what can be done")
+        raise Skip(f"the package {name} is not installed, nor in {FOLDER}: make bench installs it where possible")
 
 
 def free_port() -> int:
@@ -230,9 +230,9 @@ def _connect(port: int, process: subprocess.Popen[str]) -> socket.socket:
             return socket.create_connection(("127.0.0.1", port))
         except ConnectionRefusedError:
             if process.poll() is not None or time.monotonic() > ends:
-                raise Skip(f"redis-server does not answer on port {port}") from None
+                raise Skip(f"redis-server does not respond on port {port}") from None
             time.sleep(0.02)
 
 
 def _check(received: np.ndarray[Any, Any]) -> None:
-    assert np.array_equal(received, pattern(received.nbytes)), "other bytes came than were sent"
+    assert np.array_equal(received, pattern(received.nbytes)), "the received bytes differ from those sent"

@@ -76,7 +76,7 @@ def fetched(holder: Agent, reader: Agent, chunk_bytes: int, count: int) -> Prepa
     def get() -> None:
         hit = reader.mesh.get(of, chain, deadline_s=60)
         hits.append(hit)
-        assert hit.fetched == count, f"{hit.fetched} of {count} chunks came: {hit.reason}"
+        assert hit.fetched == count, f"{hit.fetched} of {count} chunks were received: {hit.reason}"
 
     def forget() -> None:
         hits.pop().close()

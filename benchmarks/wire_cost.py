@@ -50,9 +50,9 @@ def _memory_of(total: int, reads: int) -> Figure:
         with Watch([holder.pid, reader.pid]) as watch:
             for _ in range(reads):
                 with reader.mesh.get(of, chain, deadline_s=60) as hit:
-                    assert hit.fetched == count, f"{hit.fetched} of {count} chunks came: {hit.reason}"
+                    assert hit.fetched == count, f"{hit.fetched} of {count} chunks were received: {hit.reason}"
                 reader.mesh.delete(chain)
-    name = f"memory beyond the arena, both ends, of a read of {total // MIB} MiB"
+    name = f"memory overhead, both ends, of a read of {total // MIB} MiB"
     return Figure(name, watch.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB)
 
 

@@ -51,9 +51,9 @@ def two_holders(
         mbps = link_bytes_per_s / 1e6
         return [
             rated(
-                f"one reader, two holders with {mbps / 2:g} MB/s each, {total // MIB} MiB",
+                f"one reader, two source nodes with {mbps / 2:g} MB/s each, {total // MIB} MiB",
                 _fetch(reader.mesh, of, list(split)),
-                f"one holder with the whole link of {mbps:g} MB/s",
+                f"one source node with the whole link of {mbps:g} MB/s",
                 _fetch(reader.mesh, of, list(one)),
                 bytes_moved=total,
                 goal_ratio=RATIO_GOAL,
@@ -96,7 +96,7 @@ def readers(
 
         many_s, one_s = samples(Prepared(together, forget), alone, rounds=rounds)
     size = len(whole) * chunk_bytes
-    where = f"{nodes} nodes, {gets} gets each" if nodes > 1 else "all on one other node"
+    where = f"{nodes} nodes, {gets} gets each" if nodes > 1 else "all on one peer"
     words = f"{nodes * gets} readers of one node ({where}), {size // MIB} MiB"
     slowest, fastest = (statistics.median(size / nodes / gets / pick(row) for row in ends[1:]) for pick in (max, min))
     return [
@@ -154,7 +154,7 @@ def _fetch(mesh: kvmesh.Mesh, of: kvmesh.Namespace, chain: list[bytes]) -> Prepa
 
     def get() -> None:
         with mesh.get(of, chain, deadline_s=60) as hit:
-            assert hit.fetched == len(chain), f"{hit.fetched} of {len(chain)} chunks came: {hit.reason}"
+            assert hit.fetched == len(chain), f"{hit.fetched} of {len(chain)} chunks were received: {hit.reason}"
 
     return Prepared(get, lambda: mesh.delete(chain))
 

@@ -26,13 +26,13 @@ def bulk(rounds: int, total: int = TOTAL) -> list[Figure]:
     rows = []
     with fetching(CHUNK, count, ZMQ_ONLY, apart=True) as bare:
         with fetching(CHUNK, count, ZMQ_ONLY, apart=True, bulk="sealed") as sealed:
-            name, size = f"sealed chunks, {total >> 20} MiB", {"bytes_moved": total, "rounds": rounds}
-            rows.append(rated(name, sealed, "two agents without a key", bare, goal_ratio=0.4, **size))
+            name, size = f"encrypted chunks, {total >> 20} MiB", {"bytes_moved": total, "rounds": rounds}
+            rows.append(rated(name, sealed, "unencrypted, no cluster key", bare, goal_ratio=0.4, **size))
             with zmq_round_trip(CHUNK, count, curve=True) as curve:
                 rows.append(rated(name, sealed, "a CURVE connection of libzmq", curve, goal_ratio=3.0, **size))
         with fetching(CHUNK, count, ZMQ_ONLY, apart=True, bulk="clear") as clear:
             name = f"chunks with --bulk clear, {total >> 20} MiB"
-            rows.append(rated(name, clear, "two agents without a key", bare, goal_ratio=0.95, **size))
+            rows.append(rated(name, clear, "unencrypted, no cluster key", bare, goal_ratio=0.95, **size))
     return rows
 
 
@@ -47,20 +47,20 @@ def beside_strangers(rounds: int, blocks: int = BLOCKS) -> list[Figure]:
                 times[1].extend(samples(get, rounds=rounds * GETS_A_ROUND)[0])
                 with strangers(address):
                     times[0].extend(samples(get, rounds=rounds * GETS_A_ROUND)[0])
-    name, against = "get of one remote chunk beside 2,000 strangers", "without them"
+    name, against = "get of one remote chunk with 2,000 unauthenticated connections", "without them"
     both = [[percentile(each, share) * 1e3 for each in times] for share in (0.5, 0.99)]
     return [
         Figure(f"{name}, median", both[0][0], "ms", against, both[0][1]),
         Figure(f"{name}, p99", both[1][0], "ms", against, both[1][1], goal_ratio=1 / 1.2),
-        Figure("memory that they cost the holder", watch.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB),
+        Figure("their memory cost on the source node", watch.grown_bytes / MIB, "MiB", goal=MEMORY_GOAL_MIB),
     ]
 
 
 def calls(rounds: int) -> list[Figure]:
     """Small calls, one after the other."""
     with _calling(ClusterKeys(lambda: (KEY,))) as sealed, _calling(None) as bare:
-        name = f"{CALLS_A_ROUND} calls over a sealed connection"
-        return [timed(name, sealed, "over a bare one", bare, goal_ratio=1 / 1.3, rounds=rounds)]
+        name = f"{CALLS_A_ROUND} calls over an encrypted connection"
+        return [timed(name, sealed, "over an unencrypted one", bare, goal_ratio=1 / 1.3, rounds=rounds)]
 
 
 @contextmanager
