@@ -7,13 +7,13 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down"
 
       - alert: KvmeshRestarts
         expr: changes(kvmesh_start_time_seconds[1h]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has started again {{ $value }} times in an hour"
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in an hour"
 
       - alert: KvmeshSplit
         expr: kvmesh_nodes{state="alive"} < on (job) group_left () count by (job) (up{job="kvmesh"} == 1)
@@ -34,14 +34,14 @@ groups:
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: "No engine uses {{ $labels.instance }}"
+          summary: "No engine is connected to {{ $labels.instance }}"
 
       - alert: KvmeshEnginesDiffer
         expr: rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The engines at {{ $labels.instance }} cannot use what other engines have computed"
+          summary: "The engines at {{ $labels.instance }} cannot reuse their peers' KV cache: the namespaces differ"
 
       - alert: KvmeshMemorySmall
         expr: >
@@ -51,24 +51,24 @@ groups:
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: "More than a fifth of the chunks that engines ask for had no room"
+          summary: "More than 20% of requested chunks miss because of eviction or a full cache"
 
       - alert: KvmeshMapFull
         expr: rate(kvmesh_map_refused_chunks_total[15m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot keep track of all chunks"
+          summary: "The cluster index of {{ $labels.instance }} is full"
 
       - alert: KvmeshChunksDamaged
         expr: increase(kvmesh_store_chunks_total{event="corrupt"}[1d]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Chunks in the memory of {{ $labels.instance }} have changed"
+          summary: "Corrupt chunks in the host memory cache of {{ $labels.instance }}"
 
       - alert: KvmeshHostBusy
         expr: kvmesh_gossip_health > 0
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} answers late"
+          summary: "{{ $labels.instance }} is slow in gossip probes: the host may be overloaded"
