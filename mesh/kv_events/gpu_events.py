@@ -80,7 +80,7 @@ class EngineEvents:
         try:
             await asyncio.gather(self._learn(), *(follower.run(context) for follower in self._followers))
         except Exception:
-            log.exception("the map shows no changes in GPUs any more, by an error of kvmesh")
+            log.exception("internal error: the cluster index no longer tracks GPU caches")
         finally:
             context.destroy(linger=0)
 
@@ -118,8 +118,8 @@ class EngineEvents:
                     found[""] = models.pop()
                 else:
                     log.warning(
-                        "the engines of this node serve several models, and their cache events do not say which: "
-                        "start an agent for each model, so that the map shows what is in the GPUs"
+                        "the engines of this node serve several models, and their KV events do not say which: "
+                        "start an agent for each model, so that the cluster index tracks the GPU caches"
                     )
                 self._spaces = {name: namespace_from_json(space.encode()) for name, space in found.items()}
                 for follower in self._followers:
@@ -163,11 +163,11 @@ class _Follower:
                 event = parse_monitor_message(await monitor.recv_multipart())["event"]
                 was_connected, self._is_connected = self._is_connected, event == zmq.EVENT_HANDSHAKE_SUCCEEDED
                 if self._is_connected:
-                    log.info("follows the cache events at %s", self._url)
+                    log.info("subscribed to KV events at %s", self._url)
                     gone_at = inf
                     await self._replay(context)
                 elif was_connected:
-                    log.info("lost the cache events at %s", self._url)
+                    log.info("lost the connection to KV events at %s", self._url)
                     gone_at = time.monotonic() + ENGINE_GONE_S
                     self.cache.repeated = range(0)
             elif socket in ready:

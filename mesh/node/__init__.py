@@ -1,1 +1,1 @@
-"""Runs the agent and the controller."""
+"""Runs the agent and the controller, and the parts that all mesh processes share."""

@@ -315,7 +315,7 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
 async def _prefault(arena: Arena) -> None:
     """Allocate the arena in a process of its own (`kvmesh.node.prefault`)."""
     arguments = map(str, (arena.fileno(), arena.size_bytes, os.getpid()))
-    warning = "the arena's memory is taken as engines fill it, and may count as theirs: %s"
+    warning = "the host memory cache is not preallocated, so it may be charged to the engines' cgroups: %s"
     try:
         child = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", prefault.__name__, *arguments,
@@ -334,13 +334,13 @@ async def _prefault(arena: Arena) -> None:
         raise
     if code == prefault.SHORT:
         log.warning(
-            "--memory %.1fGiB is more than this host can spare: it has %.1f GiB left; use a smaller --memory, or the "
-            "kernel may end this process when the arena fills up",
+            "--memory %.1fGiB is more than this host can spare: %.1f GiB are available; use a smaller --memory, or "
+            "the agent may be OOM-killed when the cache fills up",
             arena.size_bytes / GIB,
             memory_now().available_bytes / GIB,
         )
     elif code:
-        log.warning(warning, f"the process that takes it ended with {code}")
+        log.warning(warning, f"the preallocation process exited with code {code}")
 
 
 @contextlib.asynccontextmanager
@@ -351,14 +351,14 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         open_transport = functools.partial(backends.open_transport, transports=settings.transports, nixl=settings.nixl)
     for card, fault in rdma_cards().items():
         if fault:
-            log.info("the RDMA card %s is not usable: %s", card, fault)
+            log.info("the RDMA NIC %s is not usable: %s", card, fault)
     check_free(settings.socket)  # before the ports, which a second agent on this host finds in use, too
     total_bytes = memory_now().total_bytes
     if settings.memory_bytes > total_bytes and not settings.huge_pages:  # these have a limit of their own
         # The kernel would agree, and kill the agent later, when it needs the memory.
         raise SettingsError(
-            f"--memory {settings.memory_bytes / GIB:.1f}GiB: this host, or the control group (container, service, job) "
-            f"that the agent runs in, has {total_bytes / GIB:.1f} GiB in all; use a smaller --memory"
+            f"--memory {settings.memory_bytes / GIB:.1f}GiB: this host or the agent's cgroup (container, service, job) "
+            f"has only {total_bytes / GIB:.1f} GiB in total; use a smaller --memory"
         )
     async with AsyncExitStack() as stack:
         arena = Arena.create(page_aligned(settings.memory_bytes), huge_pages=settings.huge_pages)

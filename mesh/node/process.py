@@ -93,7 +93,7 @@ class MeshProcess:
         if request.startswith(CALL_PREFIX):
             answer = self.queries.answer(request[1:])
             return answer if isinstance(answer, bytes) else await answer()
-        raise ProtocolError("a call of an unknown kind: the peer's version of kvmesh differs")
+        raise ProtocolError("unknown request type: the peer runs a different version of kvmesh")
 
     async def handle_reader(self, request: bytes) -> bytes:
         """Answer a caller that has a reader's key."""
@@ -106,7 +106,7 @@ class MeshProcess:
         ):
             return await self.handle(request)
         raise ProtocolError(
-            "this needs the cluster's key: a reader's key is for nodes, map, locate, route, explain, top and stats"
+            "this needs the cluster key: a read-only key allows nodes, map, locate, route, explain, top and stats"
         )
 
     def facts(self) -> dict[str, Any]:
@@ -155,7 +155,7 @@ async def open_node(
         open_transport = functools.partial(open_transport, access=access, for_readers=node.handle_reader)
     elif not is_loopback(bind):
         settings.check_bind(bind)
-        log.warning("--insecure: whoever reaches %s can read and change what this node holds", settings.bind)
+        log.warning("--insecure: anyone who can reach %s can read and modify this node's KV cache", settings.bind)
         open_transport = functools.partial(open_transport, insecure=True)
     node.transport = await open_transport(bind, settings.mesh_port, source, node.handle)
     stack.push_async_callback(node.transport.close)
@@ -212,7 +212,7 @@ async def _tell_moves(node: MeshProcess, told: str, join: Sequence[str], *, is_v
 
     def move(ip: str) -> None:
         node.discovery.move(ip)
-        log.warning("others reach this host at another address: they are told %s", node.discovery.identity.address)
+        log.warning("this host's address has changed: now advertising %s", node.discovery.identity.address)
 
     def reached_at() -> str | None:
         return None if is_known or node.gossip is None else node.gossip.network.reached_at
@@ -230,7 +230,7 @@ async def _warn_of_other_machines(join: Sequence[str]) -> None:
         except OSError:
             continue  # joining reports that the name is unknown
         if not any(is_loopback(str(place[0])) for *_, place in found):
-            log.warning("--join %s is no loopback address, and %s", address, LOOPBACK_ONLY)
+            log.warning("--join %s is not a loopback address, and %s", address, LOOPBACK_ONLY)
 
 
 def _advertised_address(bind: str, settings: NodeSettings) -> str:
@@ -239,7 +239,7 @@ def _advertised_address(bind: str, settings: NodeSettings) -> str:
         return settings.advertise
     found = advertised_address(settings.join, is_v6=":" in bind)
     if found is None:
-        raise SettingsError(f"--bind {bind}: this host has no address that others could be told; give --advertise")
+        raise SettingsError(f"--bind {bind}: this host has no address to advertise to peers; set --advertise")
     return found
 
 

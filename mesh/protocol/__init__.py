@@ -1,1 +1,1 @@
-"""Defines the messages between a client and its agent, and the queries about the cluster."""
+"""Defines the messages between a client and its agent, and the cluster queries."""

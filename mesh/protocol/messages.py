@@ -369,7 +369,7 @@ def plain(value: object) -> bytes | float | int:
         return float(value)
     if isinstance(value, Integral):
         return int(value)
-    raise TypeError(f"a message cannot have a {type(value).__name__}")
+    raise TypeError(f"a message cannot contain a {type(value).__name__}")
 
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=plain)
@@ -388,7 +388,7 @@ def frame(message: Message) -> bytes:
     """`message` as the bytes of one frame."""
     body = _encoder.encode(message)
     if len(body) > AGENT_FRAME_BYTES_MAX:
-        raise CallerError(f"a request of {len(body)} bytes is too large: ask for fewer chunks at once")
+        raise CallerError(f"a request of {len(body)} bytes is too large: request fewer chunks at once")
     return LENGTH.pack(len(body)) + body
 
 
@@ -439,7 +439,7 @@ class FrameReader:
         while len(self._buffer) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._buffer)
             if length > AGENT_FRAME_BYTES_MAX:
-                raise ProtocolError(f"a frame of {length} bytes is larger than {AGENT_FRAME_BYTES_MAX}")
+                raise ProtocolError(f"a frame of {length} bytes exceeds the limit of {AGENT_FRAME_BYTES_MAX}")
             end = LENGTH.size + length
             if len(self._buffer) < end:
                 return
@@ -453,7 +453,7 @@ def decode_request(body: bytes) -> Request:
     try:
         return _requests.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolError(f"a client's message does not follow the protocol: {error}") from None
+        raise ProtocolError(f"malformed message from a client: {error}") from None
 
 
 def decode_reply(body: bytes) -> Reply:
@@ -461,7 +461,7 @@ def decode_reply(body: bytes) -> Reply:
     try:
         return _replies.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolError(f"the agent's message does not follow the protocol: {error}") from None
+        raise ProtocolError(f"malformed message from the agent: {error}") from None
 
 
 def hello_version(body: bytes) -> int:
@@ -488,7 +488,7 @@ def version_refusal(theirs: int, node: str) -> str:
 def user_refusal(node: str, owner: int, client: int) -> str:
     """The error message of an agent of the user `owner` for a process of the user `client`."""
     return (
-        f"the agent {node!r} is of user {owner}, and this process of user {client}: start the agent with "
+        f"the agent {node!r} runs as user {owner}, and this process as user {client}: start the agent with "
         "--socket-group GROUP, a group that both users are in"
     )
 
@@ -506,20 +506,20 @@ def to_exception(failed: FailureReply) -> KVMeshError:
 def pack_keys(keys: Sequence[bytes]) -> bytes:
     """Keys as one blob. Raises `CallerError` if they are not keys, or too many."""
     if len(keys) > CHAIN_CHUNKS_MAX:
-        raise CallerError(f"{len(keys)} keys at once are too many: ask for at most {CHAIN_CHUNKS_MAX}")
+        raise CallerError(f"{len(keys)} chunk keys are too many: pass at most {CHAIN_CHUNKS_MAX}")
     try:
         blob = b"".join(keys)
     except TypeError:
         blob, keys = b"x", ()  # no bytes: refused below
     if len(blob) != KEY_BYTES * len(keys) or max(map(len, keys), default=KEY_BYTES) > KEY_BYTES:
-        raise CallerError(f"a key has {KEY_BYTES} bytes: pass what Namespace.chain returned")
+        raise CallerError(f"a chunk key has {KEY_BYTES} bytes: pass what Namespace.chain returned")
     return blob
 
 
 def unpack_keys(blob: bytes) -> tuple[bytes, ...]:
     """The keys of one blob. Raises `ProtocolError`."""
     if len(blob) % KEY_BYTES or len(blob) > CHAIN_CHUNKS_MAX * KEY_BYTES:
-        raise ProtocolError(f"{len(blob)} bytes are not at most {CHAIN_CHUNKS_MAX} keys of {KEY_BYTES} bytes")
+        raise ProtocolError(f"expected up to {CHAIN_CHUNKS_MAX} chunk keys of {KEY_BYTES} bytes, got {len(blob)} bytes")
     return struct.unpack(f"{KEY_BYTES}s" * (len(blob) // KEY_BYTES), blob)
 
 
@@ -536,5 +536,5 @@ def checksum_at(blob: bytes | bytearray, index: int) -> int:
 def unpack_checksums(blob: bytes, count: int) -> list[int]:
     """The `count` checksums of one blob. Raises `ProtocolError`."""
     if len(blob) != 8 * count:
-        raise ProtocolError(f"{len(blob)} bytes are not {count} checksums of 8 bytes")
+        raise ProtocolError(f"expected {count} checksums of 8 bytes, got {len(blob)} bytes")
     return list(struct.unpack(f"<{count}Q", blob))

@@ -182,7 +182,7 @@ def decode(body: bytes) -> ClusterQuery:
     try:
         return _decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolError(f"a query does not follow the protocol: {error}") from None
+        raise ProtocolError(f"malformed query: {error}") from None
 
 
 async def ask_peer(

@@ -1,1 +1,1 @@
-"""Answers queries about the cluster: where chunks are, why they were missed, what the mesh saves."""
+"""Handles cluster queries: chunk locations, miss reasons, hit rate and prefill time saved."""

@@ -42,7 +42,7 @@ class Explainer:
         """The document. `prefill_tokens_per_s`: the rate of the engines here, if the query has none."""
         keys = protocol.unpack_keys(query.keys)
         if len(keys) > EXPLAINED_CHUNKS_MAX:
-            raise CallerError(f"the prompt has {len(keys)} chunks: ask about {EXPLAINED_CHUNKS_MAX} at most")
+            raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
         rate = query.prefill_tokens_per_s or prefill_tokens_per_s
         now = time.monotonic()
         wanted = FetchRequest(query.space_id, query.chunk_bytes, query.chunk_tokens, now + query.deadline_s, rate)

@@ -268,11 +268,11 @@ class QueryHandler:
     def order(self, query: queries.OrderQuery) -> dict[str, Any]:
         """The best order of documents, and how many chunks of the prompt the best holder has then."""
         if query.keep_last > len(query.documents):
-            raise CallerError(f"keep_last is {query.keep_last}, and there are {len(query.documents)} documents")
+            raise CallerError(f"keep_last is {query.keep_last}, but there are only {len(query.documents)} documents")
         try:
             front, *documents = ([*memoryview(one).cast("I")] for one in (query.front, *query.documents))
         except TypeError:
-            raise CallerError("tokens are uint32 numbers") from None
+            raise CallerError("token ids must be uint32") from None
         runs = self._discovery.map.runs
 
         def run_of(chain: Sequence[bytes]) -> int:

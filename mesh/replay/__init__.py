@@ -1,1 +1,1 @@
-"""Replays traces of requests to size a cluster, without one."""
+"""Replays request traces on a simulated cluster, for capacity planning."""

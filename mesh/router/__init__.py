@@ -1,1 +1,1 @@
-"""Runs `kvmesh router`: sends requests for inference to the engine that answers soonest."""
+"""Runs `kvmesh router`: a KV-aware proxy that sends each request to the engine with the lowest expected TTFT."""

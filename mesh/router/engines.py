@@ -81,9 +81,9 @@ class Engine:
         """Set `is_up` after a check or a failed connection, and log a change. `fault`: empty if the engine answers."""
         if self.is_up == bool(fault):
             if fault:
-                log.warning("%s of %s does not answer, so others get its requests: %s", self.url, self.node, fault)
+                log.warning("%s on %s is down, so other engines get its requests: %s", self.url, self.node, fault)
             else:
-                log.info("%s of %s answers again", self.url, self.node)
+                log.info("%s on %s is up again", self.url, self.node)
                 self.health.clear()  # it may have started again
         self.is_up = not fault
 

@@ -49,9 +49,9 @@ SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")
 """These ask whether the process works. It also works without engines: a restart would not bring any."""
 READY: Final = (SERVICE, "readiness")
-NO_ANSWER: Final = "none of the engines that this request may go to answers"
+NO_ANSWER: Final = "no engine that is eligible for this request is up"
 DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
-MALFORMED: Final = "the first message has the headers of a request, and each later one a part of it or of its answer"
+MALFORMED: Final = "expected the request headers first, then parts of the request or its response"
 
 
 class Exchange:
@@ -121,7 +121,7 @@ class EndpointPicker:
                     continue
                 delayed.append(answer)
                 if len(exchange.body) > BODY_BYTES_MAX:
-                    yield _refuse(refusal(413, f"a request may have {BODY_BYTES_MAX} bytes"))
+                    yield _refuse(refusal(413, f"the request body exceeds {BODY_BYTES_MAX} bytes"))
                     return
                 if exchange.is_complete:
                     selected = await self._select(exchange)
@@ -140,7 +140,7 @@ class EndpointPicker:
     async def check(self, question: Any, context: Any) -> Any:
         """Answer the health checks of Kubernetes and Envoy."""
         if question.service not in ALIVE + READY:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"ask for one of {', '.join(filter(None, ALIVE + READY))}")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"known services: {', '.join(filter(None, ALIVE + READY))}")
         works = question.service in ALIVE or any(map(_is_ready, self._proxy.engines.all()))
         status = health.HealthCheckResponse
         return status(status=status.SERVING if works else status.NOT_SERVING)
@@ -214,7 +214,7 @@ async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: Endpoin
         else:
             port = server.add_insecure_port(address)
     except RuntimeError:
-        raise SettingsError(f"--gateway-port {settings.gateway_port}: taken or not allowed; give another one") from None
+        raise SettingsError(f"--gateway-port {settings.gateway_port}: in use or not permitted; use another") from None
     await server.start()
     return join_host_port(host, port)
 

@@ -87,7 +87,7 @@ class RouterTasks:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("an error of kvmesh", exc_info=error)
+            log.error("internal error", exc_info=error)
 
 
 async def _run_forever(work: Callable[[], Awaitable[None]]) -> None:
@@ -96,7 +96,7 @@ async def _run_forever(work: Callable[[], Awaitable[None]]) -> None:
         try:
             await work()
         except Exception:
-            log.exception("an error of kvmesh")
+            log.exception("internal error")
             await asyncio.sleep(LOAD_FRESH_S)
 
 
@@ -118,7 +118,7 @@ async def open_router(
     """A router that runs on this loop until the block ends, and the addresses that it serves, by name."""
     gateway = None if settings.gateway_port is None else _gateway()
     if settings.gateway_tls and gateway is None:
-        log.warning("--gateway-tls does nothing: it is for the port of --gateway-port, which is not given")
+        log.warning("--gateway-tls has no effect without --gateway-port")
     epoch = epoch_now()
 
     def stats() -> dict[str, Any]:
@@ -169,6 +169,6 @@ async def _listen(stack: AsyncExitStack, settings: RouterSettings, app: web.Appl
             lambda: new_protocol(handle), host, settings.port, backlog=BACKLOG
         )
     except OSError as error:
-        raise SettingsError(f"--port {settings.port}: {error.strerror}; give another one") from None
+        raise SettingsError(f"--port {settings.port}: {error.strerror}; use another port") from None
     stack.callback(server.close)
     return join_host_port(host, server.sockets[0].getsockname()[1])

@@ -74,7 +74,7 @@ class PromptReader:
                             raise
                         engine.note(str(error) or type(error).__name__)  # the next one also knows the tokens
             except NO_TOKENS as error:
-                log.debug("the tokens of a prompt are unknown: %s", error)
+                log.debug("could not tokenize a prompt: %s", error)
         return InferenceRequest(model, head.cache_salt or "", tokens, head.stream is True, more)
 
     async def _count(
@@ -97,5 +97,5 @@ class PromptReader:
             return tokens, more
         if not self._has_warned:
             self._has_warned = True
-            log.warning("%s has no route that tells a prompt's tokens: its requests are routed by load alone", engine)
+            log.warning("%s has no /tokenize endpoint: its requests are routed by load only", engine)
         return None, 0

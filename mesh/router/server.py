@@ -36,7 +36,7 @@ from kvmesh.transport.limits import MIB
 
 BODY_BYTES_MAX: Final = 256 * MIB
 """The size of a request. It stays in memory until an engine answers."""
-NO_ENGINE: Final = "the router knows no engine: give --backend, or --engine to agents"
+NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 TRIES_MAX: Final = 2
 """A request that so many engines have failed at is given up: it may be what ends them."""
 UNAVAILABLE: Final = (502, 503)
@@ -101,7 +101,7 @@ class Proxy:
         if request.tokens is None or not any(node in loads for node in running):
             fewest = min(running.values())
             node = random.choice([node for node, requests in running.items() if requests == fewest])  # noqa: S311
-            return Decision(candidates[node], f"by load alone, it has the fewest open requests: {fewest}")
+            return Decision(candidates[node], f"load only; fewest open requests: {fewest}")
         length = max(len(request.tokens) + request.more_tokens, 1)
         prompts = prompts_of(request, length, loads_of(running, loads))
         waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
@@ -122,7 +122,7 @@ class Proxy:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Pass one request on."""
         if VIA in request.headers.get(hdrs.VIA, ""):
-            return refusal(508, "this came from the router itself: a --backend or an agent's --engine is its address")
+            return refusal(508, "routing loop: a --backend or an agent's --engine points to this router")
         body = await _read(request)
         order: list[int] = []
         if hdrs.CONTENT_ENCODING not in request.headers:
@@ -147,7 +147,7 @@ class Proxy:
                     answer, data = await _send(session, engine, request, body)
                 except aiohttp.WSServerHandshakeError as error:
                     return refusal(
-                        max(error.status, 400), f"{engine.url} does not take this WebSocket: {error.message}"
+                        max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}"
                     )
                 except (aiohttp.ClientError, TimeoutError) as error:
                     fault = _error_text(error)
@@ -165,7 +165,7 @@ class Proxy:
                         return await _pass_on(request, answer, data, decision, attempt, order)
                     answer.close()
             failed[engine] = f"{engine.url}: {fault}"
-            log.warning("%s of %s gave no answer: %s", engine.url, engine.node, fault)
+            log.warning("request to %s on %s failed: %s", engine.url, engine.node, fault)
             tries += engine not in gone
             if tries == TRIES_MAX or not (may_repeat or engine in gone):
                 break

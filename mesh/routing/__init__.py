@@ -1,1 +1,1 @@
-"""Chooses the node that gives a prompt's first token soonest."""
+"""Selects the node with the lowest expected TTFT for a prompt."""

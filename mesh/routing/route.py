@@ -31,7 +31,7 @@ MAP_DELAY_S: Final = 1.0
 """From the end of a prefill until its chunks are in the map: a step of a busy engine, the save and the journal."""
 
 NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
-NOBODY: Final[dict[str, Any]] = {"node": None, "reason": "no agent that could take it answers", "candidates": []}
+NOBODY: Final[dict[str, Any]] = {"node": None, "reason": "no candidate agent responds", "candidates": []}
 
 
 class AssumedLoad(NodeLoad):
@@ -191,12 +191,12 @@ def _queue_tokens(load: NodeLoad, reserved: float) -> float:
 def reason(cost: Cost) -> str:
     """Why a node was chosen, for people."""
     if cost.fetch_chunks:
-        return f"it has {cost.held_chunks} of {cost.chunks} chunks and fetches {cost.fetch_chunks}"
+        return f"{cost.held_chunks} of {cost.chunks} chunks cached, {cost.fetch_chunks} to fetch from peers"
     if cost.held_chunks:
-        return f"it has {cost.held_chunks} of {cost.chunks} chunks"
+        return f"{cost.held_chunks} of {cost.chunks} chunks cached"
     if not cost.chunks:
-        return "no whole chunk of the prompt is known: it begins soonest"
-    return "nothing of the prompt is worth bringing or waiting for: it begins soonest"
+        return "no full chunk to look up; lowest expected TTFT"
+    return "no useful cache hit; lowest expected TTFT"
 
 
 def _candidate(cost: Cost, load: NodeLoad) -> dict[str, Any]:

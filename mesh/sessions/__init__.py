@@ -1,1 +1,1 @@
-"""Serves the clients of an agent: their puts, gets and leases."""
+"""Serves an agent's clients on its unix socket: puts, gets and leases."""

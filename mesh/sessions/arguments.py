@@ -14,7 +14,7 @@ def chain_of(blob: bytes) -> tuple[bytes, ...]:
     """The keys of a chain. Raises `CallerError` if a key is in it twice."""
     keys = protocol.unpack_keys(blob)
     if len(set(keys)) != len(keys):
-        raise CallerError("the chain names a chunk twice: give each key once, in the order of the prompt")
+        raise CallerError("the chain contains a chunk twice: pass each chunk key once, in prompt order")
     return keys
 
 

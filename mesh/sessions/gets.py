@@ -154,7 +154,7 @@ class PendingGet(msgspec.Struct, eq=False):
             self._report_end(reason)
         except Exception:
             # The client gets a miss at once, and may use the chunks that were reported before.
-            log.exception("a get failed by an error of our own")
+            log.exception("a get failed with an internal error")
             del self.chunks[self._reported :]
             self.misses = [Miss(Reason.HOLDER_GONE, len(self.keys) - self.found)]
             self.send(progress_message(self.id, [], self.request.part, final=True, misses=self.misses))

@@ -88,7 +88,7 @@ class Listener:
                 self.fault = fault
             else:
                 self.fault = ""
-                log.warning("%s was removed, and is there again", self._socket_file.path)
+                log.warning("%s was removed, and has been recreated", self._socket_file.path)
             self._accepting = asyncio.create_task(self._accept())
 
     async def _accept(self) -> None:
@@ -111,8 +111,8 @@ class Listener:
         if user not in self._refused and len(self._refused) < REFUSED_USERS_MAX:
             self._refused.add(user)
             log.warning(
-                "a process of user %d was refused, since this agent is of user %d: to let others in, start the agent "
-                "with --socket-group GROUP",
+                "a process of user %d was refused, since this agent runs as user %d: to allow other users, start the "
+                "agent with --socket-group GROUP",
                 user,
                 os.getuid(),
             )

@@ -29,7 +29,7 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
     queries, now = context.queries, time.monotonic()
     cached = report.engine_tokens + report.loaded_tokens
     if cached > report.prompt_tokens:
-        raise CallerError(f"{cached} tokens of a prompt of {report.prompt_tokens} cannot be cached")
+        raise CallerError(f"{cached} cached tokens exceed the prompt length of {report.prompt_tokens}")
     chains = [chain_of(blob) for blob in report.chains]
     rate = queries.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
     keys = chains[0] if chains and space is not None else ()

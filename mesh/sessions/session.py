@@ -158,7 +158,7 @@ class Session(asyncio.Protocol):
             return
         self._transport.write(protocol.frame(message))
         if self._transport.get_write_buffer_size() > SESSION_BACKLOG_BYTES_MAX:
-            log.warning("a client was disconnected: it does not read its answers")
+            log.warning("a client was disconnected: it does not read its replies")
             self._transport.abort()
 
     def _handle(self, request: protocol.Request) -> None:
@@ -255,18 +255,18 @@ class Session(asyncio.Protocol):
                 if isinstance(answer, bytes):
                     return protocol.QueryReply(request.id, answer)
                 if self._is_busy:
-                    raise CallerError("this connection has too many requests open: wait for some to end")
+                    raise CallerError("this connection has too many requests open: wait for some to finish")
                 self._spawn(self._answer_later(request.id, answer))
                 return None
             case protocol.Hello():
-                raise ProtocolError("it said hello twice")
+                raise ProtocolError("the client sent hello twice")
 
     def _open_space(self, request: protocol.OpenSpaceRequest) -> list[str]:
         space = spaces.namespace_from_json(request.space)
         if space.chunk_bytes > self._context.arena.size_bytes:
             raise ChunkTooLargeError(
-                f"a chunk of this namespace has {space.chunk_bytes} bytes and the whole arena of agent "
-                f"{self._context.node!r} {self._context.arena.size_bytes}: start the agent with more --memory"
+                f"a chunk of this namespace has {space.chunk_bytes} bytes, but the host memory cache of agent "
+                f"{self._context.node!r} has only {self._context.arena.size_bytes}: start the agent with more --memory"
             )
         self._spaces.add(space)
         return self._context.on_space(space)
@@ -281,7 +281,7 @@ class Session(asyncio.Protocol):
         space = self._space(request.space_id)
         keys, parents = protocol.unpack_keys(request.keys), protocol.unpack_keys(request.parents)
         if len(keys) != len(parents):
-            raise ProtocolError(f"{len(keys)} keys came with {len(parents)} parents")
+            raise ProtocolError(f"got {len(keys)} chunk keys but {len(parents)} parents")
         store, now = self._context.store, time.monotonic()
         expires_s = None if request.ttl_s is None else now + request.ttl_s
         store.touch((*keys, *parents))  # so that the front of a chain is not evicted to make room for its end
@@ -379,7 +379,7 @@ class Session(asyncio.Protocol):
         part = slice_of(space, request.part)
         keys = chain_of(request.keys)
         if context.leases.count(self._number) >= LEASES_PER_CLIENT_MAX:
-            raise CallerError("this connection has too many hits open: release some before asking for more")
+            raise CallerError("this connection has too many hits open: release some before requesting more")
         now = time.monotonic()
         wanted = self._fetch_request(request, space, now, part)
         context.held.got(keys)
@@ -388,7 +388,7 @@ class Session(asyncio.Protocol):
         complete = len(held) == len(keys)
         if self._leases_too_much() or (not complete and self._is_busy):
             context.leases.end(self._number, request.id)
-            raise CallerError("this connection has too many requests or leases open: wait for some to end")
+            raise CallerError("this connection has too many requests or leases open: wait for some to finish")
         if complete:
             lease.found = held
             self._send(progress_message(request.id, held, part, final=True))
@@ -475,7 +475,7 @@ class Session(asyncio.Protocol):
         for offset in request.offsets:
             chunk = self._context.store.leased(lease, offset)
             if chunk is None:
-                raise ProtocolError(f"it released offset {offset}, which it has no lease of")
+                raise ProtocolError(f"the client released offset {offset} without holding a lease on it")
             self._context.store.release(lease, chunk)
         self._done(lease)
 

@@ -144,7 +144,7 @@ def _give(path: Path, group: int, mode: int) -> None:
     except PermissionError:
         raise SettingsError(
             f"--socket-group: user {os.getuid()}, who runs this agent, is not in group {group}: add it to the group, "
-            "and start the agent anew"
+            "and restart the agent"
         ) from None
     path.chmod(mode)
 
@@ -156,7 +156,7 @@ def _look_for_closed_folders(path: Path, group: int, name: str) -> None:
         if not found.st_mode & (stat.S_IXOTH | (stat.S_IXGRP if found.st_gid == group else 0)):
             log.warning(
                 "the members of group %s cannot enter %s: run `chgrp %s %s && chmod g+x %s`, or use --socket in a "
-                "folder that they can enter",
+                "directory that they can enter",
                 name, folder, name, folder, folder,
             )  # fmt: skip
             return
@@ -188,7 +188,7 @@ def _bind(path: Path, group: int | None) -> socket.socket:
     socket."""
     check_free(path)
     if path.exists() and not path.is_socket():
-        raise SettingsError(f"--socket {path}: something else is there already; use another path")
+        raise SettingsError(f"--socket {path}: the path exists and is not a socket; use another path")
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         path.unlink(missing_ok=True)  # left by an agent that was killed

@@ -1,1 +1,1 @@
-"""Serves HTTP on agents and controllers"""
+"""Serves the HTTP API, the Prometheus metrics and the web UI of each node."""

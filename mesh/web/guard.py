@@ -57,9 +57,9 @@ class Guard:
             return None if is_open else self._check_token(headers.get("Authorization", ""))
         host, origin = headers.get("Host"), headers.get("Origin")
         if self._on_loopback and host is not None and not is_loopback(host_of(f"//{host}")):
-            return Refusal(f"this port is for processes of this host: ask localhost, not {host!r}", 403)
+            return Refusal(f"this port is for local processes: use localhost, not {host!r}", 403)
         if origin is not None and origin != f"http://{host}":
-            return Refusal(f"pages of {origin!r} may not ask this node", 403)
+            return Refusal(f"cross-origin requests from {origin!r} are not allowed", 403)
         return None
 
     def _check_token(self, given: str) -> Refusal | None:

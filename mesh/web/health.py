@@ -29,7 +29,7 @@ class Health:
     def unready(self) -> str:
         """Why the process should not get requests yet. Once it was ready, new nodes do not change that."""
         if time.monotonic() < self._learning_until and not self._knows_mesh():
-            return "this node is still reading what the others hold"
+            return "this node is still syncing the cluster index"
         self._learning_until = 0.0
         return self.fault()
 

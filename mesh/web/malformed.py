@@ -8,7 +8,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-MALFORMED = "this is not a request of HTTP/1.1, or its address or headers are too long or too many"
+MALFORMED = "not a valid HTTP/1.1 request, or its URL or headers exceed the limits"
 
 log = logging.getLogger(__name__)
 

@@ -44,27 +44,27 @@ _MAP: Final = _object(
 )
 _CHUNKS: Final = _list(texts="does", numbers="copies prefill_s", unsure="fetch_s", reason=_TEXT, node=_TEXT)
 ANSWERS: Final = {
-    "nodes": ("Who is there", _object(nodes=_MEMBERS, conflicts=_list(texts="name address other_address"))),
-    "map": ("What is held where", _MAP),
-    "stats": ("The counters of the process that answers", _object(texts="node", numbers="epoch")),
+    "nodes": ("The cluster's members", _object(nodes=_MEMBERS, conflicts=_list(texts="name address other_address"))),
+    "map": ("The cluster index: totals by namespace and node", _MAP),
+    "stats": ("The counters of this process", _object(texts="node", numbers="epoch")),
     "top": (
-        "What the mesh saves the engines of each node, and the prefixes that save most",
+        "Cache hits and prefill time saved by node, and the top prefixes",
         _object(
             nodes=_list(texts="name", answers=_FLAG),
             prefixes=_list(texts="key model label", numbers="chunks gets saved_prefill_s"),
         ),
     ),
-    "models": ("What engines serve", _object(models={"type": "array", "items": {"type": "string"}})),
+    "models": ("The models that engines serve", _object(models={"type": "array", "items": {"type": "string"}})),
     "locate": (
-        "Who holds the front of a prompt",
+        "The nodes that hold a prefix of a prompt",
         _object(numbers="chunks", holders=_list(texts="node tier", numbers="run_chunks")),
     ),
     "explain": (
-        "What a get of a prompt would give, and why no more",
+        "The expected cache hits for a prompt, and the miss reasons",
         _object(texts="node", numbers="chunks found", by_chunk=_CHUNKS),
     ),
     "inspect": (
-        "What the node that answers knows of each chunk of a prompt",
+        "This node's metadata for each chunk of a prompt",
         _object(texts="node", chunks=_list(texts="key label", tier=_TEXT)),
     ),
 }

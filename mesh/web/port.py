@@ -25,6 +25,6 @@ def listen(host: str, port: int | None) -> socket.socket | None:
         why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be listened on: {error.strerror}"
         what = f"port {wanted} on {host} {why}"
         if port is None:
-            log.warning("no HTTP, since %s; --http-port 0 takes any free port, and off says that none is wanted", what)
+            log.warning("HTTP is disabled, since %s; set --http-port to 0 for any free port, or to off", what)
             return None
-        raise SettingsError(f"--http-port: {what}; take another one, 0 for any that is free, or off") from None
+        raise SettingsError(f"--http-port: {what}; use another port, 0 for any free port, or off") from None

@@ -26,7 +26,7 @@ TOKENIZE_TIMEOUT: Final = aiohttp.ClientTimeout(total=2)
 
 
 class Prompt(Body):
-    """A prompt: `token_ids`, or the fields of a request for inference."""
+    """A prompt: `token_ids`, or the fields of an inference request."""
 
     token_ids: list[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]] | None = None
     cache_salt: str | None = None
@@ -45,11 +45,11 @@ async def resolve_prompt(request: Prompt, agents: Iterable[AgentEndpoints]) -> t
     )
     if not description:
         if not served:
-            raise web.HTTPNotFound(text="no engine tells what it stores, as vLLM does: give the space")
+            raise web.HTTPNotFound(text="no engine reports its namespace, as vLLM does: set 'space'")
         names = ", ".join(map(repr, sorted(served)))
         if not request.model:
-            raise web.HTTPBadRequest(text=f"give the model: engines serve {names}")
-        raise web.HTTPNotFound(text=f"no engine serves {request.model!r}; they serve {names}. Or give the space")
+            raise web.HTTPBadRequest(text=f"set 'model': engines serve {names}")
+        raise web.HTTPNotFound(text=f"no engine serves {request.model!r}; they serve {names}. Or set 'space'")
     space = descriptions.namespace_from_json(description.encode())
     prompt = first_prompt(request.prompt)
     tokens = prompt if isinstance(prompt, list) else request.token_ids
@@ -66,11 +66,11 @@ async def _tokenize(request: Prompt, engines: Iterable[str]) -> list[int]:
     """The tokens of a text or of messages, from the first of these engines that answers."""
     question, _ = to_tokenize(request)
     if not (question.prompt or question.messages):
-        raise web.HTTPBadRequest(text="give the prompt: its token_ids, or the prompt or the messages of a request")
+        raise web.HTTPBadRequest(text="the prompt is missing: set 'token_ids', 'prompt' or 'messages'")
     async with aiohttp.ClientSession(timeout=TOKENIZE_TIMEOUT) as session:
         client = TokenizerClient(session, allow_redirects=False)
         for engine in engines:
             with suppress(*NO_TOKENS):
                 if (tokens := await client.tokenize(engine, question, {})) is not None:
                     return tokens
-    raise web.HTTPNotFound(text="no agent has an --engine that tells the tokens of a text: give token_ids")
+    raise web.HTTPNotFound(text="no agent has an --engine that can tokenize text: set 'token_ids'")

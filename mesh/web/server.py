@@ -74,7 +74,7 @@ async def read(request: web.Request, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(await request.read(), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise web.HTTPBadRequest(text=f"the request's body is not what is expected: {error}") from None
+        raise web.HTTPBadRequest(text=f"invalid request body: {error}") from None
 
 
 class _Refused(asyncio.Protocol):
@@ -108,13 +108,13 @@ async def _with_errors(request: web.Request, handler: Handler) -> web.StreamResp
         return error_response(f"{request.path} takes {allowed}, not {request.method}", error.status, {"Allow": allowed})
     except web.HTTPError as error:
         is_unknown = error is request.match_info.http_exception
-        return error_response(f"there is no {request.path} here" if is_unknown else str(error.text), error.status)
+        return error_response(f"{request.path} not found" if is_unknown else str(error.text), error.status)
     except web.HTTPException:
         raise
     except CallerError as error:
         return error_response(str(error), 400)
     except TimeoutError:
-        return error_response(f"this took longer than {REQUEST_S:.0f} s", 503)
+        return error_response(f"the request timed out after {REQUEST_S:.0f} s", 503)
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
-        return error_response("this is a fault of kvmesh: the log of this node says more", 500)
+        return error_response("internal error: see this node's log", 500)

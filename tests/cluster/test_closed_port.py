@@ -181,7 +181,7 @@ def test_a_readers_key_looks_and_changes_nothing(cluster: Cluster, key_file: Pat
     assert [look()[0] for look in looks] == [0, 0]
     code, said = ask("keys", "list")
     assert code == 2
-    assert "this needs the cluster's key" in said
+    assert "this needs the cluster key" in said
     assert ask("keys", "list", key=key_file)[0] == 0
     code, said = ask("nodes", key=None)
     assert code == 2

@@ -101,10 +101,10 @@ def test_a_conversation_goes_to_its_chunks_and_goes_on_without_their_node(tmp_pa
                 put(mesh_a, SPACE, chain)
                 async with envoy(tmp_path, router) as client:
                     for queues, wanted in (
-                        ((0, 0), f"a: it has {count} of {count} chunks"),
-                        ((100_000, 0), f"b: it has 0 of {count} chunks and fetches {count}"),
+                        ((0, 0), f"a: {count} of {count} chunks cached"),
+                        ((100_000, 0), f"b: 0 of {count} chunks cached, {count} to fetch from peers"),
                         ((100_000, 100_000), "429: "),
-                        ((0, 100_000), f"a: it has {count} of {count} chunks"),
+                        ((0, 100_000), f"a: {count} of {count} chunks cached"),
                     ):
                         for mesh, queue in zip((mesh_a, mesh_b), queues, strict=True):
                             mesh.tell_load(queue, 100.0, serves={"m": SPACE})

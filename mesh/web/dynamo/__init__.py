@@ -1,1 +1,1 @@
-"""Answers Dynamo's routers, as its selection service does."""
+"""Implements the API of Dynamo's worker selection service."""

@@ -27,7 +27,7 @@ from kvmesh.web.dynamo.workers import Booking, Count, Worker, WorkerChange, Work
 from kvmesh.web.server import json_response, read
 
 UNKNOWN: Final[dict[str, Any]] = {
-    "node": None, "reason": "no agent of these workers answers: it has the least reserved", "candidates": []
+    "node": None, "reason": "no agent of these workers responds; fewest reserved tokens", "candidates": []
 }  # fmt: skip
 
 
@@ -76,7 +76,7 @@ class Selection(msgspec.Struct):
         tokens = self.isl_tokens if self.token_ids is None else len(self.token_ids)
         if tokens is not None:
             return tokens
-        raise CallerError("give the prompt's token_ids, or isl_tokens for its length")
+        raise CallerError("set token_ids, or isl_tokens for the prompt length")
 
     def may_go_to(self, worker: Worker) -> bool:
         """Whether the prompt may go to this worker."""
@@ -153,7 +153,7 @@ class SelectionApi:
     async def _reserve(self, request: web.Request) -> web.Response:
         selection = await read(request, Selection)
         if not (selection_id := selection.selection_id):
-            raise CallerError("give a selection_id: the reservation's name")
+            raise CallerError("set selection_id, which identifies the reservation")
         if selection.worker_id is None:
             booking = self._booking(selection_id, is_reserved=False)
             booking.is_reserved = True
@@ -162,7 +162,7 @@ class SelectionApi:
             prefill = selection.tokens if prefill is None else prefill
             given = selection.isl_tokens if selection.token_ids is None else len(selection.token_ids)
             if given is not None and prefill > given:
-                raise CallerError(f"effective_prefill_tokens is {prefill}, and the prompt has {given} tokens")
+                raise CallerError(f"effective_prefill_tokens is {prefill}, but the prompt has {given} tokens")
             length = prefill if given is None else given
             booking = Booking(self._worker(selection.worker_id), selection.dp_rank or 0, length, prefill, True)
             self._book(selection_id, booking)
@@ -186,7 +186,7 @@ class SelectionApi:
     def _booking(self, selection_id: str, *, is_reserved: bool) -> Booking:
         booking = self._workers.bookings(time.monotonic()).get(selection_id)
         if booking is None or booking.is_reserved != is_reserved:
-            what = "reservation" if is_reserved else "selection that waits to be reserved"
+            what = "reservation" if is_reserved else "pending selection"
             raise web.HTTPNotFound(text=f"there is no {what} with selection_id {selection_id!r}")
         return booking
 
@@ -199,7 +199,7 @@ class SelectionApi:
         workers = [worker for worker in self._workers.known.values() if selection.may_go_to(worker)]
         if not workers:
             wanted = f"model_name {selection.model_name!r} and routing_group {selection.routing_group!r}"
-            raise web.HTTPServiceUnavailable(text=f"no worker for {wanted} may take this: register one, POST /workers")
+            raise web.HTTPServiceUnavailable(text=f"no eligible worker for {wanted}: register one with POST /workers")
         prompt, worker, document = await self._select_worker(selection, workers)
         best = document["candidates"][0] if document["candidates"] else {"held_chunks": 0, "fetch_chunks": 0}
         held = best["held_chunks"] * prompt.chunk_tokens

@@ -7,21 +7,21 @@ const WIDE_PX = 44; // a column that has room for numbers
 const LABEL_CHARS = 14; // that fit above a column
 const NAME_CHARS = innerWidth > 600 ? 36 : 18; // that fit into the first one
 const REASONS = {
-  absent: "Nobody has stored them.",
-  evicted: "They made room for others: add memory.",
+  absent: "Not stored on any node.",
+  evicted: "Evicted to free space: add memory.",
   other_namespace: "Stored with another dtype, revision …",
-  holder_gone: "Their node has ended or does not answer.",
-  slower_than_computing: "Fetching them would have taken longer.",
-  deadline: "They did not arrive in time.",
-  no_room: "All memory was taken by chunks in use.",
-  damaged: "Their checksum was wrong.",
+  holder_gone: "The peer that held them is down or unreachable.",
+  slower_than_computing: "Fetching would be slower than prefill.",
+  deadline: "Not received before the deadline.",
+  no_room: "The host memory cache was full of chunks in use.",
+  damaged: "Corrupt: checksum mismatch.",
   late: "Stored after the engine's last lookup.",
 };
 const SOURCES = {
   engine: "The engine's own prefix cache.",
-  memory: "The memory of the engine's node.",
-  disk: "The disk of the engine's node.",
-  peer: "Fetched from another node.",
+  memory: "The local host memory cache.",
+  disk: "The local disk cache.",
+  peer: "Fetched from a peer.",
   computed: "Prefilled.",
 };
 
@@ -57,13 +57,13 @@ async function ask(path, body) {
     headers: token ? { Authorization: `Bearer ${token}` } : {},
     signal: AbortSignal.timeout(TIMEOUT_MS),
   }).catch(() => {
-    const silent = `${shown?.node ?? "This node"} does not answer: it may have ended.`;
+    const silent = `${shown?.node ?? "This node"} is not responding: it may be down.`;
     throw new Error(navigator.onLine ? silent : "This browser is offline.");
   });
-  const said = await answer.json().catch(() => ({ error: `This is no answer of kvmesh (status ${answer.status}).` }));
+  const said = await answer.json().catch(() => ({ error: `Not a kvmesh response (status ${answer.status}).` }));
   $("token").hidden = answer.status !== 401;
   if (!said.error) return said;
-  const refused = token ? "This is not the token of this cluster." : "This node asks for a token.";
+  const refused = token ? "Wrong token for this cluster." : "This node requires a token.";
   throw new Error(answer.status === 401 ? refused : said.error);
 }
 
@@ -103,14 +103,14 @@ function drawFigures({ nodes, nodes_total, moves, prompt_tokens }) {
   const silent = nodes.filter(isSilent).length;
   const [held, memory, asked] = [sum((node) => node.held_bytes), sum((node) => node.memory_bytes), sum(wanted)];
   const figures = [
-    ["Nodes", count(nodes_total), silent ? `${count(silent)} silent` : "all answer"],
-    ["Chunks held", count(sum((node) => node.chunks)), bytes(sum((node) => node.bytes))],
+    ["Nodes", count(nodes_total), silent ? `${count(silent)} not responding` : "all responding"],
+    ["Chunks cached", count(sum((node) => node.chunks)), bytes(sum((node) => node.bytes))],
     ["Memory in use", `${percent(held, memory)} %`, `of ${bytes(memory)}`],
     tokens
       ? ["Hit rate", `${percent(cached({ prompt_tokens }), tokens)} %`, `of ${count(tokens)} prompt tokens`]
-      : ["Chunks found", asked ? `${percent(sum(found), asked)} %` : "–", `of ${count(asked)}`],
-    ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "of engines"],
-    ["Moving now", `${bytes(moves.reduce((total, move) => total + move.bytes_per_s, 0))}/s`, "between nodes"],
+      : ["Chunk hit rate", asked ? `${percent(sum(found), asked)} %` : "–", `of ${chunks(asked)}`],
+    ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "across all engines"],
+    ["Transfer rate", `${bytes(moves.reduce((total, move) => total + move.bytes_per_s, 0))}/s`, "between nodes"],
   ];
   fit($("figures"), figures.length, "div").forEach((group, n) => {
     if (!group.children.length) group.append(...["dt", "dd", "small"].map((tag) => document.createElement(tag)));
@@ -125,18 +125,18 @@ function rowsOf({ nodes, namespaces }) {
     return { kind: "share", name, title: "", facts: [], held, percents: held, says: said };
   };
   const inUse = (number, node) => `uses ${number} % of its ${bytes(node.memory_bytes)}`;
-  const gave = (number, node) => `gave its engines ${number} % of ${chunks(wanted(node))}`;
+  const gave = (number, node) => `had ${number} % of ${count(wanted(node))} requested chunks cached`;
   const hit = (number, node) => `had ${number} % of ${count(prompted(node))} prompt tokens cached`;
   const all = [
     share("Memory in use, %", (node) => node.held_bytes, (node) => node.memory_bytes, inUse),
-    nodes.some(prompted) ? share("Hit rate, %", cached, prompted, hit) : share("Chunks found, %", found, wanted, gave),
+    nodes.some(prompted) ? share("Hit rate, %", cached, prompted, hit) : share("Chunk hits, %", found, wanted, gave),
   ];
   if (prompt) all.push({ ...prompt, held: nodes.map((node) => prompt.runs[node.name] ?? 0) });
   for (const { model, fields, id, held, prefixes, ...space } of namespaces) {
     const percents = held.map((number, n) => percent((number * space.bytes) / space.chunks, nodes[n].bytes));
     const name = model || id.slice(0, 12);
     const title = `${name}: ${Object.entries(fields).map(([field, value]) => `${field} ${value}`).join(", ")}`;
-    const says = (number, n) => `has ${chunks(number)} of ${title}: ${percents[n]} % of what it holds`;
+    const says = (number, n) => `has ${chunks(number)} of ${title}: ${percents[n]} % of its cache`;
     all.push({ kind: "space", name, title, facts: [count(space.chunks)], held, percents, says });
     for (const prefix of prefixes) all.push(prefixRow(prefix, name));
   }
@@ -147,7 +147,7 @@ function prefixRow({ key, label, chunks: full, gets, saved_prefill_s: saved, hel
   const name = label || key.slice(0, 12);
   const says = (number) => `has ${count(number)} of ${chunks(full)} of the prefix ${name} of ${model}`;
   const facts = [count(full), count(gets), time(saved)];
-  return { kind: "prefix", name, title: label ? `${key}. Its chunks: click` : key, facts, held, full, says, label };
+  return { kind: "prefix", name, title: label ? `${key}. Click for details` : key, facts, held, full, says, label };
 }
 
 function drawMap({ nodes, moves }) {
@@ -223,11 +223,11 @@ function draw() {
   drawBars("sources", largest(shown.prompt_tokens).map(source), "No engine has reported a request.");
   const missed = largest(missed_chunks);
   const reasons = missed.map(([name, number]) => [name.replaceAll("_", " "), number, count(number), REASONS[name]]);
-  drawBars("misses", reasons, "No chunk was missed.");
+  drawBars("misses", reasons, "No cache misses.");
   const flows = moves.slice(0, 10).map(({ source, target, bytes_per_s: rate }) => {
     return [`${nodes[source].label} → ${nodes[target].label}`, rate, `${bytes(rate)}/s`];
   });
-  drawBars("moved", flows, "Nothing moves now.");
+  drawBars("moved", flows, "No transfers right now.");
   const more = [nodes_total - nodes.length, namespaces_total - namespaces.length].map(count);
   put($("hidden"), `${more[0]} smaller nodes and ${more[1]} smaller namespaces are not shown.`);
   $("hidden").hidden = more.every((number) => number === "0");
@@ -243,12 +243,12 @@ async function offer() {
 function describe(cell) {
   const place = cell.cellIndex - COLUMNS;
   const [node, row] = [shown.nodes[place], rows[cell.parentElement.sectionRowIndex]];
-  const said = isSilent(node) ? `does not answer (${node.state})` : row.says(row.held[place], place);
+  const said = isSilent(node) ? `is not responding (${node.state})` : row.says(row.held[place], place);
   put($("cell"), `${node.name} ${said}.`);
 }
 
 function lacks({ map_complete, nodes_total, namespaces_total }) {
-  if (!map_complete) return "; its map is not complete yet";
+  if (!map_complete) return "; its cluster index is still incomplete";
   if (!nodes_total) return "; no agent has joined yet";
   return namespaces_total ? "" : "; no engine has stored a chunk yet";
 }
@@ -261,9 +261,9 @@ async function refresh() {
       document.title = `${shown.node} – kvmesh`;
       document.querySelector("main").hidden = false;
       draw();
-      put($("state"), `as node ${shown.node} sees it${lacks(shown)}`, "live");
+      put($("state"), `as seen by node ${shown.node}${lacks(shown)}`, "live");
     } catch (error) {
-      put($("state"), `${error.message}${shown ? ` What you see is from ${shown.at}.` : ""}`, "bad");
+      put($("state"), `${error.message}${shown ? ` Showing data from ${shown.at}.` : ""}`, "bad");
     }
   }
   setTimeout(refresh, REFRESH_MS);
@@ -285,7 +285,7 @@ async function inspect(name, asked) {
   put($("inspected").querySelector("summary"), `${name} at ${node}: it has ${count(here)} of ${chunks(all.length)}`);
   fit($("inspected").querySelector("tbody"), all.length, "tr").forEach((line, n) => {
     const { tier, bytes: size, age_s: age, maker, reads, saved_s: saved, pinned, kept, recipe } = all[n];
-    const state = [tier, pinned && "pinned", kept && "kept", recipe].filter(Boolean).join(", ");
+    const state = [tier, pinned && "pinned", kept && "retained", recipe].filter(Boolean).join(", ");
     const made = age === null ? "–" : `${time(age)} ago`;
     const facts = [bytes(size), made, maker ?? "–", count(reads ?? 0), saved ? time(saved) : "–", state];
     const cells = tier ? facts : ["", "", "", "", "", "not here"];
@@ -314,14 +314,14 @@ async function find() {
   const says = (number) => `has ${count(number)} of ${chunks(full)} of your prompt`;
   prompt = { kind: "asked", name: "Your prompt", title: "", facts: [count(full)], full, runs, says };
   const { node, found, local, by_chunk } = await ask("api/v1/explain", asked);
-  const who = local === null ? "A node that has none of it could fetch" : `A get at ${node} would give`;
+  const who = local === null ? "A node with an empty cache could fetch" : `A get at ${node} would return`;
   const said = `${who} ${count(found)} of ${chunks(full)}.`;
   if (local) await inspect("Your prompt", asked);
   if (found === full) return said;
   const { reason, node: last, differs } = by_chunk[found];
-  const facts = Object.entries(differs).map(([name, value]) => `${name} is ${value} there`);
+  const facts = Object.entries(differs).map(([name, value]) => `${name} is ${value} on peers`);
   if (last) facts.unshift(last);
-  return `${said} The next one: ${[reason.replaceAll("_", " "), ...facts].join(", ")}.`;
+  return `${said} First miss: ${[reason.replaceAll("_", " "), ...facts].join(", ")}.`;
 }
 
 $("prompt").addEventListener("submit", async (event) => {
@@ -330,7 +330,7 @@ $("prompt").addEventListener("submit", async (event) => {
   try {
     put($("found"), await find());
   } catch (error) {
-    put($("found"), error instanceof SyntaxError ? "This is a part of a JSON document only." : error.message, "bad");
+    put($("found"), error instanceof SyntaxError ? "Invalid or incomplete JSON." : error.message, "bad");
   }
   $("found").hidden = document.querySelector("[type=reset]").hidden = false;
   draw();

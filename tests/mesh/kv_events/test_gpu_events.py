@@ -75,7 +75,7 @@ def test_no_get_asks_for_what_a_gpu_alone_has(agents: LocalAgents, publish: Call
     holder = {"node": "a", "run_chunks": 4, "tier": "gpu", "shared_chunks": 0}
     assert mesh_b.locate(CHAIN) == {"chunks": 4, "holders": [holder]}
     found = mesh_b.route(SPACE, CHAIN, will_send=False)
-    assert (found["node"], found["reason"]) == ("a", "it has 4 of 4 chunks")
+    assert (found["node"], found["reason"]) == ("a", "4 of 4 chunks cached")
     assert [one["fetch_chunks"] for one in found["candidates"]] == [0, 0], "b cannot bring them"
     assert mesh_b.changes(CHAIN, (0, 0))["held"] == mesh_a.changes(CHAIN, (0, 0))["held"] == []
 

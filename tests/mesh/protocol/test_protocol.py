@@ -74,7 +74,7 @@ def test_frames_come_whole_however_the_stream_is_cut(cuts: list[int]) -> None:
 def test_a_frame_beyond_the_bound_is_refused_before_it_is_read() -> None:
     length = AGENT_FRAME_BYTES_MAX + 1
     for body in (b"", bytes(length)):  # the second one has come whole
-        with pytest.raises(ProtocolError, match="larger than"):
+        with pytest.raises(ProtocolError, match="exceeds the limit"):
             list(p.FrameReader().feed(p.LENGTH.pack(length) + body))
     with pytest.raises(CallerError, match="fewer chunks"):
         p.frame(p.OpenSpaceRequest(1, bytes(AGENT_FRAME_BYTES_MAX)))
@@ -98,7 +98,7 @@ def test_anything_else_is_a_protocol_error(body: bytes) -> None:
     ],
 )
 def test_closed_types(body: bytes) -> None:
-    with pytest.raises(ProtocolError, match="does not follow the protocol"):
+    with pytest.raises(ProtocolError, match="malformed message from a client"):
         p.decode_request(body)
 
 

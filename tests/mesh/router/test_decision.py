@@ -26,7 +26,7 @@ from tests.support.chunks import SPACE, range_of
 TOKENS = range_of(0, 10 * SPACE.chunk_tokens)
 SERVES = {"m": descriptions.namespace_to_json(SPACE).decode()}
 IDLE = {"a": 0, "b": 0}
-NO_CHUNKS = "no whole chunk of the prompt is known: it begins soonest"
+NO_CHUNKS = "no full chunk to look up; lowest expected TTFT"
 
 
 @pytest.fixture
@@ -68,10 +68,10 @@ def test_the_holder_gets_it_and_the_others_fetch_while_it_is_busy(cluster: Clust
     request = InferenceRequest(model, salt, TOKENS)
     idle, busy = (Decider(cluster, a=load(queue), b=load(a=1e6)) for queue in (0, 10_000))
     found = idle.decide(request, IDLE)
-    assert (found.engine.node, found.reason, idle.prefetched) == ("a", "it has 8 of 10 chunks", [])
+    assert (found.engine.node, found.reason, idle.prefetched) == ("a", "8 of 10 chunks cached", [])
     assert found.expected_s == pytest.approx(0.32)
     found = busy.decide(request, IDLE)
-    assert (found.engine.node, found.reason) == ("b", "it has 0 of 10 chunks and fetches 8")
+    assert (found.engine.node, found.reason) == ("b", "0 of 10 chunks cached, 8 to fetch from peers")
     ((node, prompt),) = busy.prefetched
     assert prompt.space is not None
     assert (node, list(prompt.keys)) == ("b", prompt.space.chain(TOKENS))
@@ -127,7 +127,7 @@ def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing
     assert (found.engine.node, router.prefetched, found.expected_s) == ("b", [], 1.6)
     assert router.decide(request, {"a": 0}).engine.node == "a"
     found = router.decide(request, {"a": 9, "b": 0})
-    assert (found.engine.node, found.reason) == ("b", "it has 10 of 10 chunks")
+    assert (found.engine.node, found.reason) == ("b", "10 of 10 chunks cached")
 
 
 def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
@@ -137,7 +137,7 @@ def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
     for now, is_expected in ((0.0, False), (0.9, True), (2.0, False)):
         monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda now=now: now))
         found = decide(InferenceRequest("m", "new", TOKENS), {"a": 0})
-        assert (found.reason == "it has 10 of 10 chunks") == is_expected
+        assert (found.reason == "10 of 10 chunks cached") == is_expected
 
 
 def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
@@ -173,7 +173,7 @@ def test_else_the_fewest_requests_decide(
     found = Decider(cluster, **loads).decide(request_, {"a": 2, "b": 1, "d": 4})
     assert (found.engine.node, found.reason, found.expected_s) == (
         "b",
-        "by load alone, it has the fewest open requests: 1",
+        "load only; fewest open requests: 1",
         None,
     )
 

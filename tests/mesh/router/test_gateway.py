@@ -164,7 +164,7 @@ def test_the_answer_says_where_it_came_from_and_counts_until_then() -> None:
         one.header.key: one.header.raw_value for one in said[-3].response_headers.response.header_mutation.set_headers
     }
     assert found["x-kvmesh-node"] == b"b"
-    assert b"begins soonest" in found["x-kvmesh-reason"]
+    assert b"lowest expected TTFT" in found["x-kvmesh-reason"]
     assert said[-1].response_body.response.body_mutation.streamed_response.body == b"x"
     assert (seen, world.running()) == ([[0, 1]], [0, 0])
 
@@ -176,7 +176,7 @@ def test_only_engines_of_the_subset_are_chosen() -> None:
     assert named(World().talk(headers(), body(), **hint(f"10.0.0.9:1,{A}"))[2]) == A
     for addresses in ((), ("10.0.0.9:1",)):
         status, why = refused(World().talk(headers(), body(), **subset(*addresses)))
-        assert (status, why) == (503, "none of the engines that this request may go to answers")
+        assert (status, why) == (503, "no engine that is eligible for this request is up")
 
 
 def test_without_an_engine_that_answers_there_is_none() -> None:
@@ -186,7 +186,7 @@ def test_without_an_engine_that_answers_there_is_none() -> None:
     assert refused(world.talk(headers(), body()))[0] == 503
     world.engines = EnginePool(None, [])  # type: ignore[arg-type]
     world.picker = EndpointPicker(Proxy(world.engines, world.routes, lambda *_: None, None))
-    assert "give --backend" in refused(world.talk(headers(), body()))[1]
+    assert "set --backend" in refused(world.talk(headers(), body()))[1]
 
 
 def test_load_is_shed_when_every_engine_has_too_much() -> None:

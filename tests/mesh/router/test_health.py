@@ -107,7 +107,7 @@ def test_an_engine_that_hangs_or_only_fails_is_not_up(
         await look(pool)
         assert list(pool.candidates("m")) == ["b"]
         assert [engine.is_up for engine in pool.all()] == [False, True]
-        assert f"{a.url} of a does not answer" in caplog.text
+        assert f"{a.url} on a is down" in caplog.text
         a.hangs = False
         await look(pool)
         assert list(pool.candidates("m")) == ["a", "b"]

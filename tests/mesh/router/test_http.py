@@ -131,7 +131,7 @@ def test_no_log_and_no_answer_has_a_part_of_a_key(caplog: pytest.LogCaptureFixtu
         for header in ("Authorization: Bearer secret" + "x" * 70_000, "Authorization : Bearer secret", "Bearer secret"):
             answer = await raw(url, "GET /v1/x HTTP/1.1", "Host: x", header)
             assert answer.startswith("HTTP/1.0 400")
-            assert "not a request of HTTP/1.1" in answer
+            assert "not a valid HTTP/1.1 request" in answer
             assert "secret" not in answer + caplog.text
 
     with caplog.at_level(logging.DEBUG):

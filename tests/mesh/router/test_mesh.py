@@ -62,11 +62,11 @@ def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents: LocalAgents, mo
             agents.run(node.discovery.wait_for(lambda: node.discovery.map.has("a", chain[-1]), timeout_s=10))
             while (found := agents.run(ask())) == ("", ""):
                 pass  # the agents have not reported their engines yet
-            assert found == ("a", "it has 4 of 4 chunks")
+            assert found == ("a", "4 of 4 chunks cached")
             mesh_a.tell_load(100_000)
             while (found := agents.run(ask()))[0] == "a":
                 pass  # nor the new load
-            assert found[1] == "it has 0 of 4 chunks and fetches 4"
+            assert found[1] == "0 of 4 chunks cached, 4 to fetch from peers"
             agents.wait(b, lambda: all(b.store.get(key) is not None for key in chain))
         finally:
             agents.stop("r")

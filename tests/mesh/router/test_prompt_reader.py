@@ -47,7 +47,7 @@ def text(request: InferenceRequest) -> str:
 
 def test_an_engine_that_is_unreachable_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 2)
-    assert sum("of gone does not answer" in message for message in caplog.messages) == 1
+    assert sum("on gone is down" in message for message in caplog.messages) == 1
 
 
 def test_messages_are_counted_with_the_engines_template() -> None:
@@ -136,7 +136,7 @@ def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.Lo
     assert requests == [InferenceRequest("m")] * 3
     assert engine.paths() == [f"{CHAT}/render", "/tokenize"]
     assert [record.getMessage() for record in caplog.records[1:]] == [  # the first is about the engine "gone"
-        f"{engine.url} has no route that tells a prompt's tokens: its requests are routed by load alone"
+        f"{engine.url} has no /tokenize endpoint: its requests are routed by load only"
     ]
 
 

@@ -81,7 +81,7 @@ async def test_a_stream_comes_piece_by_piece(
     assert (answer.headers["X-Engine"], answer.headers["Content-Type"]) == ("a", "text/event-stream")
     assert (answer.headers["x-kvmesh-node"], answer.headers["x-kvmesh-reason"]) == (
         "a",
-        "by load alone, it has the fewest open requests: 0",
+        "load only; fewest open requests: 0",
     )
     path, document, headers = engine.asked[-1]
     assert (path, document, headers["Authorization"], "X-Own" in headers) == (CHAT, ASKED, "Bearer x", False)
@@ -231,7 +231,7 @@ def test_an_engine_that_refuses_a_request_is_logged_as_down(
                     assert answer.status == 502
 
     asyncio.run(run())
-    assert sum("of a does not answer" in message for message in caplog.messages) == 1
+    assert sum("on a is down" in message for message in caplog.messages) == 1
 
 
 def test_gateways_need_an_extra(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -71,7 +71,7 @@ def test_the_holder_gets_the_prompt_until_it_is_busy(agents: LocalAgents) -> Non
         mesh.tell_load(0, 1000.0)
     agents.wait_for(lambda: all(agent.node.queries.load().prefill_tokens_per_s for agent in (a, b)))
     found = mesh_b.route(SPACE, chain, tokens=100, will_send=False)
-    assert (found["node"], found["reason"]) == ("a", "it has 5 of 5 chunks")
+    assert (found["node"], found["reason"]) == ("a", "5 of 5 chunks cached")
     first, second = found["candidates"]
     assert (first["node"], first["prefill_s"], first["assumed"]) == ("a", 0.02, [])
     assert (second["node"], second["fetch_chunks"], second["assumed"]) == ("b", 5, ["fetch"])
@@ -104,7 +104,7 @@ def test_what_no_engine_has_told_is_assumed_and_what_was_sent_counts(
     (cost,) = mesh.route(SPACE, [], tokens=1200, will_send=False)["candidates"]
     assert (cost["queue_s"], cost["assumed"]) == (1200 / PREFILL_TOKENS_PER_S_ASSUMED, ["queue", "prefill"])
     assert mesh.route(SPACE, [], nodes=["x"]) == {
-        "node": None, "reason": "no agent that could take it answers", "candidates": []
+        "node": None, "reason": "no candidate agent responds", "candidates": []
     }  # fmt: skip
 
 
@@ -165,7 +165,7 @@ def test_a_reader_may_ask(agents: LocalAgents) -> None:
     assert b'"node":"a"' in agents.run(a.node.handle_reader(ask))
     for question in (queries.LastGetsQuery(1), queries.LoadQuery()):  # `kvmesh explain` asks both
         agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(question)))
-    with pytest.raises(ProtocolError, match="reader's key"):
+    with pytest.raises(ProtocolError, match="read-only key"):
         agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(queries.KeysQuery("list"))))
 
 

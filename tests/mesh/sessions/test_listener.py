@@ -27,7 +27,7 @@ def test_a_path_that_cannot_be_used_is_refused_with_its_reason(tmp_path: Path) -
     with pytest.raises(SettingsError, match=r"directory .* cannot be used"):
         Listener(tmp_path / "file" / "agent.sock", Mock())
     (tmp_path / "agent.sock").mkdir()
-    with pytest.raises(SettingsError, match="something else is there already"):
+    with pytest.raises(SettingsError, match="exists and is not a socket"):
         Listener(tmp_path / "agent.sock", Mock())
     (tmp_path / "link.sock.lock").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(SettingsError, match="cannot be used"):
@@ -76,14 +76,14 @@ def test_a_client_of_another_user_is_told_why_it_is_refused(
         listener = Listener(tmp_path / "agent.sock", Mock(node="n1", numbers=itertools.count()))
         listener.start()
         for _ in range(2):
-            with pytest.raises(AgentUnavailableError, match=r"'n1' is of user \d+, .* of user 4321: .*--socket-group"):
+            with pytest.raises(AgentUnavailableError, match=r"'n1' runs as user \d+,.* user 4321: .*--socket-group"):
                 await asyncio.to_thread(AgentSocket, tmp_path / "agent.sock", timeout_s=5)
         await listener.close()
 
     asyncio.run(use())
     assert [record.getMessage() for record in caplog.records if "user 4321" in record.getMessage()] == [
-        f"a process of user 4321 was refused, since this agent is of user {os.getuid()}: to let others in, start the "
-        "agent with --socket-group GROUP"
+        f"a process of user 4321 was refused, since this agent runs as user {os.getuid()}: to allow other users, "
+        "start the agent with --socket-group GROUP"
     ]
 
 

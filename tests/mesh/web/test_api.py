@@ -99,11 +99,11 @@ def test_the_documents_are_those_of_the_cli_and_as_described(client: Client, age
 @pytest.mark.parametrize(
     ("fields", "status", "says"),
     [
-        ({"model": "chat"}, 400, "give the prompt: its token_ids, or the prompt or the messages of a request"),
-        ({"model": "chat", "prompt": "x"}, 404, "no agent has an --engine that tells the tokens of a text"),
+        ({"model": "chat"}, 400, "the prompt is missing: set 'token_ids', 'prompt' or 'messages'"),
+        ({"model": "chat", "prompt": "x"}, 404, "no agent has an --engine that can tokenize text"),
         ({"model": "other"}, 404, "no engine serves 'other'; they serve 'chat'"),
         ({"space": {"model": "m"}}, 400, "missing required field"),
-        ({"model": "chat", "token_ids": [-1]}, 400, "not what is expected"),
+        ({"model": "chat", "token_ids": [-1]}, 400, "invalid request body"),
         ({"model": "chat", "token_ids": [1, 2]}, 400, "the prompt has 2 tokens, less than one chunk of 16"),
     ],
 )
@@ -231,10 +231,10 @@ def test_the_model_is_asked_for_where_there_are_several() -> None:
     place = AgentEndpoints("a", (), {"chat": chat, "tuned": chat.replace('"r"', '"s"')})
     with pytest.raises(web.HTTPBadRequest) as refused:
         asyncio.run(chain_of_prompt(Prompt(token_ids=TOKENS), [place]))
-    assert refused.value.text == "give the model: engines serve 'chat', 'tuned'"
+    assert refused.value.text == "set 'model': engines serve 'chat', 'tuned'"
 
 
 def test_without_an_engine_that_tells_what_it_stores_the_space_is_asked_for() -> None:
     with pytest.raises(web.HTTPNotFound) as refused:
         asyncio.run(chain_of_prompt(Prompt(model="chat", token_ids=[1, 2]), []))
-    assert refused.value.text == "no engine tells what it stores, as vLLM does: give the space"
+    assert refused.value.text == "no engine reports its namespace, as vLLM does: set 'space'"

@@ -53,8 +53,8 @@ def test_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             close = await server.serve(listening, Guard(lambda: [KEY], on_loopback=False), routes)
             stack.push_async_callback(close)
             await page.open(f"http://127.0.0.1:{listening.getsockname()[1]}/", width=380)
-            await enter(page, "wrong", "This node asks for a token.")
-            await enter(page, token(KEY), "This is not the token of this cluster.")
+            await enter(page, "wrong", "This node requires a token.")
+            await enter(page, token(KEY), "Wrong token for this cluster.")
             await page.until("document.querySelectorAll('td.c').length > 0")
             page.complaints.clear()  # of 401
             await looks(page)
@@ -63,11 +63,11 @@ def test_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             await page.until("document.querySelectorAll('#arcs path').length > 0")
             assert page.complaints == []
             await page.go_offline()
-            await page.until("state.textContent.startsWith('This browser is offline. What you see is from ')")
+            await page.until("state.textContent.startsWith('This browser is offline. Showing data from ')")
             await page.go_offline(is_offline=False)
-            await page.until("state.textContent === 'as node controller sees it'")
+            await page.until("state.textContent === 'as seen by node controller'")
             await close()
-            await page.until("state.textContent.startsWith('controller does not answer: it may have ended. What you ')")
+            await page.until("state.textContent.startsWith('controller is not responding: it may be down. Showing ')")
 
     asyncio.run(scene())
 
@@ -114,7 +114,7 @@ def test_what_is_on_a_disk_takes_no_memory(tmp_path: Path, agents: LocalAgents) 
         async with browser(tmp_path / "browser") as page:
             await page.open(f"http://127.0.0.1:{agents.do(agent.facts)['http_address'].rpartition(':')[2]}/")
             await page.until("document.querySelectorAll('td.c.bar').length === 3")
-            assert f"Chunks held{2 * chunks}1.5 MiB" in await page.run("figures.textContent")
+            assert f"Chunks cached{2 * chunks}1.5 MiB" in await page.run("figures.textContent")
             parts = await page.run("[...document.querySelectorAll('td.c.bar')].map((cell) => cell.style.cssText)")
             assert [int(re.sub(r"\D", "", part)) <= 100 for part in parts] == [True] * 3
 
@@ -146,7 +146,7 @@ async def looks(page: Page) -> None:
     await page.press("ArrowDown")
     await page.press("ArrowRight")
     said = await page.run("cell.textContent")
-    assert said.startswith("n1 gave its engines ")
+    assert re.fullmatch(r"n1 had \d+ % of [\d,]+ requested chunks cached\.", said)
     assert said != before
 
 
@@ -155,6 +155,6 @@ async def find(page: Page, tokens: list[int], model: str) -> None:
     await page.run(f"tokens.value = '{json.dumps(tokens)}'; model.value = '{model}'; tokens.focus()")
     await page.press("Enter")
     await page.until("document.querySelector('tr.asked') !== null")
-    assert await page.run("found.textContent") == "A node that has none of it could fetch 8 of 8 chunks."
+    assert await page.run("found.textContent") == "A node with an empty cache could fetch 8 of 8 chunks."
     shades = await page.run("[...document.querySelectorAll('tr.asked td.c')].map((cell) => cell.className)")
     assert shades == ["c l0", "c l4", "c l2"]

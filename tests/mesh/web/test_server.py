@@ -140,12 +140,12 @@ def test_every_error_is_a_document(monkeypatch: pytest.MonkeyPatch, caplog: pyte
     async def scene() -> None:
         async with serving(web.post("/sum", take), web.get("/fail", fail), web.get("/wait", wait)) as client:
             assert await said(client, "POST", "/sum", data=b"[1, 2]") == (200, {"sum": 3})
-            assert await said(client, "GET", "/none") == (404, {"error": "there is no /none here"})
+            assert await said(client, "GET", "/none") == (404, {"error": "/none not found"})
             assert await said(client, "GET", "/sum") == (405, {"error": "/sum takes POST, not GET"})
             for body, status in ((b"", 400), (b"[1", 400), (b'["a"]', 400), (b"\xff", 400), (b"[" * 60, 400)):
                 got = await said(client, "POST", "/sum", data=body)
                 assert got[0] == status
-                assert "is not what is expected" in got[1]["error"]
+                assert "invalid request body" in got[1]["error"]
             status, document = await said(client, "POST", "/sum", data=b"[" + b"1," * 64 + b"1]")
             assert (status, "exceeded" in document["error"]) == (413, True)
             assert (await said(client, "GET", "/wait"))[0] == 503
@@ -189,13 +189,13 @@ def test_a_connection_on_which_nothing_comes_ends(monkeypatch: pytest.MonkeyPatc
 def test_a_taken_port(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
-        with pytest.raises(SettingsError, match=f"--http-port: port {taken} on 127.0.0.1 is in use; take another one"):
+        with pytest.raises(SettingsError, match=f"--http-port: port {taken} on 127.0.0.1 is in use; use another port"):
             port.listen("127.0.0.1", taken)
         monkeypatch.setattr(port, "HTTP_PORT_DEFAULT", taken)
         with caplog.at_level(logging.WARNING):
             assert port.listen("127.0.0.1", None) is None
         assert [record.message.partition(";")[0] for record in caplog.records] == [
-            f"no HTTP, since port {taken} on 127.0.0.1 is in use"
+            f"HTTP is disabled, since port {taken} on 127.0.0.1 is in use"
         ]
 
 

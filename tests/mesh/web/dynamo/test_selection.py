@@ -88,7 +88,7 @@ def test_the_worker_beside_the_chunks_is_chosen_until_it_is_busy(router: Client)
             "effective_prefill_tokens": 4,
             "potential_decode_blocks": 6,
             "node": "b",
-            "reason": "it has 5 of 5 chunks",
+            "reason": "5 of 5 chunks cached",
         },
     )
     assert [(cost["node"], cost["prefill_s"]) for cost in candidates] == [("b", 0.004), ("a", 0.004)]
@@ -166,7 +166,7 @@ def test_mistakes_are_sentences(router: Client) -> None:
         ("/select", {"model_name": "chat"}, 400, "token_ids"),
         ("/select", PROMPT | {"token_ids": [-1]}, 400, "token_ids"),
         ("/select", PROMPT | {"model_name": "other"}, 503, "POST /workers"),
-        ("/select", [], 400, "not what is expected"),
+        ("/select", [], 400, "invalid request body"),
         ("/reservations", {"isl_tokens": 5, "worker_id": 1}, 400, "selection_id"),
         ("/workers", {"worker_id": "x"}, 400, "worker_id"),
         ("/workers", {"worker_id": 3, "endpoint": "x", "data_parallel_size": 1 << 30}, 400, "data_parallel_size"),
