@@ -38,16 +38,16 @@ from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.descriptions import describe, mismatch_notes, namespace_from_json
 from kvmesh.keys.namespace import Namespace
+from kvmesh.kv_events.gpu_cache import GpuChange
+from kvmesh.kv_events.gpu_events import EngineEvents
 from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.node import prefault
 from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol.messages import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
-from kvmesh.queries.chunk_facts import ChunkFacts
-from kvmesh.queries.gpu_cache import GpuChange
-from kvmesh.queries.gpu_events import EngineEvents
 from kvmesh.queries.labels import Labels
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.directory import Directory
 from kvmesh.sessions.held_chunks import HeldChunks
@@ -78,9 +78,8 @@ log = logging.getLogger(__name__)
 class Agent:
     """A node that holds chunks. Use `open_agent`."""
 
-    def __init__(self, settings: AgentSettings, arena: Arena, open_transport: OpenTransport) -> None:
+    def __init__(self, settings: AgentSettings, arena: Arena) -> None:
         self.settings = settings
-        self._open_transport = open_transport
         self.arena = arena
         self.epoch = epoch_now()
         self.journal = Journal(settings.name, self.epoch)
@@ -96,7 +95,9 @@ class Agent:
         )
         self.inspector = Inspector(self.store, arena)
         self.leases = ClientLeaseTable(self.store)
+        self._labels = Labels(self.store)
         self.node: MeshProcess
+        self._directory: Directory
         self.fetcher: Fetcher
         self.listener: Listener
         self.engine_events: EngineEvents
@@ -123,11 +124,11 @@ class Agent:
                 "fallback_engines": len(self._gpu_fallbacks),
                 "fallbacks": [{"pid": pid, "error": error} for pid, error in self._gpu_fallbacks.items()],
             },
-            "gets": self.node.answers.usage.stats(),
+            "gets": self.node.queries.usage.stats(),
             **({} if self.disk is None else {"disk": self.disk.stats()}),
         }
 
-    async def open(self, stack: AsyncExitStack) -> None:
+    async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:
         """Listen to peers and to clients, and join the mesh."""
         if self.settings.disks:
             self.disk = DiskTier(
@@ -145,38 +146,14 @@ class Agent:
             if self.disk is None
             else BringingStoreSource(self.store, self.arena, self.inspector, self.disk.bring)
         )
-        self.node = await open_node(
-            stack,
-            self.settings,
-            "agent",
-            source,
-            self.journal,
-            self.epoch,
-            self.stats,
-            self._open_transport,
-            self._paths,
-        )
-        directory = Directory(self.node.discovery, self.node.transport.call, self.disk)
-        self.fetcher = Fetcher(
-            self.store,
-            self.arena,
-            self.node.transport if self.disk is None else WithDisk(self.disk, self.node.transport),
-            directory,
-            lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else self.node.discovery.reach(name),
-            node=self.settings.name,
-            shuffle=random.shuffle,
+        await open_node(
+            stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
         self.engine_events = EngineEvents(
-            self.settings.engine_events, _space_in(self.settings.engine_space), self.node.answers.engines, self._in_gpu
+            self.settings.engine_events, _space_in(self.settings.engine_space), self.node.queries.engines, self._in_gpu
         )
         stack.push_async_callback(self.inspector.close)
-        answers = self.node.answers
-        answers.explainer.local = self.store, self.fetcher
-        answers.labels = Labels(self.store)
-        answers.chunks = ChunkFacts(self.store, self.disk, answers.labels, self.node.discovery.map)
-        answers.engines.urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
-        answers.prefetch = self._prefetch
-        self.held = HeldChunks(self.store, self.disk, answers.tell_label)
+        self.held = HeldChunks(self.store, self.disk, self._labels.tell)
         context = AgentContext(
             node=self.settings.name,
             epoch=self.epoch,
@@ -185,8 +162,8 @@ class Agent:
             leases=self.leases,
             inspector=self.inspector,
             fetcher=self.fetcher,
-            directory=directory,
-            answers=answers,
+            directory=self._directory,
+            queries=self.node.queries,
             held=self.held,
             on_space=self._describe,
             disk=self.disk,
@@ -212,6 +189,24 @@ class Agent:
                 self.disk.sweep(time.monotonic())
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    def _attach(self, node: MeshProcess) -> LocalNode:
+        """Make the parts that need the node's transport and discovery."""
+        self.node = node
+        self._directory = Directory(node.discovery, node.transport.call, self.disk)
+        self.fetcher = Fetcher(
+            self.store,
+            self.arena,
+            node.transport if self.disk is None else WithDisk(self.disk, node.transport),
+            self._directory,
+            lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else node.discovery.reach(name),
+            node=self.settings.name,
+            shuffle=random.shuffle,
+        )
+        urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
+        return LocalNode(
+            self.store, self.disk, self.journal, self.fetcher, self._labels, urls, self._prefetch, self._paths
+        )
+
     def _prefetch(self, query: PrefetchQuery) -> int:
         space = namespace_from_json(query.space)
         self._describe(space)
@@ -320,7 +315,7 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
 async def _prefault(arena: Arena) -> None:
     """Allocate the arena in a process of its own (`kvmesh.node.prefault`)."""
     arguments = map(str, (arena.fileno(), arena.size_bytes, os.getpid()))
-    warning = "the arena's memory is taken as engines fill it, and may count as theirs: %s"
+    warning = "the host memory cache is not preallocated, so it may be charged to the engines' cgroups: %s"
     try:
         child = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-m", prefault.__name__, *arguments,
@@ -339,13 +334,13 @@ async def _prefault(arena: Arena) -> None:
         raise
     if code == prefault.SHORT:
         log.warning(
-            "--memory %.1fGiB is more than this host can spare: it has %.1f GiB left; use a smaller --memory, or the "
-            "kernel may end this process when the arena fills up",
+            "--memory %.1fGiB is more than this host can spare: %.1f GiB are available; use a smaller --memory, or "
+            "the agent may be OOM-killed when the cache fills up",
             arena.size_bytes / GIB,
             memory_now().available_bytes / GIB,
         )
     elif code:
-        log.warning(warning, f"the process that takes it ended with {code}")
+        log.warning(warning, f"the preallocation process exited with code {code}")
 
 
 @contextlib.asynccontextmanager
@@ -356,20 +351,20 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         open_transport = functools.partial(backends.open_transport, transports=settings.transports, nixl=settings.nixl)
     for card, fault in rdma_cards().items():
         if fault:
-            log.info("the RDMA card %s is not usable: %s", card, fault)
+            log.info("the RDMA NIC %s is not usable: %s", card, fault)
     check_free(settings.socket)  # before the ports, which a second agent on this host finds in use, too
     total_bytes = memory_now().total_bytes
     if settings.memory_bytes > total_bytes and not settings.huge_pages:  # these have a limit of their own
         # The kernel would agree, and kill the agent later, when it needs the memory.
         raise SettingsError(
-            f"--memory {settings.memory_bytes / GIB:.1f}GiB: this host, or the control group (container, service, job) "
-            f"that the agent runs in, has {total_bytes / GIB:.1f} GiB in all; use a smaller --memory"
+            f"--memory {settings.memory_bytes / GIB:.1f}GiB: this host or the agent's cgroup (container, service, job) "
+            f"has only {total_bytes / GIB:.1f} GiB in total; use a smaller --memory"
         )
     async with AsyncExitStack() as stack:
         arena = Arena.create(page_aligned(settings.memory_bytes), huge_pages=settings.huge_pages)
         stack.callback(arena.close)
-        agent = Agent(settings, arena, open_transport)
-        await agent.open(stack)
+        agent = Agent(settings, arena)
+        await agent.open(stack, open_transport)
         work = [agent.sweep(), agent.engine_events.run(), *([] if agent.disk is None else [agent.disk.run()])]
         tasks = [asyncio.create_task(one) for one in work]
         try:

@@ -46,6 +46,7 @@ from kvmesh.protocol.queries import (
     decode,
     encode,
 )
+from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.settings import LOOPBACK_ONLY, NodeSettings, is_loopback, parse_address
 from kvmesh.transport import ChunkSource, Transport, open_zmq
@@ -75,7 +76,7 @@ class MeshProcess:
         self.transport: Transport
         self.gossip: Gossip | None = None
         self.discovery: Discovery
-        self.answers: QueryHandler
+        self.queries: QueryHandler
         self.http_address = ""
         self.fault: Callable[[], str] = str
         """Why the process should be restarted; empty: it need not be."""
@@ -90,9 +91,9 @@ class MeshProcess:
         if request.startswith(discovery.CALL_PREFIX):
             return await self.discovery.handle(request[1:])
         if request.startswith(CALL_PREFIX):
-            answer = self.answers.answer(request[1:])
+            answer = self.queries.answer(request[1:])
             return answer if isinstance(answer, bytes) else await answer()
-        raise ProtocolError("a call of an unknown kind: the peer's version of kvmesh differs")
+        raise ProtocolError("unknown request type: the peer runs a different version of kvmesh")
 
     async def handle_reader(self, request: bytes) -> bytes:
         """Answer a caller that has a reader's key."""
@@ -105,7 +106,7 @@ class MeshProcess:
         ):
             return await self.handle(request)
         raise ProtocolError(
-            "this needs the cluster's key: a reader's key is for nodes, map, locate, route, explain, top and stats"
+            "this needs the cluster key: a read-only key allows nodes, map, locate, route, explain, top and stats"
         )
 
     def facts(self) -> dict[str, Any]:
@@ -141,10 +142,10 @@ async def open_node(
     epoch: int,
     stats: Callable[[], dict[str, Any]],
     open_transport: OpenTransport = open_zmq,
-    paths: Callable[[], list[dict[str, Any]]] = list,
+    open_local: Callable[[MeshProcess], LocalNode] | None = None,
 ) -> MeshProcess:
-    """A node whose transport listens. The caller starts its discovery. `stack` closes it. `stats` and `paths`: the
-    role's own counters, and its measured rates to peers."""
+    """A node whose transport listens. The caller starts its discovery. `stack` closes it. `stats`: the role's own
+    counters. `open_local` makes the parts of an agent, once the node has its transport and its discovery."""
     node = MeshProcess(settings.name, role, epoch)
     bind, keyring = bind_address(settings.bind), None
     if settings.key_file is not None:
@@ -154,7 +155,7 @@ async def open_node(
         open_transport = functools.partial(open_transport, access=access, for_readers=node.handle_reader)
     elif not is_loopback(bind):
         settings.check_bind(bind)
-        log.warning("--insecure: whoever reaches %s can read and change what this node holds", settings.bind)
+        log.warning("--insecure: anyone who can reach %s can read and modify this node's KV cache", settings.bind)
         open_transport = functools.partial(open_transport, insecure=True)
     node.transport = await open_transport(bind, settings.mesh_port, source, node.handle)
     stack.push_async_callback(node.transport.close)
@@ -170,7 +171,8 @@ async def open_node(
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries
     )
-    node.answers = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, paths)
+    local = None if open_local is None else open_local(node)
+    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
     node.is_whole = True
     if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
         watching = asyncio.create_task(_tell_moves(node, host, settings.join, is_v6=":" in bind))
@@ -195,11 +197,10 @@ async def _open_http(
     from kvmesh.web.health import Health
     from kvmesh.web.server import serve
 
-    router = node.answers.route
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
     health = Health(node.discovery, lambda: node.fault(), joins=bool(settings.join))
-    routes = [*health.routes(), *Api(node.handle, node.discovery, router).routes(), *SelectionApi(router).routes()]
-    stack.push_async_callback(await serve(listening, guard, routes))
+    routes = [*Api(node.queries, node.discovery).routes(), *SelectionApi(node.queries.route).routes()]
+    stack.push_async_callback(await serve(listening, guard, [*health.routes(), *routes]))
     node.http_address = join_host_port(host, listening.getsockname()[1])
 
 
@@ -211,7 +212,7 @@ async def _tell_moves(node: MeshProcess, told: str, join: Sequence[str], *, is_v
 
     def move(ip: str) -> None:
         node.discovery.move(ip)
-        log.warning("others reach this host at another address: they are told %s", node.discovery.identity.address)
+        log.warning("this host's address has changed: now advertising %s", node.discovery.identity.address)
 
     def reached_at() -> str | None:
         return None if is_known or node.gossip is None else node.gossip.network.reached_at
@@ -229,7 +230,7 @@ async def _warn_of_other_machines(join: Sequence[str]) -> None:
         except OSError:
             continue  # joining reports that the name is unknown
         if not any(is_loopback(str(place[0])) for *_, place in found):
-            log.warning("--join %s is no loopback address, and %s", address, LOOPBACK_ONLY)
+            log.warning("--join %s is not a loopback address, and %s", address, LOOPBACK_ONLY)
 
 
 def _advertised_address(bind: str, settings: NodeSettings) -> str:
@@ -238,7 +239,7 @@ def _advertised_address(bind: str, settings: NodeSettings) -> str:
         return settings.advertise
     found = advertised_address(settings.join, is_v6=":" in bind)
     if found is None:
-        raise SettingsError(f"--bind {bind}: this host has no address that others could be told; give --advertise")
+        raise SettingsError(f"--bind {bind}: this host has no address to advertise to peers; set --advertise")
     return found
 
 

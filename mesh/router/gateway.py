@@ -35,10 +35,9 @@ from google.protobuf.struct_pb2 import ListValue
 from grpc_health.v1 import health_pb2 as health
 
 from kvmesh.node.addresses import bind_address, join_host_port
-from kvmesh.router.decision import Decision
 from kvmesh.router.engines import Engine
 from kvmesh.router.health import Attempt
-from kvmesh.router.server import BODY_BYTES_MAX, NO_ENGINE, Proxy, refusal
+from kvmesh.router.server import BODY_BYTES_MAX, NO_ENGINE, Decision, Proxy, refusal
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
@@ -50,9 +49,9 @@ SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")
 """These ask whether the process works. It also works without engines: a restart would not bring any."""
 READY: Final = (SERVICE, "readiness")
-NO_ANSWER: Final = "none of the engines that this request may go to answers"
+NO_ANSWER: Final = "no engine that is eligible for this request is up"
 DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
-MALFORMED: Final = "the first message has the headers of a request, and each later one a part of it or of its answer"
+MALFORMED: Final = "expected the request headers first, then parts of the request or its response"
 
 
 class Exchange:
@@ -122,14 +121,14 @@ class EndpointPicker:
                     continue
                 delayed.append(answer)
                 if len(exchange.body) > BODY_BYTES_MAX:
-                    yield _refuse(refusal(413, f"a request may have {BODY_BYTES_MAX} bytes"))
+                    yield _refuse(refusal(413, f"the request body exceeds {BODY_BYTES_MAX} bytes"))
                     return
                 if exchange.is_complete:
                     selected = await self._select(exchange)
                     if isinstance(selected, web.Response):
                         yield _refuse(selected)
                         return
-                    engine, decision = selected
+                    engine, decision = selected.engine, selected
                     attempt = running.enter_context(engine.request(exchange.model, is_stream=exchange.is_stream))
                     _add_address(engine.address, delayed[0])
                     for answer in delayed:
@@ -141,12 +140,12 @@ class EndpointPicker:
     async def check(self, question: Any, context: Any) -> Any:
         """Answer the health checks of Kubernetes and Envoy."""
         if question.service not in ALIVE + READY:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"ask for one of {', '.join(filter(None, ALIVE + READY))}")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"known services: {', '.join(filter(None, ALIVE + READY))}")
         works = question.service in ALIVE or any(map(_is_ready, self._proxy.engines.all()))
         status = health.HealthCheckResponse
         return status(status=status.SERVING if works else status.NOT_SERVING)
 
-    async def _select(self, exchange: Exchange) -> tuple[Engine, Decision] | web.Response:
+    async def _select(self, exchange: Exchange) -> Decision | web.Response:
         request = await self._proxy.read(exchange.headers.get(":path", ""), bytes(exchange.body), exchange.headers)
         exchange.body.clear()
         exchange.model, exchange.is_stream = request.model, request.is_stream
@@ -160,7 +159,7 @@ class EndpointPicker:
         attempt.answer(int(status) if status.isdecimal() else 200, time.monotonic())
         if attempt.status == 503:
             self._proxy.engines.check_soon()
-        _set(answer.header_mutation, {"x-kvmesh-node": decision.node, "x-kvmesh-reason": decision.reason})
+        _set(answer.header_mutation, {"x-kvmesh-node": decision.engine.node, "x-kvmesh-reason": decision.reason})
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
@@ -215,7 +214,7 @@ async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: Endpoin
         else:
             port = server.add_insecure_port(address)
     except RuntimeError:
-        raise SettingsError(f"--gateway-port {settings.gateway_port}: taken or not allowed; give another one") from None
+        raise SettingsError(f"--gateway-port {settings.gateway_port}: in use or not permitted; use another") from None
     await server.start()
     return join_host_port(host, port)
 

@@ -97,7 +97,7 @@ class Session(asyncio.Protocol):
             if not self._context.connections[self._engine]:
                 del self._context.connections[self._engine]
                 self._context.gpu_fallbacks.pop(self._engine, None)
-                self._context.answers.engines.ended(self._engine)
+                self._context.queries.engines.ended(self._engine)
         self._on_gone(self)
 
     def data_received(self, data: bytes) -> None:
@@ -158,7 +158,7 @@ class Session(asyncio.Protocol):
             return
         self._transport.write(protocol.frame(message))
         if self._transport.get_write_buffer_size() > SESSION_BACKLOG_BYTES_MAX:
-            log.warning("a client was disconnected: it does not read its answers")
+            log.warning("a client was disconnected: it does not read its replies")
             self._transport.abort()
 
     def _handle(self, request: protocol.Request) -> None:
@@ -237,7 +237,7 @@ class Session(asyncio.Protocol):
             case protocol.DeleteRequest():
                 return protocol.CountReply(request.id, sum(map(held.delete, protocol.unpack_keys(request.keys))))
             case protocol.LoadReport():
-                self._context.answers.engines.tell(
+                self._context.queries.engines.tell(
                     self._engine,
                     time.monotonic(),
                     queue_tokens=request.queue_tokens,
@@ -251,22 +251,22 @@ class Session(asyncio.Protocol):
                 space = self._space(request.space_id) if request.space_id else None
                 return protocol.CountReply(request.id, count_request(self._context, self._engine, space, request))
             case protocol.QueryRequest():
-                answer = self._context.answers.answer(request.body)
+                answer = self._context.queries.answer(request.body)
                 if isinstance(answer, bytes):
                     return protocol.QueryReply(request.id, answer)
                 if self._is_busy:
-                    raise CallerError("this connection has too many requests open: wait for some to end")
+                    raise CallerError("this connection has too many requests open: wait for some to finish")
                 self._spawn(self._answer_later(request.id, answer))
                 return None
             case protocol.Hello():
-                raise ProtocolError("it said hello twice")
+                raise ProtocolError("the client sent hello twice")
 
     def _open_space(self, request: protocol.OpenSpaceRequest) -> list[str]:
         space = spaces.namespace_from_json(request.space)
         if space.chunk_bytes > self._context.arena.size_bytes:
             raise ChunkTooLargeError(
-                f"a chunk of this namespace has {space.chunk_bytes} bytes and the whole arena of agent "
-                f"{self._context.node!r} {self._context.arena.size_bytes}: start the agent with more --memory"
+                f"a chunk of this namespace has {space.chunk_bytes} bytes, but the host memory cache of agent "
+                f"{self._context.node!r} has only {self._context.arena.size_bytes}: start the agent with more --memory"
             )
         self._spaces.add(space)
         return self._context.on_space(space)
@@ -281,7 +281,7 @@ class Session(asyncio.Protocol):
         space = self._space(request.space_id)
         keys, parents = protocol.unpack_keys(request.keys), protocol.unpack_keys(request.parents)
         if len(keys) != len(parents):
-            raise ProtocolError(f"{len(keys)} keys came with {len(parents)} parents")
+            raise ProtocolError(f"got {len(keys)} chunk keys but {len(parents)} parents")
         store, now = self._context.store, time.monotonic()
         expires_s = None if request.ttl_s is None else now + request.ttl_s
         store.touch((*keys, *parents))  # so that the front of a chain is not evicted to make room for its end
@@ -328,22 +328,13 @@ class Session(asyncio.Protocol):
             self._context.held.got(keys)
             if self._context.disk is not None:
                 self._context.disk.asked(keys[found.chunks :])  # a get asks for the others
-            misses = self._context.answers.misses.find(keys, found.chunks, found.reason, wanted.space_id)
+            misses = self._context.queries.misses.find(keys, found.chunks, found.reason, wanted.space_id)
             took_s = time.monotonic() - now
             found_by = GetRecord(
-                "lookup",
-                self._engine,
-                space.model,
-                now,
-                took_s,
-                len(keys),
-                found.chunks,
-                0,
-                0,
-                misses,
+                "lookup", self._engine, space.model, now, took_s, len(keys), found.chunks, 0, 0, misses,
                 space.chunk_tokens,
-            )
-            self._context.answers.usage.count_lookup(found_by)
+            )  # fmt: skip
+            self._context.queries.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
         if not node and (disk := self._context.disk) is not None:  # it has chunks, too, which are not in memory
             while local < len(keys) and (self._context.store.get(keys[local]) or disk.get(keys[local])):
@@ -359,7 +350,7 @@ class Session(asyncio.Protocol):
         part: Slice | None = None,
     ) -> FetchRequest:
         """What to fetch for a request. The request also says how fast its engine computes, and nothing else does."""
-        rate = self._context.answers.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
+        rate = self._context.queries.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
         # A client may send any number as its deadline.
         within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
         return FetchRequest.of(space, now + within_s, rate, part)
@@ -388,7 +379,7 @@ class Session(asyncio.Protocol):
         part = slice_of(space, request.part)
         keys = chain_of(request.keys)
         if context.leases.count(self._number) >= LEASES_PER_CLIENT_MAX:
-            raise CallerError("this connection has too many hits open: release some before asking for more")
+            raise CallerError("this connection has too many hits open: release some before requesting more")
         now = time.monotonic()
         wanted = self._fetch_request(request, space, now, part)
         context.held.got(keys)
@@ -397,7 +388,7 @@ class Session(asyncio.Protocol):
         complete = len(held) == len(keys)
         if self._leases_too_much() or (not complete and self._is_busy):
             context.leases.end(self._number, request.id)
-            raise CallerError("this connection has too many requests or leases open: wait for some to end")
+            raise CallerError("this connection has too many requests or leases open: wait for some to finish")
         if complete:
             lease.found = held
             self._send(progress_message(request.id, held, part, final=True))
@@ -409,7 +400,7 @@ class Session(asyncio.Protocol):
                 request.id,
                 context.store,
                 context.fetcher,
-                context.answers.misses,
+                context.queries.misses,
                 self._send,
                 functools.partial(self._end_get, space, request.is_reported),
                 lease,
@@ -446,25 +437,16 @@ class Session(asyncio.Protocol):
             self._context.disk.asked(() if is_reported else keys)  # a request counts once
             self._context.disk.touch(keys[:found])
         if is_reported:
-            self._context.answers.usage.count_chunks(found, fetched)
+            self._context.queries.usage.count_chunks(found, fetched)
             return
         took_s, moved = time.monotonic() - began_s, fetched * wanted.size_bytes
         got = GetRecord(
-            "get",
-            self._engine,
-            space.model,
-            began_s,
-            took_s,
-            len(keys),
-            found,
-            fetched,
-            moved,
-            misses,
+            "get", self._engine, space.model, began_s, took_s, len(keys), found, fetched, moved, misses,
             space.chunk_tokens,
-        )
-        answers = self._context.answers
-        rate = wanted.prefill_tokens_per_s or answers.engines.rate(began_s)
-        answers.usage.count_get(got, keys, wanted, space.shard[1], rate)
+        )  # fmt: skip
+        queries = self._context.queries
+        rate = wanted.prefill_tokens_per_s or queries.engines.rate(began_s)
+        queries.usage.count_get(got, keys, wanted, space.shard[1], rate)
 
     def _done(self, lease: ClientLease) -> None:
         """End a lease if nothing is leased by it any more, and nothing will be."""
@@ -493,7 +475,7 @@ class Session(asyncio.Protocol):
         for offset in request.offsets:
             chunk = self._context.store.leased(lease, offset)
             if chunk is None:
-                raise ProtocolError(f"it released offset {offset}, which it has no lease of")
+                raise ProtocolError(f"the client released offset {offset} without holding a lease on it")
             self._context.store.release(lease, chunk)
         self._done(lease)
 
