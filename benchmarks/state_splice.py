@@ -32,9 +32,9 @@ from benchmarks.agents import agents
 from benchmarks.figures import Figure
 from benchmarks.state_texts import DOCUMENTS, QUESTIONS
 from kvmesh.engines.transformers import MeshModel
-from kvmesh.engines.transformers.check import PROMPT_DOCUMENTS, Comparison, Prompts, has_fact, prompt_documents
-from kvmesh.engines.transformers.splice import KnownText, Splicer
-from kvmesh.engines.transformers.verdicts import Verdict, save_verdict
+from kvmesh.engines.transformers.splice.check import PROMPT_DOCUMENTS, Comparison, Prompts, has_fact, prompt_documents
+from kvmesh.engines.transformers.splice.splicer import KnownText, Splicer
+from kvmesh.engines.transformers.splice.verdicts import Verdict, save_verdict
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TUNED = "-Instruct"

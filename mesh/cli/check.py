@@ -14,7 +14,7 @@ from kvmesh.cli.warm import read_text
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
-    from kvmesh.engines.transformers.check import Question
+    from kvmesh.engines.transformers.splice.check import Question
     from kvmesh.keys.namespace import Namespace
 
 
@@ -66,9 +66,9 @@ def check(
         from transformers import AutoModelForCausalLM, AutoTokenizer
     except ImportError:
         raise SettingsError("kvmesh check needs transformers: `pip install transformers`") from None
-    from kvmesh.engines.transformers import check as checking
     from kvmesh.engines.transformers.identity import ModelIdentity
-    from kvmesh.engines.transformers.verdicts import save_verdict, verdict_file
+    from kvmesh.engines.transformers.splice import check as checking
+    from kvmesh.engines.transformers.splice.verdicts import save_verdict, verdict_file
     from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 
     if dtype is not None and not isinstance(getattr(torch, dtype, None), torch.dtype):
@@ -122,7 +122,7 @@ def check(
 def _questions(path: Path) -> list[Question]:
     import msgspec
 
-    from kvmesh.engines.transformers.check import Question
+    from kvmesh.engines.transformers.splice.check import Question
 
     decoder, found = msgspec.json.Decoder(Question), []
     for number, line in enumerate(read_text(path, "--questions").split("\n"), 1):

@@ -78,6 +78,12 @@ class ModelIdentity:
             self._form = form
         return self._unsupported
 
+    def current_space(self) -> Namespace:
+        """The namespace of the model as it is now, or its last one while it cannot be shared."""
+        if self.unsupported_reason() is None:
+            self.update_if_weights_changed()
+        return self.space
+
     def update_if_weights_changed(self) -> bool:
         """If the weights have changed since the namespace was made, make a new one. Returns whether they have."""
         if self._revision is not None or self._weights == weights_digest(self._model):

@@ -22,7 +22,9 @@ _KNOWN_CODE = ("torch", "transformers", "kernels")
 """The packages whose code is known, as that of Python itself is."""
 _KNOWN_KERNELS = "`kernels-community/"
 """The prefix of the kernels that transformers itself puts into a model, if the Hub has them for the processor."""
-_HARMLESS_HOOKS = ("transformers.utils.output_capturing", "kvmesh.demo.engine", "kvmesh.engines.transformers.gaps")
+_HARMLESS_HOOKS = (
+    "transformers.utils.output_capturing", "kvmesh.demo.engine", "kvmesh.engines.transformers.splice.gaps",
+)  # fmt: skip
 """The modules whose hooks change nothing, or only the call that has added them."""
 _KNOWN_ATTENTION = ("eager", "sdpa", "flex_attention", "flash_attention")
 """The prefixes of the attention implementations of transformers."""

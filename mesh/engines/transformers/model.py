@@ -40,17 +40,14 @@ from kvmesh.engines.transformers.batch import Row, rows_of, without_filling
 from kvmesh.engines.transformers.bypass import bypass_reason, pad_token_id
 from kvmesh.engines.transformers.cache import LoadResult, PrefixLoader, chain_of, publish
 from kvmesh.engines.transformers.compat import GENERATE_CACHE, StoppingCriteria, StoppingCriteriaList, new_cache
-from kvmesh.engines.transformers.gaps import Gaps, filled_by_generate
 from kvmesh.engines.transformers.identity import ModelIdentity
 from kvmesh.engines.transformers.media import EncoderOutputs, takes_media
-from kvmesh.engines.transformers.near import PIECE_TOKENS, NearLoader, NearTexts, pieces, spliced
-from kvmesh.engines.transformers.prefill import forward_pass
-from kvmesh.engines.transformers.splice import Splicer, texts_with_runs
+from kvmesh.engines.transformers.splice.gaps import filled_by_generate
+from kvmesh.engines.transformers.splice.near import spliced
+from kvmesh.engines.transformers.splice.reuse import NonPrefixReuse
 from kvmesh.engines.transformers.states import StateLoader
-from kvmesh.engines.transformers.verdicts import require_check
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.transport.errors import CallerError, KVMeshError, UnsupportedModelError
 
 __all__ = ["Generation", "MeshModel"]
 
@@ -98,8 +95,6 @@ class MeshModel:
         tokenizer: Any = None,
     ) -> None:
         self.model = model
-        self._near = NearTexts(model, tokenizer)
-        self._splicer: Splicer | None = None
         self.bypasses: Counter[str] = Counter()
         """How many calls ran without the mesh, by reason."""
         self._identity = ModelIdentity(model, name=name, revision=revision, tenant=tenant, chunk_tokens=chunk_tokens)
@@ -110,13 +105,12 @@ class MeshModel:
         else:
             self._link = AgentLink(connect_to(mesh.socket), mesh=mesh)
             self._owns_mesh = False
+        self._non_prefix = NonPrefixReuse(model, tokenizer, self._identity, self._link)
 
     @property
     def space(self) -> Namespace:
         """The namespace of the chunks that this engine loads and publishes, for the model in its present state."""
-        if self._identity.unsupported_reason() is None:
-            self._identity.update_if_weights_changed()
-        return self._identity.space
+        return self._identity.current_space()
 
     @property
     def prefill_tokens_per_s(self) -> float:
@@ -144,25 +138,7 @@ class MeshModel:
         `UnsupportedModelError` if the model's present state cannot be shared, and `KVMeshError` if the mesh fails, as
         without an agent. What was stored until then stays.
         """
-        computed, reason = 0, self._identity.unsupported_reason()
-        if reason is None and torch.is_autocast_enabled(self.model.device.type):
-            reason = "autocast is on"
-        if reason is not None:
-            raise UnsupportedModelError(f"what is computed now is not shared: {reason}")
-        for row in (Row(0, tokens) for document in documents for tokens in self._near.add_document(document, front)):
-            space = self.space
-            loader = self._loader([row], pieces(space))
-            loader.load(self._link)
-            cache = new_cache(self.model)
-            if not loader.loaded.errors and len(loader.loaded.keys) < len(row.tokens) // PIECE_TOKENS:
-                loader.fill(self.model, cache)
-                held = int(cache.get_seq_length())
-                forward_pass(self.model, cache, row.tokens[None, held:])
-                publish(self._link, self._identity, space, [row], cache, loader.loaded, space_of=pieces)
-                computed += len(row.tokens) - held
-            if loader.loaded.errors:
-                raise KVMeshError(f"not all documents are warmed: {loader.loaded.errors[0]}")
-        return computed
+        return self._non_prefix.warm(documents, front, self._loader)
 
     def generate(
         self,
@@ -192,7 +168,15 @@ class MeshModel:
             return self._generate_without_mesh(input_ids, kwargs, clock, start, reason)
         rows = rows_of(input_ids, kwargs.get("attention_mask"))
         if near:
-            return self._generate_near(input_ids, rows, (near, sibling), clock, start, kwargs)
+            deadline_s = self.deadline_s(len(rows[0].tokens))
+            space, gaps, loaded, tokens_spliced = self._non_prefix.load(rows, near, sibling, deadline_s)
+            load_s = time.perf_counter() - start
+            with filled_by_generate(self.model, gaps) as cache:
+                output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
+            finished = self._finished(rows, _sequences(output), kwargs)
+            published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
+            found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
+            return replace(found, tokens_spliced=tokens_spliced)
         loader = self._load(rows)
         load_s = time.perf_counter() - start
         cache = new_cache(self.model)
@@ -204,48 +188,6 @@ class MeshModel:
         published = publish(self._link, self._identity, loader.space, finished, cache, loader.loaded)
         reason = _NEW_PROMPT if loader.loaded.is_useless and not any(loader.loaded.reused) else None
         return _generation(output, rows, loader.loaded, clock, start, load_s=load_s, published=published, reason=reason)
-
-    def _generate_near(
-        self,
-        input_ids: torch.Tensor,
-        rows: Sequence[Row],
-        near: tuple[Sequence[Tokens], Namespace | None],
-        clock: _FirstToken,
-        start: float,
-        kwargs: dict[str, Any],
-    ) -> Generation:
-        """`generate` on top of spliced state. What it computes is published where no exact get finds it."""
-        if len(rows) != 1 or rows[0].padding:
-            raise CallerError("near= takes one prompt at a time, without padding")
-        self._identity.update_if_weights_changed()
-        space, tokens = self._identity.space, rows[0].tokens.tolist()
-        require_check(space, self.model, near[1])
-        gaps, exact, loaded = self._take_over(space, tokens, *near)
-        load_s = time.perf_counter() - start
-        with filled_by_generate(self.model, gaps) as cache:
-            output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
-        taken = len(tokens) - len(gaps.columns)
-        loaded.reused = (taken,)
-        finished = self._finished(rows, _sequences(output), kwargs)
-        published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
-        found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
-        return replace(found, tokens_spliced=taken - exact)
-
-    def _take_over(
-        self, space: Namespace, tokens: list[int], near: Sequence[Tokens], sibling: Namespace | None
-    ) -> tuple[Gaps, int, LoadResult]:
-        """What the mesh has of a prompt's state, how many of its tokens are an exact beginning, and what it took."""
-        geometry = self._identity.geometry
-        if self._splicer is None or self._splicer.geometry is not geometry:
-            self._splicer = Splicer(self.model, geometry)
-        if sibling is not None and sibling.tensors != space.tensors:
-            raise CallerError(f"the state of {sibling.model!r} has another shape than that of {space.model!r}")
-        loader, near = NearLoader(self._link, geometry, self.deadline_s(len(tokens))), texts_with_runs(tokens, near)
-        prefix = loader.prefix(space, tokens[:-1], self._near.beginnings(tokens, near))
-        texts = self._near.find(tokens, near, behind=prefix.shape[3])
-        loaded = (loader.text(sibling or space, text) for text in texts)
-        known = [text for text in loaded if text.tokens]
-        return self._splicer.take_over(tokens, known, prefix), prefix.shape[3], loader.loaded
 
     def deadline_s(self, tokens: int) -> float:
         """How long loading `tokens` tokens may take."""

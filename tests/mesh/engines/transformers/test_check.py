@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvmesh.engines.transformers.check import PROMPT_DOCUMENTS, Comparison, has_fact, prompt_documents
+from kvmesh.engines.transformers.splice.check import PROMPT_DOCUMENTS, Comparison, has_fact, prompt_documents
 from tests.mesh.engines.support import llama, prompt
 
 pytestmark = pytest.mark.model

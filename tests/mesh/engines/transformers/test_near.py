@@ -12,14 +12,14 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import kvmesh
-from kvmesh.engines.transformers.check import Comparison, Prompts, Question, check
-from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.model import MeshModel
-from kvmesh.engines.transformers.near import PIECE_SEAM_TOKENS
 from kvmesh.engines.transformers.prefill import prefill_buffer
-from kvmesh.engines.transformers.splice import KnownText, Run, Splicer, shared_runs
-from kvmesh.engines.transformers.verdicts import Verdict, save_verdict, verdict_file
+from kvmesh.engines.transformers.splice.check import Comparison, Prompts, Question, check
+from kvmesh.engines.transformers.splice.few_tokens import few_tokens
+from kvmesh.engines.transformers.splice.near import PIECE_SEAM_TOKENS
+from kvmesh.engines.transformers.splice.splicer import KnownText, Run, Splicer, shared_runs
+from kvmesh.engines.transformers.splice.verdicts import Verdict, save_verdict, verdict_file
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.support import MeshStandIn, build, llama, make_llama, prompt, save_tiny_model
 from tests.support.agents import LocalAgents
@@ -309,7 +309,7 @@ def test_a_call_tells_once_that_loads_have_failed() -> None:
 def test_without_an_agent_nothing_is_warmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody would get what it computes."""
     with engine_of(tmp_path / "none.sock") as engine:
-        monkeypatch.setattr("kvmesh.engines.transformers.model.forward_pass", pytest.fail)
+        monkeypatch.setattr("kvmesh.engines.transformers.splice.reuse.forward_pass", pytest.fail)
         with pytest.raises(kvmesh.KVMeshError, match="kvmesh agent"):
             engine.warm([text(60, 1)])
 

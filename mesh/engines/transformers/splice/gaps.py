@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import torch
 
 from kvmesh.engines.transformers.compat import GenerationMixin, cache_in_place
-from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.prefill import forward_pass
+from kvmesh.engines.transformers.splice.few_tokens import few_tokens
 
 
 class Gaps(NamedTuple):

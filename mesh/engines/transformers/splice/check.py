@@ -22,10 +22,10 @@ import torch
 
 from kvmesh.engines.transformers.compat import GENERATE_CACHE, cache_argument, new_cache, set_keys_and_values
 from kvmesh.engines.transformers.geometry import inspect_model
-from kvmesh.engines.transformers.near import NEUTRAL, PIECE_SEAM_TOKENS, Piece
 from kvmesh.engines.transformers.prefill import prefill_buffer
-from kvmesh.engines.transformers.splice import KnownText, Splicer
-from kvmesh.engines.transformers.verdicts import Verdict
+from kvmesh.engines.transformers.splice.near import NEUTRAL, PIECE_SEAM_TOKENS, Piece
+from kvmesh.engines.transformers.splice.splicer import KnownText, Splicer
+from kvmesh.engines.transformers.splice.verdicts import Verdict
 
 ANSWER_TOKENS: Final = 24
 PROMPT_DOCUMENTS: Final = 4

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
-from kvmesh.engines.transformers.gaps import Gaps, fill
 from kvmesh.engines.transformers.geometry import CacheGeometry
+from kvmesh.engines.transformers.splice.gaps import Gaps, fill
 from kvmesh.transport.errors import UnsupportedModelError
 
 if TYPE_CHECKING:

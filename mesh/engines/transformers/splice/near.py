@@ -20,7 +20,7 @@ import torch
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.transformers.cache import LoadResult
 from kvmesh.engines.transformers.geometry import CacheGeometry
-from kvmesh.engines.transformers.splice import KnownText, common_tokens, texts_with_runs
+from kvmesh.engines.transformers.splice.splicer import KnownText, common_tokens, texts_with_runs
 from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.keys.recipes import derived
 from kvmesh.transport.errors import CallerError
