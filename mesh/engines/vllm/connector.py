@@ -27,7 +27,6 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
-from kvmesh.engines.foreign_code import code_fingerprint, package_code
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.events import BlockEvents
@@ -147,7 +146,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             caches, specs = dict[int, PagedCache](), list[WorkerCacheSpec]()
             kinds = kinds_of(cache_config)
             for number, kind in enumerate(kinds):
-                rows = _rows_of(kind, cache_config.kv_cache_groups, kv_caches)
+                rows = kind.rows_of(cache_config.kv_cache_groups, kv_caches)
                 own = {(rows[name], kv_caches[name].data_ptr()): name for name in rows}  # layers may share a cache
                 if not own and len(cache_config.kv_cache_groups) > 1:
                     continue  # they are in another stage of the pipeline
@@ -158,7 +157,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                     [row for row, _ in own],
                     chunk_blocks=self._chunk_tokens(kinds) // kind.spec.block_size,
                 )
-                backend = _backend(config, next(iter(own.values())))
+                backend = identity.attention_backend(config, next(iter(own.values())))
                 specs.append(
                     identity.worker_cache_spec(
                         config, kind, cache, vllm.__version__, backend, number=number,
@@ -475,29 +474,12 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 part.close()
 
 
-def _rows_of(kind: LayerKind, groups: Sequence[Any], kv_caches: dict[str, torch.Tensor]) -> dict[str, int]:
-    """For each layer of a kind, in the order of the model, the index of its group in `kind.groups`."""
-    if len(groups) == 1:
-        return dict.fromkeys(kv_caches, 0)
-    rows = {name: row for row, group in enumerate(kind.groups) for name in groups[group].layer_names}
-    return {name: rows[name] for name in kv_caches if name in rows}
-
-
 def _fp8_dtype(cache: PagedCache) -> str:
     if cache.gpu is None:
         return ""
     from vllm.platforms import current_platform
 
     return str(current_platform.fp8_dtype())
-
-
-def _backend(config: Any, layer_name: str) -> str:
-    """The attention backend, with the code of one that is not vLLM's, and on a CPU the instructions for which it packs
-    the blocks."""
-    layer = config.compilation_config.static_forward_context[layer_name]
-    backend = layer.get_attn_backend()
-    parts = [backend.get_name(), code_fingerprint(package_code(backend.__module__, "vllm")), getattr(layer, "isa", "")]
-    return " ".join(filter(None, parts))
 
 
 # MultiConnector finds the classes of its connectors' statistics by their names.

@@ -186,6 +186,15 @@ def _kv_head_fields(value: Any, name: str = "") -> Iterator[Any]:
         yield 0
 
 
+def attention_backend(config: Any, layer_name: str) -> str:
+    """The attention backend, with the code of one that is not vLLM's, and on a CPU the instructions for which it packs
+    the blocks."""
+    layer = config.compilation_config.static_forward_context[layer_name]
+    backend = layer.get_attn_backend()
+    parts = [backend.get_name(), code_fingerprint(package_code(backend.__module__, "vllm")), getattr(layer, "isa", "")]
+    return " ".join(filter(None, parts))
+
+
 def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, backend: str, fp8_dtype: str) -> str:
     """Engine, backend and block format. It has vLLM's release, since a release may change the format without notice."""
     release = ".".join(vllm_version.split("+")[0].split(".")[:2])

@@ -19,7 +19,7 @@ This module reads vLLM's objects and never imports them, so that tests can repla
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -44,6 +44,13 @@ class LayerKind:
     reach: int | None
     """How many of the tokens so far the next token needs; None: all."""
     is_state: bool
+
+    def rows_of(self, all_groups: Sequence[Any], layers: Iterable[str]) -> dict[str, int]:
+        """For each of `layers` that is of this kind, in their order, the index of its group in `groups`."""
+        if len(all_groups) == 1:
+            return dict.fromkeys(layers, 0)
+        rows = {name: row for row, group in enumerate(self.groups) for name in all_groups[group].layer_names}
+        return {name: rows[name] for name in layers if name in rows}
 
 
 def kinds_of(cache_config: Any) -> list[LayerKind]:
