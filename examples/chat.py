@@ -38,7 +38,7 @@ for engine, socket in cycle(zip(engines, sockets, strict=True)):
     print(f"\n{answer}\n")
     print(
         f"[{socket}: reused {result.tokens_reused} of {result.prompt_tokens} tokens, "
-        f"{result.tokens_fetched} came from the other node; first token after {result.ttft_s:.2f} s]"
+        f"{result.tokens_fetched} fetched from the peer; TTFT {result.ttft_s:.2f} s]"
     )
     if result.mesh_error:
         print(f"[without the mesh: {result.mesh_error}]")

@@ -27,6 +27,6 @@ with MeshModel(model) as engine:
             said, add_generation_prompt=True, tokenize=True, return_dict=True, return_tensors="pt"
         )
         result = engine.generate(**inputs, max_new_tokens=24, do_sample=False)
-        how = "encoder's output from the mesh" if result.encoder_outputs_reused else "encoded"
-        print(f"{how}, first token after {result.ttft_s:.2f} s")
+        how = "encoder output from the mesh" if result.encoder_outputs_reused else "encoded"
+        print(f"{how}, TTFT {result.ttft_s:.2f} s")
         print(" ", " ".join(processor.decode(result.answers[0], skip_special_tokens=True).split()))

@@ -31,7 +31,7 @@ except kvmesh.KVMeshError as error:
     sys.exit(str(error))
 with mesh:
     with mesh.get(space, chain, deadline_s=0.5) as hit:  # a miss is a shorter hit, never an exception
-        print(f"found {hit.count} of {len(chain)} chunks, {hit.fetched} of them on other nodes")
+        print(f"found {hit.count} of {len(chain)} chunks, {hit.fetched} of them fetched from peers")
         for index, view in enumerate(hit):  # zero-copy, read-only; copy what you keep
             assert isinstance(view, torch.Tensor)  # it is a dict where a namespace names several tensors
             assert torch.equal(view, compute(index))
@@ -39,4 +39,4 @@ with mesh:
     result = mesh.put(space, {key: compute(chain.index(key)) for key in missing})
     print(f"stored {result.stored} new chunks, {result.bytes_stored} bytes")
     for holder in mesh.locate(chain)["holders"]:
-        print(f"node {holder['node']} has {holder['run_chunks']} chunks from the front")
+        print(f"node {holder['node']} has {holder['run_chunks']} chunks of the prefix")

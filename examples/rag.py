@@ -41,16 +41,16 @@ def ask(engine: MeshModel, questions: list[str], *, use_mesh: bool = True) -> Ge
     result = engine.generate(**batch, use_mesh=use_mesh, max_new_tokens=32, do_sample=False)
     way = "with the mesh" if use_mesh else "without it"
     print(
-        f"  {way}: first token after {result.ttft_s:.2f} s; "
-        f"reused {result.tokens_reused} of {result.prompt_tokens} tokens, moved {result.bytes_moved / 1e6:.1f} MB"
+        f"  {way}: TTFT {result.ttft_s:.2f} s; "
+        f"reused {result.tokens_reused} of {result.prompt_tokens} tokens, fetched {result.bytes_moved / 1e6:.1f} MB"
     )
     return result
 
 
 with MeshModel(model, a, chunk_tokens=128) as node_a, MeshModel(model, b, chunk_tokens=128) as node_b:
-    print("Node a, one question: nobody has read the document yet")
+    print("Node a, one question: the document is not cached yet")
     answers = tokenizer.batch_decode(ask(node_a, questions[:1]).answers, skip_special_tokens=True)
-    print(f"Node b, {len(questions) - 1} questions at once")
+    print(f"Node b, {len(questions) - 1} questions in one batch")
     ask(node_b, questions[1:], use_mesh=False)
     answers += tokenizer.batch_decode(ask(node_b, questions[1:]).answers, skip_special_tokens=True)
 for question, answer in zip(questions, answers, strict=True):

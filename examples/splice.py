@@ -46,13 +46,13 @@ documents = [ids(f"{file.read_text().strip()}\n\n") for file in arguments.files]
 
 try:
     with MeshModel(AutoModelForCausalLM.from_pretrained(arguments.sibling) if arguments.sibling else model) as warmer:
-        print(f"computed {warmer.warm(documents, front=front)} tokens ahead of time")
+        print(f"prefilled {warmer.warm(documents, front=front)} tokens ahead of time")
         sibling = warmer.space if arguments.sibling else None
     with MeshModel(model) as engine:
         for turned in (documents, documents[::-1]):
             prompt = torch.tensor([[*front, *(token for document in turned for token in document), *question]])
             done = engine.generate(prompt, near=documents, sibling=sibling, max_new_tokens=24, do_sample=False)
-            print(f"computed {done.tokens_computed} of {done.prompt_tokens} tokens, spliced {done.tokens_spliced}")
+            print(f"prefilled {done.tokens_computed} of {done.prompt_tokens} tokens, spliced {done.tokens_spliced}")
             print(" ", " ".join(tokenizer.decode(done.answers[0], skip_special_tokens=True).split()))
 except KVMeshError as error:  # no agent runs, or the model has not passed its check
     sys.exit(str(error))

@@ -27,7 +27,7 @@ inputs = tokenizer(prompt, return_tensors="pt")
 result = engine.generate(inputs.input_ids, max_new_tokens=32, do_sample=False)  # all arguments of model.generate
 
 print(tokenizer.decode(result.sequences[0, result.prompt_tokens :], skip_special_tokens=True))
-print(f"reused {result.tokens_reused} of {result.prompt_tokens} tokens; first token after {result.ttft_s:.3f} s")
+print(f"reused {result.tokens_reused} of {result.prompt_tokens} tokens; TTFT {result.ttft_s:.3f} s")
 if result.mesh_error:
     print(f"without the mesh: {result.mesh_error}")
 engine.close()

@@ -46,7 +46,7 @@ class ClusterClient(ABC):
         """
         least = max(len(chain) * space.chunk_tokens, 1)
         if tokens is not None and tokens < least:
-            raise CallerError(f"tokens is {tokens}: the chain alone has {least}")
+            raise CallerError(f"tokens is {tokens}: the chain alone covers {least} tokens")
         keys = protocol.pack_keys(chain)
         return self._ask(
             queries.RouteQuery(keys, tokens or least, space.chunk_tokens, space.chunk_bytes, list(nodes), will_send)
@@ -84,9 +84,9 @@ class ClusterClient(ABC):
         `keep_last`: so many documents stay at the end, where models read best.
         """
         if len(documents) > queries.ORDERED_DOCUMENTS_MAX:
-            raise CallerError(f"{len(documents)} documents are too many: give {queries.ORDERED_DOCUMENTS_MAX} at most")
+            raise CallerError(f"{len(documents)} documents are too many: pass at most {queries.ORDERED_DOCUMENTS_MAX}")
         if not 0 <= keep_last <= len(documents):
-            raise CallerError(f"keep_last is {keep_last}: give 0 to {len(documents)}, the number of documents")
+            raise CallerError(f"keep_last is {keep_last}: use 0 to {len(documents)}, the number of documents")
         blobs = [bytes(token_bytes(one)) for one in documents]
         query = queries.OrderQuery(namespace_to_json(space), bytes(token_bytes(front)), blobs, keep_last)
         order: list[int] = self._ask(query)["order"]
@@ -108,7 +108,7 @@ class ClusterClient(ABC):
         """The last gets of the engines at the answering node, the newest first, and why they got no more: ``{"node",
         "gets": [{"kind", "age_s", "chunks", "found", "fetched", "misses": [{"reason", "chunks", "node", …}], …}]}``."""
         if not isinstance(count, int) or count < 1:
-            raise CallerError(f"count is {count!r}: give a whole number, 1 or more")
+            raise CallerError(f"count is {count!r}: use an integer, 1 or more")
         return self._ask(queries.LastGetsQuery(count))
 
     def top(self) -> dict[str, Any]:

@@ -162,7 +162,7 @@ class AgentSocket:
         while not self._frames:
             left = limit - time.monotonic()
             if left <= 0:
-                raise self._lost(f"did not answer within {timeout_s:.1f} s")
+                raise self._lost(f"did not respond within {timeout_s:.1f} s")
             if not _spin_wait.wait(self._readable, self._asked_s + self._awake_s):
                 _poll(self._readable, left)
             try:
@@ -170,9 +170,9 @@ class AgentSocket:
             except BlockingIOError:
                 continue
             except OSError as error:
-                raise self._lost(f"went away ({error.strerror})") from None
+                raise self._lost(f"disconnected ({error.strerror})") from None
             if not data:
-                raise self._lost("went away")
+                raise self._lost("disconnected")
             self._frames.extend(self._reader.feed(data))
         reply = protocol.decode_reply(self._frames.pop(0))
         if isinstance(reply, protocol.FailureReply):
@@ -233,19 +233,19 @@ class AgentSocket:
             self._frames.extend(self._reader.feed(data))
             reply = self.receive(timeout_s)
             if not isinstance(reply, protocol.Welcome) or len(fds) != 1:
-                raise VersionMismatchError(f"what listens at {self.path} is not an agent of this version of kvmesh")
+                raise VersionMismatchError(f"the process at {self.path} is not an agent of this kvmesh version")
             return reply, fds.pop()
         except ProtocolError as error:
             raise VersionMismatchError(str(error)) from None
         except OSError:
-            raise self._lost("did not greet this client") from None
+            raise self._lost("did not complete the handshake") from None
         finally:
             for fd in fds:
                 os.close(fd)
 
     def _write(self, data: bytes) -> None:
         if self._torn:
-            raise self._lost("does not read what this client sends")
+            raise self._lost("is not reading this client's requests")
         self._torn = True  # until all of it is sent
         left: bytes | memoryview = data
         while left:
@@ -253,9 +253,9 @@ class AgentSocket:
                 sent = self._socket.send(left)
             except BlockingIOError:
                 if not _wait(self._socket, select.POLLOUT, CLIENT_REPLY_GRACE_S):
-                    raise self._lost("does not read what this client sends") from None
+                    raise self._lost("is not reading this client's requests") from None
             except OSError as error:
-                raise self._lost(f"went away ({error.strerror})") from None
+                raise self._lost(f"disconnected ({error.strerror})") from None
             else:
                 left = memoryview(left)[sent:]
         self._torn = False
@@ -286,11 +286,11 @@ def _connect(path: Path, timeout_s: float) -> socket.socket:
     except OSError as error:
         sock.close()
         if isinstance(error, FileNotFoundError):
-            why = f"there is no agent socket at {path}: start `kvmesh agent`, or name its --socket (KVMESH_SOCKET)"
+            why = f"there is no agent socket at {path}: start `kvmesh agent`, or set KVMESH_SOCKET to its --socket"
         elif isinstance(error, PermissionError):
             why = _forbidden(path)
         else:
-            why = f"no agent answers at {path} ({error.strerror or error}): start `kvmesh agent`"
+            why = f"no agent responds at {path} ({error.strerror or error}): start `kvmesh agent`"
         raise AgentUnavailableError(why) from None
     # From here on it does not block. A timeout would apply to the whole socket, and two threads use it: one waits for a
     # reply, and any thread may send a note.
@@ -308,8 +308,8 @@ def _forbidden(path: Path) -> str:
             continue  # a folder above it is closed
         break
     return (
-        f"{closed} belongs to user {owner}, and this process, of user {os.getuid()}, may not use it: start the agent "
-        "with --socket-group GROUP, a group that both users are in, or name your own agent's --socket (KVMESH_SOCKET)"
+        f"{closed} belongs to user {owner}, and this process (user {os.getuid()}) has no access: start the agent "
+        "with --socket-group GROUP, a group that both users are in, or set KVMESH_SOCKET to your own agent's socket"
     )
 
 
@@ -317,7 +317,7 @@ def exhausted(error: OSError) -> str:
     """The error message for a process that cannot connect because it lacks a resource of its own."""
     if error.errno == errno.EMFILE:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        return f"this process has all of its {limit} file descriptors open: raise the limit (ulimit -n, LimitNOFILE=)"
+        return f"this process has reached its limit of {limit} file descriptors: raise it (ulimit -n, LimitNOFILE=)"
     return f"this process cannot connect to its agent: {error.strerror or error}"
 
 

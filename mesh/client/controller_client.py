@@ -54,8 +54,7 @@ def open_cluster_client(
         except AgentUnavailableError:
             client.close()
             raise AgentUnavailableError(
-                f"{error}. No controller answers at {address} either: name what runs with --agent SOCKET or "
-                "--controller HOST:PORT"
+                f"{error}. No controller responds at {address} either: pass --agent SOCKET or --controller HOST:PORT"
             ) from error
         return client
 
@@ -91,7 +90,7 @@ class ControllerClient(ClusterClient):
             if "key" in why:
                 raise _WrongKeyError(f"{self._address} {self._wrong_key(why)}") from None
             raise AgentUnavailableError(
-                f"nothing answers at {self._address}{why and f' ({why})'}: start `kvmesh controller`, or give its mesh "
+                f"no response from {self._address}{why and f' ({why})'}: start `kvmesh controller`, or pass its mesh "
                 "address"
             ) from None
         document: dict[str, Any] = msgspec.json.decode(answer)
@@ -100,13 +99,10 @@ class ControllerClient(ClusterClient):
     def _wrong_key(self, why: str) -> str:
         """The error message: what is wrong with the key, as far as the transport's error says it, and what to do."""
         if self._key_file is None:
-            return "answers only to a key of its cluster: give --key-file"
+            return "requires the cluster key: pass --key-file"
         if "the peer has none" in why:
-            return "has no key: leave out --key-file, or start all nodes there with it"
-        return (
-            f"does not take the key in {self._key_file}: copy the key file of that host, or make a new reader's key "
-            "there"
-        )
+            return "has no cluster key: omit --key-file, or start all of its nodes with it"
+        return f"rejects the cluster key in {self._key_file}: copy its key file, or create a new read-only key there"
 
 
 def access_of(key_file: Path) -> Access:
@@ -119,4 +115,4 @@ def access_of(key_file: Path) -> Access:
 
 
 async def _refuse(_request: bytes) -> bytes:
-    raise ProtocolError("this process only asks")
+    raise ProtocolError("this process is a client and serves no requests")

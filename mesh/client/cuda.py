@@ -147,7 +147,7 @@ class CopyPath:
         try:
             error = registration.register(mappings.pinned, STEP_BYTES) or self._test(mappings, reserve)
         except KVMeshError as why:
-            log.debug("the self-test of GPU copies is put off: %s", str(why))
+            log.debug("the self-test of GPU copies is postponed: %s", str(why))
             with _lock:
                 self._retry_at = time.monotonic() + SELF_TEST_RETRY_S
                 del self._tests[mappings.pinned]
@@ -175,10 +175,10 @@ class CopyPath:
                 self.upload(host, on_gpu)
                 np.invert(pattern, out=memory)  # a copy that is still in flight takes these bytes
                 if not np.array_equal(on_gpu.cpu().numpy(), pattern):
-                    return "the self-test found wrong bytes after a copy to the GPU"
+                    return "the self-test found corrupt data after a copy to the GPU"
                 self.download(host, on_gpu)
                 if not np.array_equal(memory, pattern):
-                    return "the self-test found wrong bytes after a copy from the GPU"
+                    return "the self-test found corrupt data after a copy from the GPU"
             finally:
                 torch.cuda.synchronize(self.device)  # nothing may write to the extent after its release
         return ""
@@ -211,7 +211,7 @@ def register_views(mappings: Mappings) -> bool:
         mappings.readable: registration.PORTABLE | registration.READ_ONLY,
     }
 
-    warning = "the arena is not registered with CUDA, so copies of its views are slower: %s"
+    warning = "the host memory cache is not registered with CUDA, so GPU copies are slower: %s"
 
     def register(arena: Arena, flags: int) -> None:
         if error := registration.register(arena, arena.size_bytes, flags):
@@ -232,7 +232,7 @@ def fall_back(device: int, error: str) -> None:
             return
         _errors[device] = error.strip().partition("\n")[0] or "an error without a message"
     log.warning(
-        "GPU %s falls back to pageable copies, which are slower; sharing goes on. Run `kvmesh doctor --gpu`. Cause: %s",
+        "GPU %s falls back to slower pageable copies; sharing continues. Run `kvmesh doctor --gpu`. Cause: %s",
         device,
         error,
     )

@@ -50,9 +50,9 @@ class EngineClient(ClusterClient):
         the agent was not started with it (``--engine``). `open_requests`: those that wait, prefill or decode.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
-            raise CallerError(f"open_requests is {open_requests!r}: give a whole number, 0 or more")
+            raise CallerError(f"open_requests is {open_requests!r}: use an integer, 0 or more")
         if not isinstance(queue_tokens, int) or queue_tokens < 0:
-            raise CallerError(f"queue_tokens is {queue_tokens!r}: give a whole number of tokens, 0 or more")
+            raise CallerError(f"queue_tokens is {queue_tokens!r}: use an integer, 0 or more")
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
         with self._connection() as connection:
@@ -140,7 +140,7 @@ class EngineClient(ClusterClient):
             request = protocol.ScratchRequest(connection.next_id(), size_bytes)
             [offset] = self._call(connection, request, protocol.ReserveReply).offsets
             if offset < 0:
-                raise KVMeshError(f"the arena has no room for {size_bytes} bytes")
+                raise KVMeshError(f"the host memory cache has no free space for {size_bytes} bytes")
             try:
                 yield offset
             finally:
@@ -167,10 +167,10 @@ class EngineClient(ClusterClient):
 def check_terms(deadline_s: float, prefill_tokens_per_s: float | None) -> None:
     """Raises `CallerError` if these are no terms of a get."""
     if not isinstance(deadline_s, (int, float)) or not 0 <= deadline_s <= DEADLINE_MAX_S:
-        raise CallerError(f"deadline_s is {deadline_s!r}: give seconds, from 0 to {DEADLINE_MAX_S:g}")
+        raise CallerError(f"deadline_s is {deadline_s!r}: use seconds, from 0 to {DEADLINE_MAX_S:g}")
     rate = prefill_tokens_per_s
     if rate is not None and (not isinstance(rate, (int, float)) or not rate > 0):
-        raise CallerError(f"prefill_tokens_per_s is {rate!r}: give tokens a second, more than 0")
+        raise CallerError(f"prefill_tokens_per_s is {rate!r}: use tokens per second, more than 0")
 
 
 def slice_numbers(part: Slice) -> tuple[int, int, int, int]:

@@ -165,7 +165,7 @@ class Hit:
             # The agent still works for this get, and its next reports would be taken for other replies. So this closes
             # the connection. Its socket stays open only for the chunks that views still use.
             self._connection.notify(protocol.StopGetRequest(0, self._leases.get, len(self._offsets)))
-            self._abort(LeaseError("this hit was released while its chunks were on the way"))
+            self._abort(LeaseError("this hit was released while its chunks were in transit"))
         self._leases.end(self._offsets)
 
     def __del__(self) -> None:
@@ -186,7 +186,7 @@ class Hit:
             self._leases.check()
 
     def __repr__(self) -> str:
-        state = "released" if self._closed else "open" if self._final else "landing"
+        state = "released" if self._closed else "open" if self._final else "receiving"
         return f"<Hit {len(self._offsets)} of {self.wanted} chunks, {state}>"
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -206,12 +206,12 @@ class Hit:
         try:
             report = self._connection.receive(self._wait_s)
             if not isinstance(report, protocol.GetProgress) or len(report.checksums) != 8 * len(report.offsets):
-                raise ProtocolError("the agent answered a get with something else: its version of kvmesh differs")
+                raise ProtocolError("unexpected reply to a get: the agent runs another version of kvmesh")
         except KVMeshError as error:
             self._abort(error)
             raise
         except BaseException:  # Ctrl-C in the middle of a wait
-            self._abort(LeaseError("this hit was interrupted while its chunks were on the way"))
+            self._abort(LeaseError("this hit was interrupted while its chunks were in transit"))
             raise
         self._leases.begun = True
         self._offsets.extend(report.offsets)
@@ -251,8 +251,8 @@ class Hit:
             key = self._chain[index] if part is None else part_key(self._chain[index], part.slice)
             self._connection.notify(protocol.SuspectRequest(0, key))
             raise CorruptChunkError(
-                f"chunk {index} of this hit has changed in memory since it was put: use the chunks before it, and "
-                "compute the rest; the agent was told, and takes its copy out"
+                f"chunk {index} of this hit is corrupt (checksum mismatch): use the chunks before it, and "
+                "recompute the rest; the agent was notified and drops its copy"
             )
         self._verified.add(offset)
 

@@ -72,7 +72,7 @@ class LeaseRenewer:
                     except RuntimeError:
                         self.discard(leases)
                         raise AgentUnavailableError(
-                            "this process can start no further thread, which the leases of a hit need: raise its limit "
+                            "cannot start the thread that renews leases: raise this process's thread limit "
                             "(ulimit -u, TasksMax=, --pids-limit)"
                         ) from None
                     self._thread = thread
@@ -156,8 +156,8 @@ class HitLeases:
         """Raises `LeaseError` if the leases ran out before they were returned: the extents may have been reused."""
         if time.monotonic() >= self._expires_s and not self._was_returned_in_time:
             raise LeaseError(
-                "the leases of this hit ran out, because this process was stopped or the agent did not answer for too "
-                "long: throw away what was copied from it, and get the chain again"
+                "the leases of this hit expired, because this process was stopped or the agent did not respond for too "
+                "long: discard the data copied from it, and get the chain again"
             )
 
     def look_at(self, offset: int) -> Callable[[], None]:

@@ -74,7 +74,7 @@ def connect(
     Raises `AgentUnavailableError` if no agent answers there, `VersionMismatchError` if it has another version.
     """
     if not LEASE_S_MIN <= lease_s <= LEASE_S_MAX:
-        raise CallerError(f"lease_s is {lease_s}: give {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
+        raise CallerError(f"lease_s is {lease_s}: use {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
     return Mesh(Path(socket) if socket is not None else socket_default(), timeout_s=timeout_s, lease_s=lease_s)
 
 
@@ -127,7 +127,7 @@ class Mesh(EngineClient):
         for value in chunks.values():
             tensors.check(space, value)
         if ttl_s is not None and not ttl_s > 0:
-            raise CallerError(f"ttl_s is {ttl_s}: give the seconds until the chunks expire, more than 0")
+            raise CallerError(f"ttl_s is {ttl_s}: use the seconds until the chunks expire, more than 0")
         _check_label(label)
         keys = list(chunks)
         paths = [cuda.default_path(gpu) for gpu in set().union(*map(tensors.gpus_of, chunks.values()))]
@@ -296,7 +296,7 @@ class Mesh(EngineClient):
         ``--keep-share``. `label`: a name for people.
         """
         if keep_s == 0:
-            raise CallerError("keep_s is 0: give seconds, more than 0, or call unpin")
+            raise CallerError("keep_s is 0: use seconds, more than 0, or call unpin")
         if keep_s is not None or label:
             held = self.keep(chain, keep_s, label=label)
         if keep_s is not None:
@@ -368,8 +368,8 @@ class Mesh(EngineClient):
             raise NamespaceError(f"the first argument must be a kvmesh.Namespace, not {type(space).__name__}")
         if space.chunk_bytes > self.arena_bytes:
             raise ChunkTooLargeError(
-                f"a chunk of this namespace has {space.chunk_bytes} bytes and the whole arena of agent {self.node!r} "
-                f"{self.arena_bytes}: start the agent with more --memory, or use fewer chunk_tokens"
+                f"a chunk of this namespace has {space.chunk_bytes} bytes, but the host memory cache of {self.node!r} "
+                f"has {self.arena_bytes}: start the agent with more --memory, or use fewer chunk_tokens"
             )
 
     def _open(self, connection: AgentSocket, space: Namespace) -> None:
@@ -424,7 +424,7 @@ class Mesh(EngineClient):
             raise
         if not isinstance(reply, kind):
             connection.close()
-            raise ProtocolError("the agent answered with something else: its version of kvmesh differs")
+            raise ProtocolError("unexpected reply from the agent: it runs another version of kvmesh")
         return reply
 
     def _count(self, make: Any, chain: Sequence[bytes]) -> int:
@@ -442,13 +442,13 @@ class Mesh(EngineClient):
 
 def _check_keep(keep_s: float | None) -> None:
     if keep_s is not None and not (isinstance(keep_s, (int, float)) and 0 <= keep_s <= protocol.KEEP_S_MAX):
-        raise CallerError(f"keep_s is {keep_s!r}: give seconds, from 0 to {protocol.KEEP_S_MAX:.0f}")
+        raise CallerError(f"keep_s is {keep_s!r}: use seconds, from 0 to {protocol.KEEP_S_MAX:.0f}")
 
 
 def _check_label(label: str) -> None:
     if not isinstance(label, str) or len(label) > protocol.LABEL_CHARS_MAX:
-        raise CallerError(f"label is {label!r}: give a text of at most {protocol.LABEL_CHARS_MAX} characters")
+        raise CallerError(f"label is {label!r}: use a string of at most {protocol.LABEL_CHARS_MAX} characters")
     try:
         label.encode()
     except UnicodeEncodeError:
-        raise CallerError(f"label is {label!r}: a character of it is cut") from None
+        raise CallerError(f"label is {label!r}: it is not valid Unicode") from None

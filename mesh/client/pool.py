@@ -49,8 +49,8 @@ class Pool:
             self._slots.get(timeout=wait_s)
         except queue.Empty:
             raise CallerError(
-                f"{CLIENT_CONNECTIONS_MAX} gets or calls of this mesh are open, and none ended within {wait_s:g} s: "
-                "use or release hits before asking for more, or connect once more"
+                f"{CLIENT_CONNECTIONS_MAX} gets or calls of this mesh are open, and none finished within {wait_s:g} s: "
+                "consume or release hits before requesting more, or open another connection"
             ) from None
         try:
             while (connection := self._pop_idle()) is not None:

@@ -79,7 +79,7 @@ def _register_steps(arena: Arena, step_bytes: int, flags: int) -> str:
             return f"cudaHostRegister: {cudart.cudaGetErrorString(code)} ({int(code)})"
         addresses.append(arena.address + offset)
         if offset + step_bytes < arena.size_bytes and _exiting.wait(time.monotonic() - start):  # half of the time
-            return "the process exits"
+            return "the process is exiting"
     mapped = arena.view(0, arena.size_bytes)
     weakref.finalize(
         arena, _unregister_soon, torch.cuda.current_device(), addresses, mapped, os.getpid()

@@ -76,16 +76,16 @@ def check(space: Namespace, value: Value) -> None:
     given = value if isinstance(value, Mapping) else {next(iter(space.tensors)): value}
     if set(given) != set(space.tensors):
         need = ", ".join(space.tensors)
-        got = ", ".join(map(str, given)) if isinstance(value, Mapping) else "one without a name"
-        raise TensorError(f"a chunk of this namespace has the tensors {need}; given: {got}")
+        got = ", ".join(map(str, given)) if isinstance(value, Mapping) else "one unnamed tensor"
+        raise TensorError(f"a chunk of this namespace has the tensors {need}; got: {got}")
     for name, spec in space.tensors.items():
         tensor = given[name]
         if not isinstance(tensor, torch.Tensor):
             raise TensorError(f"tensor {name!r} must be a torch tensor, not {type(tensor).__name__}")
         if tuple(tensor.shape) != spec.shape:
-            raise TensorError(f"tensor {name!r} has shape {tuple(tensor.shape)}; its namespace says {spec.shape}")
+            raise TensorError(f"tensor {name!r} has shape {tuple(tensor.shape)}; its namespace requires {spec.shape}")
         if tensor.dtype is not dtype_of(spec):
-            raise TensorError(f"tensor {name!r} has dtype {tensor.dtype}; its namespace says torch.{spec.dtype}")
+            raise TensorError(f"tensor {name!r} has dtype {tensor.dtype}; its namespace requires torch.{spec.dtype}")
 
 
 def gpus_of(value: Value) -> set[torch.device]:

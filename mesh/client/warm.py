@@ -99,14 +99,14 @@ class Engine:
                 raise CallerError(_reason(error.code, error.read())) from None
         except (OSError, http.client.HTTPException) as error:
             why = getattr(error, "reason", error)
-            raise UnreachableError(f"the engine at {self.url} does not answer ({why})") from None
+            raise UnreachableError(f"the engine at {self.url} does not respond ({why})") from None
 
     def models(self) -> list[str]:
         """The names of the models that it serves. Raises `CallerError` if it is no engine, or has none."""
         try:
             found = [str(model["id"]) for model in json.loads(self.ask("/v1/models"))["data"]]
         except (ValueError, LookupError, TypeError):
-            raise CallerError(f"what answers at {self.url} is no engine: give the address that clients use") from None
+            raise CallerError(f"the server at {self.url} is not an engine: pass the URL that clients use") from None
         if not found:
             raise CallerError(f"the engine at {self.url} serves no model")
         return found
@@ -258,7 +258,7 @@ class Warmer:
             except CallerError as error:
                 self.done.failed[job.name] = str(error)
             except (ValueError, AttributeError):  # a proxy may answer with a page
-                self.done.failed[job.name] = "the engine's answer is not JSON"
+                self.done.failed[job.name] = "the engine's response is not JSON"
             else:
                 self.done.skipped += job.is_stored
                 self.done.computed += not job.is_stored
@@ -269,7 +269,7 @@ class Warmer:
 
     def _check_open(self) -> None:
         if self._closed.done():
-            raise AgentUnavailableError("this mesh was closed while documents were computed: connect and call it again")
+            raise AgentUnavailableError("this mesh was closed during warm-up: reconnect and call warm() again")
 
 
 def _bytes_of(space: Namespace) -> int:
@@ -285,4 +285,4 @@ def _reason(status: int, answer: bytes) -> str:
         text = str(error.get("message") or error.get("detail") or answer.decode())
     except (ValueError, AttributeError):
         text = answer.decode(errors="replace")
-    return f"the engine refuses it ({status}): {' '.join(text.split())[:300]}"
+    return f"the engine rejected the request ({status}): {' '.join(text.split())[:300]}"

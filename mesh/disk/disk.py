@@ -96,7 +96,7 @@ class Disk:
                 break
             except DiskInUseError as error:
                 if not self._waits:
-                    log.warning("%s; this one waits for it", error)
+                    log.warning("%s; waiting until it is free", error)
                 self._waits = True
                 await asyncio.sleep(DISK_WAIT_S)
             except SettingsError as error:
@@ -304,12 +304,12 @@ class Disk:
         if hangs and not self._hangs:
             self.counts["errors"] += 1
             log.error(
-                "--disk %s has not answered for %d s, and is not used until it does; the kernel's log may say why",
+                "--disk %s has not responded for %d s, and is not used until it does; check the kernel log",
                 self.path,
                 DISK_HANG_S,
             )
         elif self._hangs and not hangs:
-            log.warning("--disk %s answers again", self.path)
+            log.warning("--disk %s responds again", self.path)
         self._hangs = hangs
         self.touch(())
         if self._is_loaded and not hangs:
@@ -326,7 +326,7 @@ class Disk:
             if self._opened is not None:
                 self._opened.close()
             return True
-        log.error("--disk %s does not answer; the agent ends without it", self.path)
+        log.error("--disk %s does not respond; the agent exits without it", self.path)
         return False
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -426,13 +426,13 @@ class Disk:
             self._failed(found)
         if self.index.quarantine(chunk) and found is None:
             self.counts["corrupt"] += 1
-            log.warning("--disk %s: a chunk there has changed, and was taken out", self.path)
+            log.warning("--disk %s: dropped a corrupt chunk", self.path)
             now = time.monotonic()
             self._corrupt_s.append(now)
             if len(self._corrupt_s) == DISK_CORRUPT_MAX and now - self._corrupt_s[0] < DISK_REST_S:
                 self._is_out = True
                 log.error(
-                    "--disk %s gave %d wrong chunks within a minute, and is not used until the agent is started again: "
+                    "--disk %s returned %d corrupt chunks within a minute, and is disabled until the agent restarts: "
                     "check the disk",
                     self.path,
                     DISK_CORRUPT_MAX,
@@ -442,7 +442,7 @@ class Disk:
         self.counts["errors"] += 1
         now = time.monotonic()
         if now >= self._rests_until_s:
-            log.warning("--disk %s: %s; it takes no chunks for %d s", self.path, error.strerror or error, DISK_REST_S)
+            log.warning("--disk %s: %s; writes are paused for %d s", self.path, error.strerror or error, DISK_REST_S)
         self._rests_until_s = now + DISK_REST_S
 
 

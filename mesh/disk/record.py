@@ -64,9 +64,9 @@ def check_head(head: bytes) -> None:
     except (ValueError, KeyError, TypeError):
         version = None
     if not isinstance(version, int) or version < 1:
-        raise SettingsError("what is there was not written by kvmesh: give another folder")
+        raise SettingsError("its files were not written by kvmesh: use another directory")
     if version > VERSION:
         raise SettingsError(
-            f"a newer kvmesh has written it (version {version}, and this one knows {VERSION}): upgrade, or give "
-            "another folder"
+            f"a newer kvmesh wrote it (format version {version}; this one supports {VERSION}): upgrade, or use "
+            "another directory"
         )

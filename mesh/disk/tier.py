@@ -228,7 +228,7 @@ class DiskTier:
                     disk.keep([key], keep)
             await self._write_all(disk)
         except Exception:
-            log.exception("chunks are not written to a disk any more, by an error of our own")
+            log.exception("internal error: offloading to disk has stopped")
 
     async def _tell(self, disk: Disk) -> None:
         """Tell peers what a disk has from before."""
@@ -274,7 +274,7 @@ class DiskTier:
                 await self._write(key, disk)
                 disk.index.begin_copy(key)
         if time.monotonic() >= until and chunks:
-            log.warning("chunks of memory are lost: writing them takes longer than --shutdown-s %g", within_s)
+            log.warning("some chunks are lost: writing them to disk takes longer than --shutdown-s %g", within_s)
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _touch_memory(self) -> None:

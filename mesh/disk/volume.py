@@ -131,12 +131,12 @@ class Volume:
         self._files.append(self._folder)
         owner = os.fstat(self._folder)
         if owner.st_uid != os.getuid():
-            raise SettingsError(f"its folder {FOLDER!r} belongs to user {owner.st_uid}, not to this one")
+            raise SettingsError(f"its directory {FOLDER!r} belongs to user {owner.st_uid}, not to the agent's user")
         head = self._file("head")
         try:
             fcntl.flock(head, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise DiskInUseError("another agent uses it: give each agent a folder of its own") from None
+            raise DiskInUseError("another agent uses it: give each agent its own directory") from None
         found = os.pread(head, 4096, 0)
         record.check_head(found)
         self._records, self._data = self._file("records"), self._file("data")
@@ -163,7 +163,7 @@ class Volume:
         file = os.open(name, flags, 0o600, dir_fd=self._folder)
         self._files.append(file)
         if not stat.S_ISREG(os.fstat(file).st_mode):
-            raise SettingsError(f"{name!r} there is no ordinary file")
+            raise SettingsError(f"its {name!r} is not a regular file")
         return file
 
     def _try_direct(self) -> None:
@@ -177,7 +177,7 @@ def _read(file: int, offset: int, into: memoryview) -> None:
     while len(into):
         count = os.preadv(file, [into], offset)
         if not count:
-            raise OSError(errno.EIO, "the file has become shorter")
+            raise OSError(errno.EIO, "the file was truncated")
         into, offset = into[count:], offset + count
 
 
@@ -189,11 +189,11 @@ def _write(file: int, offset: int, data: memoryview) -> None:
 
 def _reason(error: OSError, size_bytes: int) -> str:
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-        return f"it has no room for {size_bytes / GIB:.1f} GiB: give a smaller size"
+        return f"not enough free space for {size_bytes / GIB:.1f} GiB: use a smaller size"
     if error.errno == errno.ENOENT:
-        return "there is no such folder: make it, or mount the disk first"
+        return "no such directory: create it, or mount the disk first"
     if error.errno in (errno.ELOOP, errno.ENOTDIR):
-        return f"{FOLDER!r} there is a link or a file, and must be a folder"
+        return f"its {FOLDER!r} is a symlink or a file, and must be a directory"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return f"this user cannot write there ({error.strerror})"
     return f"it cannot be used: {error.strerror}"

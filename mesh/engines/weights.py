@@ -63,15 +63,15 @@ class RevisionReader(Generic[T]):
         began_s = time.monotonic()
         try:
             self.value = read()
-            self._log.info("kvmesh has read the weights in %.1f s, and shares from here on", time.monotonic() - began_s)
+            self._log.info("kvmesh has read the weights in %.1f s, and starts sharing", time.monotonic() - began_s)
         except UnsupportedModelError as error:
-            self._log.warning("kvmesh does not share this engine's cache: %s", error)
+            self._log.warning("kvmesh does not share this engine's KV cache: %s", error)
         except Exception as error:  # noqa: BLE001 - the kind depends on what the engine can load
             # No other engine is known to have the same weights.
             self.value = self._unnamed(f"unknown {uuid.uuid4().hex}")
             self._log.warning(
-                "kvmesh shares this engine's cache with nobody else, since its weights have no name (%s): give them "
-                'one with "revision" in %s, the same on all nodes',
+                "kvmesh cannot identify the weights (%s), so it shares this engine's KV cache with no other engine: "
+                'set "revision" in %s, to the same value on all nodes',
                 error,
                 self._config,
             )
@@ -150,7 +150,7 @@ def local_model_path(name: str, revision: str | None = None, cache: str | None =
     except Exception as error:  # noqa: BLE001 - the kind depends on what is wrong with the name
         if (folder := getattr(error, "snapshot_path", None)) is not None:
             return Path(folder)
-        raise FileNotFoundError(f"the files of {name} are not found ({error})") from None
+        raise FileNotFoundError(f"the files of {name} were not found ({error})") from None
 
 
 def config_fingerprint(config: Mapping[str, Any]) -> str:

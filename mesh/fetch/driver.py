@@ -95,7 +95,7 @@ class FetchDriver:
                     self._do(action)
         except Exception:
             # All waiters get a miss at once, and all reads are closed: nothing of a fetch may be left over.
-            log.exception("a fetch failed by an error of our own")
+            log.exception("internal error: a fetch failed")
             self._events.clear()
             self.stop()
         finally:

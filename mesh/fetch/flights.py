@@ -109,6 +109,6 @@ class FlightTable:
                     watcher()
                 except Exception:
                     # An error of one waiter must not harm the others, or the reads from peers.
-                    log.exception("somebody failed to hear of a chunk by an error of our own")
+                    log.exception("internal error: a callback for a fetched chunk failed")
         finally:
             self._is_notifying = False

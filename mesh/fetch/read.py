@@ -96,7 +96,7 @@ class ReadRegistry:
         if now - self._warned.get(peer, -WIRE_WARNING_INTERVAL_S) >= WIRE_WARNING_INTERVAL_S:
             self._warned = {name: at for name, at in self._warned.items() if now - at < WIRE_WARNING_INTERVAL_S}
             self._warned[peer] = now
-            log.warning("chunk %s from %s: %s; not used", key.hex()[:16], peer, outcome.value)
+            log.warning("chunk %s from peer %s: %s; discarded", key.hex()[:16], peer, outcome.value)
 
 
 class HolderRead:
@@ -185,7 +185,7 @@ class HolderRead:
         try:
             self._take(landings)
         except Exception:
-            log.exception("a read failed by an error of our own")
+            log.exception("internal error: a read failed")
             self._on_error()
             self.drop(late=False)
 

@@ -86,5 +86,5 @@ def namespace_from_json(document: bytes) -> Namespace:
     try:
         fields = msgspec.json.decode(document, type=_SpaceFields)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise NamespaceError(f"the namespace is not usable: {error}") from None
+        raise NamespaceError(f"invalid namespace: {error}") from None
     return Namespace(**{name: getattr(fields, name) for name in _SpaceFields.__struct_fields__})

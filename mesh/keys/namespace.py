@@ -143,7 +143,7 @@ class Namespace:
         for name in ("layers", "kv_heads", "head_dim", "chunk_tokens"):
             value = getattr(self, name)
             if not _is_size(value):
-                raise NamespaceError(f"namespace field {name!r} must be a positive whole number, not {value!r}")
+                raise NamespaceError(f"namespace field {name!r} must be a positive integer, not {value!r}")
         if self.dtype not in DTYPE_BYTES:
             raise NamespaceError(f"namespace field 'dtype' is {self.dtype!r}: use one of {', '.join(DTYPE_BYTES)}")
         object.__setattr__(self, "shard", _shard(self.shard))
@@ -171,7 +171,7 @@ class Namespace:
                 raise NamespaceError(f"namespace field 'tensors' has {spec!r} for {name!r}, which is not a TensorSpec")
         # dataclasses.replace() copies the old spec beside a new chunk_tokens. This must not go unnoticed.
         if self.layout == "torch" and self.tensors.get("kv", kv) != kv:
-            raise NamespaceError(f"namespace field 'tensors' has kv as {self.tensors['kv']}, but its fields say {kv}")
+            raise NamespaceError(f"namespace field 'tensors' has kv as {self.tensors['kv']}, but its fields imply {kv}")
         return {name: self.tensors[name] for name in sorted(self.tensors)}
 
     @cached_property
@@ -251,7 +251,7 @@ class Namespace:
     def extend(self, parent: bytes, token_ids: Tokens) -> list[bytes]:
         """As `chain`, for tokens that follow the chunk `parent`."""
         if len(parent) != KEY_BYTES:
-            raise NamespaceError(f"a parent key has {KEY_BYTES} bytes, not {len(parent)}")
+            raise NamespaceError(f"a parent chunk key has {KEY_BYTES} bytes, not {len(parent)}")
         view = token_bytes(token_ids)
         step = self.chunk_tokens * 4
         if len(view) // step > CHAIN_CHUNKS_MAX:
@@ -299,16 +299,16 @@ def token_bytes(token_ids: Tokens) -> memoryview:
         try:
             data = array.array("I", token_ids)
         except (OverflowError, TypeError) as error:
-            raise NamespaceError(f"token ids must be whole numbers from 0 to 2^32-1: {error}") from None
+            raise NamespaceError(f"token ids must be integers from 0 to 2^32-1: {error}") from None
         if sys.byteorder == "big":
             data.byteswap()
         return memoryview(data).cast("B")
     try:
         tokens = np.asarray(token_ids)
     except (TypeError, ValueError, RuntimeError) as error:  # a tensor on a GPU, of a dtype that numpy lacks, or ragged
-        raise NamespaceError(f"token ids must be one row of whole numbers in CPU memory: {error}") from None
+        raise NamespaceError(f"token ids must be a 1-D array of integers in CPU memory: {error}") from None
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-        raise NamespaceError(f"token ids must be one row of whole numbers, not {tokens.dtype} of shape {tokens.shape}")
+        raise NamespaceError(f"token ids must be a 1-D array of integers, not {tokens.dtype} of shape {tokens.shape}")
     if tokens.size and (int(tokens.min()) < 0 or int(tokens.max()) > 0xFFFFFFFF):
         raise NamespaceError("token ids must lie between 0 and 2^32-1")
     return np.ascontiguousarray(tokens, "<u4").view("u1").data
@@ -331,7 +331,7 @@ def _is_size(value: object) -> bool:
 def _check_text(what: str, value: object) -> None:
     """Check that text can be written as UTF-8. A lone surrogate has no bytes, so it cannot be part of a name."""
     if not isinstance(value, str):
-        raise NamespaceError(f"{what} must be text, not {value!r}")
+        raise NamespaceError(f"{what} must be a string, not {value!r}")
     try:
         value.encode()
     except UnicodeEncodeError:

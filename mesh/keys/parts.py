@@ -54,7 +54,7 @@ def part_of(
     """See `Namespace.part`."""
     kinds = [layers is not None or heads is not None, tensor is not None, byte_range is not None]
     if sum(kinds) != 1:
-        raise NamespaceError("a part is layers and heads, or one tensor, or one byte_range: give one of the three")
+        raise NamespaceError("a part is layers and heads, or one tensor, or one byte_range: pass one of the three")
     if byte_range is not None:
         first, end = _range("byte_range", byte_range, space.chunk_bytes)
         return Part(Slice(first, end - first), "uint8", (end - first,), (1,))
@@ -68,9 +68,7 @@ def part_of(
 
 def _layers_and_heads(space: Namespace, layers: Range | None, heads: Range | None) -> Part:
     if space.layout != "torch" or list(space.tensors) != ["kv"]:
-        raise NamespaceError(
-            "layers and heads can be told apart in chunks of layout 'torch' alone: name a tensor or a byte_range"
-        )
+        raise NamespaceError("only layout 'torch' can be sliced by layers and heads: pass tensor or byte_range")
     spec = space.tensors["kv"]
     item_bytes = spec.bytes // math.prod(spec.shape)
     layer, layer_end = _range("layers", (0, space.layers) if layers is None else layers, space.layers)
@@ -98,5 +96,5 @@ def _range(name: str, value: Range, size: int) -> tuple[int, int]:
     except (TypeError, ValueError):
         raise NamespaceError(f"{name} must be (first, end), not {value!r}") from None
     if not 0 <= first < end <= size:
-        raise NamespaceError(f"{name} is ({first}, {end}): it must lie within (0, {size}) and hold at least one")
+        raise NamespaceError(f"{name} is ({first}, {end}): it must lie within (0, {size}) and not be empty")
     return first, end

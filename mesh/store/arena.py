@@ -57,7 +57,7 @@ class Arena:
                 syscalls.seal_size(fd)
             except OSError as error:
                 if huge_pages:
-                    raise SettingsError(f"--huge-pages does not work here ({error.strerror}): leave it out") from None
+                    raise SettingsError(f"--huge-pages does not work here ({error.strerror}): omit it") from None
                 raise SettingsError(_no_room(size_bytes, error)) from None
             arena = cls(fd, size_bytes, writable=True)
             stack.pop_all()
@@ -102,7 +102,7 @@ def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
             thread.submit(os.posix_fallocate, fd, 0, pages * page_bytes).result()
     except OSError as error:
         raise SettingsError(
-            f"--huge-pages: the arena needs {pages} huge pages of {page_bytes // MIB} MiB, and got "
+            f"--huge-pages: the host memory cache needs {pages} huge pages of {page_bytes // MIB} MiB, and got "
             f"{os.fstat(fd).st_blocks * 512 // page_bytes} ({error.strerror}): raise the sysctl vm.nr_hugepages and "
             "the container's limit of huge pages, or use a smaller --memory"
         ) from None
@@ -111,5 +111,5 @@ def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
 
 def _no_room(size_bytes: int, error: OSError) -> str:
     if error.errno in (errno.ENOMEM, errno.EINVAL, errno.EFBIG, errno.ENOSPC):
-        return f"the kernel has no room for an arena of {size_bytes} bytes ({error.strerror}): use a smaller --memory"
-    return f"the arena cannot be made: {error.strerror}"
+        return f"cannot allocate {size_bytes} bytes of host memory cache ({error.strerror}): use a smaller --memory"
+    return f"cannot create the host memory cache: {error.strerror}"

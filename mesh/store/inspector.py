@@ -86,7 +86,7 @@ class Inspector:
             elif self._store.quarantine(chunk):
                 self.counts["corrupt"] += 1
                 log.error(
-                    "chunk %s changed in this node's memory (%d bytes at offset %d): it was taken out; if this "
+                    "chunk %s is corrupt in this node's memory (%d bytes at offset %d) and was dropped; if this "
                     "repeats, test the host's memory",
                     key.hex()[:16], chunk.size_bytes, chunk.offset,
                 )  # fmt: skip

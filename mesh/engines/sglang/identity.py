@@ -74,7 +74,7 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     A newer SGLang may add settings of its own, so unknown ones do not stop its start.
     """
     if unknown := extra.keys() - COMMON.keys() - _SGLANG_SETTINGS:
-        log.warning("kvmesh ignores %s in %s; it knows %s", ", ".join(sorted(unknown)), EXTRA_CONFIG, ", ".join(COMMON))
+        log.warning("kvmesh ignores %s in %s; valid: %s", ", ".join(sorted(unknown)), EXTRA_CONFIG, ", ".join(COMMON))
     return check_settings({name: value for name, value in extra.items() if name in COMMON}, COMMON, EXTRA_CONFIG)
 
 
@@ -92,7 +92,7 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
             raise
         config = {}  # the files are not on this machine, but the revision is known
     if any(f'"{name}"' in json.dumps(config) + args.json_model_override_args for name in ("longrope", "su")):
-        raise UnsupportedModelError("its rope type longrope makes a token's keys depend on the other requests")
+        raise UnsupportedModelError("with RoPE type longrope, a token's KV cache depends on the other requests")
     text = config.get("text_config", config)
     name = name or "{} {}x{}".format(
         *(text.get(field, "?") for field in ("model_type", "num_hidden_layers", "hidden_size"))
@@ -101,7 +101,7 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
         raise FileNotFoundError(f"load_format is {args.load_format}: the weights do not come from the model's files")
     for field in _FROM_ELSEWHERE if revision is None else ():
         if getattr(args, field, None):
-            raise FileNotFoundError(f"with --{field.replace('_', '-')} not all comes from the model's files")
+            raise FileNotFoundError(f"with --{field.replace('_', '-')}, the model's files do not identify it")
     how: dict[str, Any] = {field: getattr(args, field, None) for field in _COMPUTE_FIELDS}
     how |= {field: chosen for field in _RARE_FIELDS if (chosen := getattr(args, field, None))}
     how["config"] = config

@@ -34,9 +34,9 @@ class HostPages:
     def __init__(self, pool: Any) -> None:
         self.kind = type(pool).__name__
         if self.kind not in _KNOWN:
-            raise UnsupportedModelError(f"kvmesh does not know what a {self.kind} keeps")
+            raise UnsupportedModelError(f"the host pool type {self.kind} is not supported")
         if getattr(pool, "storage_format_tag", None) is not None:
-            raise UnsupportedModelError(f"its pages have a format of their own, {pool.storage_format_tag}")
+            raise UnsupportedModelError(f"its pages have the unsupported format {pool.storage_format_tag}")
         self.pool = pool
         self.page_tokens = int(pool.page_size)
         try:
@@ -54,7 +54,7 @@ class HostPages:
         Raises `ValueError` if they are not whole pages.
         """
         if len(host_indices) % self.page_tokens:
-            raise ValueError(f"{len(host_indices)} tokens are no whole pages of {self.page_tokens}")
+            raise ValueError(f"{len(host_indices)} tokens are not a multiple of the page size {self.page_tokens}")
         if not len(host_indices):
             return []
         addresses, sizes = self.pool.get_page_buffer_meta(host_indices)

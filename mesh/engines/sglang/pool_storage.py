@@ -143,7 +143,7 @@ class PoolStorage:
         def find() -> list[PageBuffers]:
             buffers = self.pages.page_buffers(host_indices)
             if len(buffers) != len(names):
-                raise ValueError(f"SGLang named {len(names)} pages, and gave the indexes of {len(buffers)}")
+                raise ValueError(f"SGLang passed {len(names)} page keys, but host indices for {len(buffers)}")
             return buffers
 
         return find
@@ -156,13 +156,13 @@ class PoolStorage:
         except KVMeshError as error:
             self._log(error)
         except Exception:
-            log.exception("%s failed by an error of kvmesh", what)
+            log.exception("internal error in kvmesh: %s failed", what)
 
     def _log(self, error: KVMeshError) -> None:
         """Log an error once, and not for each request while the agent is away."""
         if str(error) != self._last_error:
             self._last_error = str(error)
-            log.warning("kvmesh did not find or save all pages: %s", error)
+            log.warning("kvmesh could not look up, load or save all pages: %s", error)
 
     def _load(self, names: Sequence[str], copy: Copy) -> int:
         start = time.monotonic()

@@ -174,11 +174,11 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             pages = HostPages(host_pool)
         except UnsupportedModelError as error:
             self._is_off = True  # the other pools are of no use without this one
-            log.warning("kvmesh does not share this engine's cache: %s", error)
+            log.warning("kvmesh does not share this engine's KV cache: %s", error)
             return
         if name == KV and pages.page_tokens < _PAGE_TOKENS_GOOD:
             log.warning(
-                "SGLang's pages have %d tokens, and every page is an entry in every node's map: start SGLang with "
+                "SGLang's pages have %d tokens, and each page is an entry in the cluster index: start SGLang with "
                 "--page-size 64",
                 pages.page_tokens,
             )

@@ -71,4 +71,4 @@ def _add_hooks() -> None:
             HookRegistry.register(target, hook, HookType.AFTER)
         HookRegistry.apply_hooks()
     except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-        log.warning("kvmesh cannot see when weights are replaced in this engine: start it again after that (%s)", error)
+        log.warning("kvmesh cannot detect weight updates in this engine: restart it after each one (%s)", error)

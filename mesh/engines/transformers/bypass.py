@@ -57,7 +57,7 @@ def bypass_reason(model: Any, input_ids: Any, kwargs: Mapping[str, Any]) -> str 
     if input_ids.numel() == 0:
         return "the prompt is empty"
     if torch.is_autocast_enabled(model.device.type):
-        return "autocast is on, so the cache may have another dtype than the model's"
+        return "autocast is on, so the KV cache's dtype may differ from the model's"
     for name in sorted(_options() | set(kwargs)):
         if reason := _option_reason(name, effective(model, kwargs, name)):
             return reason
@@ -69,11 +69,11 @@ def _option_reason(name: str, value: Any) -> str | None:
     if value is None or name in _FREE or (value == _ONE_VALUE[name] if name in _ONE_VALUE else value is False):
         return None
     if name in _EVERY_POSITION:
-        return f"{name} asks for all positions of the prompt, so all are computed"
+        return f"{name} needs all positions of the prompt, so it takes a full prefill"
     if name not in _options():
         return f"{name} is an input besides the tokens"
     shown = f"{name}={value!r}" if isinstance(value, (bool, int, float, str)) else name
-    return f"{shown} may change how the cache is filled"
+    return f"{shown} may change how the KV cache is filled"
 
 
 def effective(model: Any, kwargs: Mapping[str, Any], name: str) -> Any:
@@ -106,19 +106,19 @@ def _padding_reason(model: Any, input_ids: torch.Tensor, kwargs: Mapping[str, An
 def _mask_reason(model: Any, input_ids: torch.Tensor, mask: Any) -> str | None:
     """Why a call with `mask` cannot use the mesh. A mask may only hide the columns before each prompt."""
     if not isinstance(mask, torch.Tensor) or mask.shape != input_ids.shape:
-        return "the attention mask has another shape than input_ids"
+        return "the attention mask and input_ids differ in shape"
     if bool((mask == 1).all()):
         return None
     if bool(((mask != 0) & (mask != 1)).any()):
-        return "the attention mask has other values than 0 and 1"
+        return "the attention mask has values other than 0 and 1"
     if not bool(mask.any(dim=1).all()):
         return "a prompt is empty: its whole row is padding"
     if not bool((mask[:, -1] == 1).all()):
-        return "the padding is on the right, where the answer goes: give the tokenizer padding_side='left'"
+        return "the padding is on the right, where the output goes: pass padding_side='left' to the tokenizer"
     if bool((mask[:, 1:] < mask[:, :-1]).any()):
-        return "the attention mask leaves out tokens inside a prompt"
+        return "the attention mask masks tokens inside a prompt"
     if "position_ids" not in inspect.signature(model.forward).parameters:
-        return "the model takes no position_ids, so padding moves the positions of its tokens"
+        return "the model takes no position_ids, so padding shifts its token positions"
     return None
 
 

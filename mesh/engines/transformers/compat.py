@@ -26,7 +26,7 @@ TESTED: Final = "5.19 to 5.27"
 
 def _unusable(reason: object) -> ImportError:
     return ImportError(
-        f"kvmesh cannot work with transformers {RELEASE}: {reason}. Tested are {TESTED}", name="transformers"
+        f"kvmesh cannot work with transformers {RELEASE}: {reason}. Tested versions: {TESTED}", name="transformers"
     )
 
 
@@ -134,9 +134,9 @@ def _generate_cache() -> str:
     """The name of generate()'s parameter for a cache. Raises `ImportError` if kvmesh cannot pass one."""
     name = cache_argument(GenerationMixin.prepare_inputs_for_generation)
     if name is None:
-        raise _unusable("generate() takes a cache by a name that kvmesh does not know")
+        raise _unusable("generate() has no cache argument that kvmesh recognizes")
     if "config" not in inspect.signature(DynamicCache).parameters:
-        raise _unusable("a DynamicCache is not made from a model's configuration")
+        raise _unusable("a DynamicCache cannot be built from a model config")
     cache = type("Cache", (), {"layers": [DynamicLayer()]})()  # type: ignore[no-untyped-call]
     held, new = torch.zeros(1, 2, 1, 1, 2, 1), torch.ones(1, 1, 1, 1)
     try:
@@ -144,9 +144,9 @@ def _generate_cache() -> str:
         cache.layers[0].update(new, new)
         columns = [part[0, 0, :, 0].tolist() for part in (cache.layers[0].keys, cache.layers[0].values)]
     except Exception as error:  # noqa: BLE001 - another release may raise anything
-        raise _unusable(f"a DynamicLayer does not take keys and values over ({error})") from None
+        raise _unusable(f"a DynamicLayer does not accept existing KV tensors ({error})") from None
     if columns != [[0, 0, 1]] * 2 or held.any():
-        raise _unusable("a DynamicLayer does not keep its keys and values in the order of the tokens")
+        raise _unusable("a DynamicLayer does not store its KV tensors in token order")
     return name
 
 

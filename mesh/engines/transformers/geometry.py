@@ -88,35 +88,35 @@ def _inspect(model: Any) -> CacheGeometry:
     try:
         forward_pass(model, cache, torch.zeros((1, 1), dtype=torch.long))
     except ValueError as error:
-        raise _refused(model, f"it does not take a plain cache ({error})") from error
+        raise _refused(model, f"it does not accept a plain DynamicCache ({error})") from error
     _check_layers(model, cache)
     layers = attention_layers(cache)
     if not all(layer.is_initialized for layer in layers):
-        raise _refused(model, "some of its layers fill no cache of their own")
+        raise _refused(model, "some of its layers have no KV cache of their own")
     parts = [part for layer in layers for part in (layer.keys, layer.values)]
     shapes, dtypes, devices = ({getattr(part, name) for part in parts} for name in ("shape", "dtype", "device"))
     if len(shapes) != 1 or len(dtypes) != 1:
         forms = sorted({f"{list(part.shape)} {part.dtype}" for part in parts})
-        raise _refused(model, f"its keys and values are not all of one shape and dtype: {', '.join(forms)}")
+        raise _refused(model, f"its K and V tensors differ in shape or dtype: {', '.join(forms)}")
     if len(devices) != 1:
         raise _refused(model, f"its layers are on several devices: {', '.join(sorted(map(str, devices)))}")
     shape = shapes.pop()
     if len(shape) != 4 or shape[0] != 1 or shape[2] != 1:
-        raise _refused(model, f"one token gave keys of shape {list(shape)}, not [1, kv_heads, 1, head_dim]")
+        raise _refused(model, f"one token produced a K tensor of shape {list(shape)}, not [1, kv_heads, 1, head_dim]")
     states = {
         name: TensorSpec(str(state.dtype).removeprefix("torch."), tuple(state.shape))
         for name, state in states_of(cache).items()
     }
     geometry = CacheGeometry(len(layers), shape[1], shape[3], dtypes.pop(), devices.pop(), states)
     if _looks_ahead(model, geometry):
-        raise _refused(model, "its attention looks ahead: a token's keys depend on what follows it")
+        raise _refused(model, "its attention is not causal: a token's KV cache depends on later tokens")
     if states and not _continues(model):
-        raise _refused(model, "its layers with a state cannot go on from one that was kept")
+        raise _refused(model, "its recurrent layers cannot resume from a cached state")
     return geometry
 
 
 def _refused(model: Any, reason: str) -> UnsupportedModelError:
-    return UnsupportedModelError(f"{type(model).__name__} cannot share its cache: {reason}")
+    return UnsupportedModelError(f"{type(model).__name__} cannot share its KV cache: {reason}")
 
 
 def _text_config(model: Any) -> Any:
@@ -131,18 +131,18 @@ def _unsupported_reason(model: Any) -> str | None:
     if any(tensor.is_meta for tensor in model.parameters()):
         return "some of its weights are on the meta device (not loaded, or offloaded)"
     if not hasattr(model, "generate") or cache_argument(model.forward) is None:
-        return "its forward() takes no cache of keys and values: it keeps another kind of state"
+        return "its forward() takes no KV cache: it keeps another kind of state"
     if getattr(model, "peft_config", None) or getattr(model, "_hf_peft_config_loaded", False):
-        return "an adapter is loaded, which can be switched at any time: merge it first (merge_and_unload)"
+        return "a LoRA or other PEFT adapter is loaded and can be switched: merge it first (merge_and_unload)"
     if (getattr(model, "_tp_size", None) or 1) > 1:
-        return "it is split by tensor parallelism: each rank holds other heads"
+        return "it uses tensor parallelism: each rank holds different heads"
     if ropes := sorted(_ropes(config) - _ROPES):
-        return f"its rope type {ropes[0]!r} may change a token's keys with the length of the whole prompt"
+        return f"with its RoPE type {ropes[0]!r}, a token's KV cache may depend on the prompt length"
     implementation = getattr(model.generation_config, "cache_implementation", None)
     if implementation and implementation != CACHE_OF_OLD_FILES:
-        return f"its generation config asks for the cache {implementation!r}: only the dynamic cache can be shared"
+        return f"its generation config requests the cache {implementation!r}: only the dynamic cache can be shared"
     if getattr(config, "num_kv_shared_layers", None):
-        return f"its last {config.num_kv_shared_layers} layers use the keys of others"
+        return f"its last {config.num_kv_shared_layers} layers share the KV cache of other layers"
     return None
 
 
@@ -197,6 +197,6 @@ def _check_layers(model: Any, cache: Any) -> None:
     """
     others = {type(layer).__name__ for layer in cache.layers} - {DynamicLayer.__name__, LinearAttentionLayer.__name__}
     if others:
-        raise _refused(model, f"its cache has layers of kind {', '.join(sorted(others))}")
+        raise _refused(model, f"its cache has unsupported layer types: {', '.join(sorted(others))}")
     if not attention_layers(cache):
-        raise _refused(model, "none of its layers keeps keys and values")
+        raise _refused(model, "none of its layers has a KV cache")

@@ -69,7 +69,7 @@ class ModelIdentity:
         form = form_of(self._model)
         if form != self._form:
             if self._revision is not None:
-                return "the model was changed after its revision was given: make a new MeshModel with another one"
+                return "the model was changed after its revision was set: create a MeshModel with a new revision"
             self._unsupported = None
             try:
                 self._inspect()
@@ -88,7 +88,7 @@ class ModelIdentity:
         """If the weights have changed since the namespace was made, make a new one. Returns whether they have."""
         if self._revision is not None or self._weights == weights_digest(self._model):
             return False
-        log.info("the weights of %s changed, and so does the name of its cache", self._name)
+        log.info("the weights of %s changed, so its KV cache gets a new namespace", self._name)
         self._make_space()
         return True
 
@@ -211,7 +211,7 @@ def _bytes(tensor: torch.Tensor) -> torch.Tensor:
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         raise UnsupportedModelError(
             f"the bytes of a weight ({type(tensor).__name__}) cannot be read, so the model has no fingerprint: "
-            "name its weights yourself with revision=..."
+            "identify its weights with revision=..."
         )
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
 

@@ -38,22 +38,22 @@ def unknown_part(model: Any, *, named: bool) -> str | None:
     `named`: the user has set a revision, which stands for the code, too.
     """
     if any(map(_may_change, _hooks(torch.nn.modules.module, "_global"))):
-        return "a global forward hook may change the cache"
+        return "a global forward hook may change the KV cache"
     for name, module in model.named_modules():
         if module.training:
-            return "the model is in training mode, where dropout makes keys random: call model.eval()"
+            return "the model is in training mode, where dropout makes the KV cache random: call model.eval()"
         if any(map(_may_change, _hooks(module))):
-            return f"a forward hook on {name or 'the model'} may change the cache"
+            return f"a forward hook on {name or 'the model'} may change the KV cache"
         if not (named or _runs_known_code(module)):
             return (
-                f"{name or 'the model'} ({type(module).__name__}) runs code that is not of transformers: "
-                "name it and the weights with revision=..."
+                f"{name or 'the model'} ({type(module).__name__}) runs code from outside transformers: "
+                "identify it and the weights with revision=..."
             )
     attention = attention_of(model)
     if not named and attention and not attention.startswith(_KNOWN_ATTENTION):
-        return f"the attention {attention!r} is not of transformers: name it and the weights with revision=..."
+        return f"the attention {attention!r} is not from transformers: identify it and the weights with revision=..."
     if not named and (replaced := replaced_functions(model)):
-        return f"{replaced[0][0]} was replaced by code that is not of transformers: name it with revision=..."
+        return f"{replaced[0][0]} was replaced by code from outside transformers: identify it with revision=..."
     return None
 
 

@@ -87,7 +87,7 @@ class EncoderOutputs:
                 with self._link.use() as mesh:
                     mesh.put(self._space, dict(zip(self._chain(name, len(pieces)), pieces, strict=True)))
             except KVMeshError as error:
-                log.debug("an encoder output is not stored: %s", error)
+                log.debug("a multimodal encoder output was not saved: %s", error)
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _load(self, name: bytes) -> EncoderOutput | None:
@@ -100,7 +100,7 @@ class EncoderOutputs:
                 with mesh.get(self._space, chain[:count], deadline_s=OUTPUT_DEADLINE_S) as hit:
                     file = b"".join(piece.numpy().tobytes() for piece in hit if isinstance(piece, torch.Tensor))
         except KVMeshError as error:
-            log.debug("an encoder output is computed: %s", error)
+            log.debug("recomputing a multimodal encoder output: %s", error)
             return None
         return _from_file(file, self._model.device)
 

@@ -58,9 +58,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvmesh.engines.transformers")
 
 _ASKED_TO = "asked to"
-_NEW_PROMPT = (
-    "a prompt of the batch is new, and the others would gain too little: a forward pass computes all rows alike"
-)
+_NEW_PROMPT = "a prompt of the batch is new, so the others gain too little: all rows are prefilled together"
 _REASONS_MAX = 64
 """How many reasons are counted separately: some contain a value of the caller."""
 
@@ -199,7 +197,7 @@ class MeshModel:
         if reason is None and self._identity.states is not None:
             rows = rows_of(input_ids, kwargs.get("attention_mask"))
             if len(rows) > 1 or rows[0].padding:
-                return "some layers keep a state in place of keys, which is shared for single prompts without padding"
+                return "a hybrid model's recurrent state is shared only for single prompts without padding"
         return reason
 
     def _generate_without_mesh(
@@ -211,7 +209,7 @@ class MeshModel:
             kwargs = media.encode(kwargs)
         counted = reason if reason in self.bypasses or len(self.bypasses) < _REASONS_MAX else "other reasons"
         if counted not in self.bypasses and reason != _ASKED_TO and media is None:
-            log.warning("a call runs without the mesh, as others like it will: %s", reason)
+            log.warning("this call and others like it bypass the mesh: %s", reason)
         self.bypasses[counted] += 1
         output = self.model.generate(input_ids, **kwargs)
         if media is not None:

@@ -64,5 +64,5 @@ def __getattr__(name: str) -> Any:
     except (ImportError, AttributeError) as error:
         if isinstance(error, ImportError) and not (error.name or "vllm").startswith("vllm"):
             raise  # something else is not installed
-        raise ImportError(f"kvmesh does not know vLLM {vllm.__version__}: {error}") from error
+        raise ImportError(f"kvmesh does not support vLLM {vllm.__version__}: {error}") from error
     return connector

@@ -59,7 +59,7 @@ def safe(otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
             try:
                 return hook(*args, **kwargs)
             except Exception:
-                log.exception("%s failed by an error of kvmesh; vLLM goes on without it", hook.__name__)
+                log.exception("internal error in kvmesh: %s failed; vLLM continues without it", hook.__name__)
                 return otherwise()
 
         return guarded  # type: ignore[return-value]
@@ -88,7 +88,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._link = AgentLink(connect_to(self._settings.get("socket")))
         # The worker side:
         self._connector_worker: MeshConnectorWorker | None = None
-        self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no cache"
+        self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
         self._must_report_caches = False
         self._failed: set[str] = set()
         # The scheduler side:
@@ -170,7 +170,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         except KVMeshError as error:
             self._cache_specs = str(error)
         except Exception as error:
-            log.exception("kvmesh cannot use this worker's cache")
+            log.exception("kvmesh cannot use this worker's KV cache")
             self._cache_specs = identity.unknown_release(vllm.__version__, error)
 
     def unregister_kv_caches(self) -> None:
@@ -254,7 +254,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def _refuse(self, reason: str) -> None:
         self._is_refused = True
         self._early.clear()
-        log.warning("kvmesh does not share this engine's cache: %s", reason)
+        log.warning("kvmesh does not share this engine's KV cache: %s", reason)
 
     @property
     def _waits_for_caches(self) -> bool:
@@ -272,7 +272,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 self._track(request)
             self._early.clear()
         except Exception as error:
-            log.exception("kvmesh cannot begin")
+            log.exception("kvmesh failed to start")
             self._connector_scheduler = None
             self._refuse(identity.unknown_release(vllm.__version__, error))
 

@@ -33,10 +33,10 @@ SAVES_MAX: Final = 64
 log = logging.getLogger("vllm.kvmesh")
 
 _COUNTERS = {
-    "encoder_loaded": "Images, sounds and videos whose encoder output came from the mesh",
-    "encoder_encoded": "Those that were encoded",
-    "encoder_saved": "Encoder outputs that were stored in this node's agent",
-    "encoder_dropped": "Those that were not stored: the agent had no room, was not there, or was too slow",
+    "encoder_loaded": "Multimodal inputs (images, audio, video) whose encoder output was loaded from the mesh",
+    "encoder_encoded": "Multimodal inputs that this engine encoded itself",
+    "encoder_saved": "Multimodal encoder outputs saved to this node's agent",
+    "encoder_dropped": "Multimodal encoder outputs not saved: the agent was full, unavailable or too slow",
 }
 
 
@@ -107,7 +107,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         if role is base.ECConnectorRole.WORKER:
             self._savers = ThreadPoolExecutor(1, "kvmesh-encoder")
         elif reason := _unsupported_reason(vllm_config):
-            log.warning("kvmesh does not share this engine's encoder outputs: %s", reason)
+            log.warning("kvmesh does not share this engine's multimodal encoder outputs: %s", reason)
         else:
             revision = settings.get("revision")
             self._revision = RevisionReader(
@@ -183,7 +183,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._plan = EncoderPlan()
         self._lookups.reset()
         if not self._has_fixed_weights:
-            log.warning("encoder outputs are shared no more: the weights may have changed, so start the engine again")
+            log.warning("multimodal encoder outputs are no longer shared: weights may have changed; restart the engine")
             self._lookups.close()
             self._lookups = None
 
@@ -245,9 +245,9 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             self.counts["encoder_saved" if is_saved else "encoder_dropped"] += 1
         except KVMeshError as error:
             self.counts["encoder_dropped"] += 1
-            log.debug("an encoder output is not saved: %s", error)
+            log.debug("a multimodal encoder output was not saved: %s", error)
         except Exception:
-            log.exception("an encoder output is not saved, by an error of kvmesh")
+            log.exception("internal error in kvmesh: a multimodal encoder output was not saved")
         finally:
             self._saving -= 1
 
@@ -272,11 +272,11 @@ def _unsupported_reason(config: Any) -> str | None:
     """Why outputs cannot be shared; None if they can."""
     media = config.model_config.multimodal_config
     if media is None:
-        return "its model has no encoder"
+        return "its model has no multimodal encoder"
     if getattr(config, "lora_config", None) is not None:
-        return "adapters may change the encoder, and vLLM knows them by name only"
+        return "LoRA adapters may change the encoder, and vLLM identifies them by name only"
     if not media.mm_processor_cache_gb and not config.cache_config.enable_prefix_caching:
-        return "vLLM numbers its media: turn its prefix cache on, or set --mm-processor-cache-gb above 0"
+        return "vLLM does not hash multimodal inputs: enable prefix caching, or set --mm-processor-cache-gb above 0"
     if media.mm_processor_cache_type == "shm":
-        return "its scheduler does not see the media's content: start it with --mm-processor-cache-type lru"
+        return "its scheduler does not see multimodal inputs: start vLLM with --mm-processor-cache-type lru"
     return None

@@ -107,7 +107,7 @@ class BlockEvents:
             except KVMeshError:
                 self._withdraw(list(self._announced))
             except Exception:
-                log.exception("routers are told nothing more, by an error of kvmesh")
+                log.exception("internal error in kvmesh: its KV events are no longer published")
                 return
 
     def _ask(self) -> None:

@@ -175,6 +175,6 @@ def _wait(result: Callable[[], ResultT | None]) -> ResultT:
     ends_s = time.monotonic() + JOB_TIMEOUT_S
     while (found := result()) is None:
         if time.monotonic() > ends_s:
-            raise KVMeshError(f"a copy did not end within {JOB_TIMEOUT_S:g} s")
+            raise KVMeshError(f"a copy did not finish within {JOB_TIMEOUT_S:g} s")
         time.sleep(0)
     return found

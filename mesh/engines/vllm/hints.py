@@ -44,7 +44,7 @@ def hint_of(request: Any) -> Hint | None:
 @functools.lru_cache(64)
 def _warn(error: str) -> None:
     """Once for each kind of mistake."""
-    log.warning('kvmesh ignores the "kvmesh" of a request\'s "kv_transfer_params": %s', error)
+    log.warning('kvmesh ignores the "kvmesh" field in a request\'s "kv_transfer_params": %s', error)
 
 
 def is_warm_up(request: Any) -> bool:

@@ -71,27 +71,27 @@ def unsupported_reason(config: Any, cache_config: Any, vllm_version: str) -> str
 
 def unknown_release(vllm_version: str, error: Exception) -> str:
     """The reason if vLLM lacks something that kvmesh needs."""
-    return f"kvmesh does not know vLLM {vllm_version} ({type(error).__name__}: {error})"
+    return f"kvmesh does not support vLLM {vllm_version} ({type(error).__name__}: {error})"
 
 
 def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
     if not config.cache_config.enable_prefix_caching:
         return (
-            "vLLM's own prefix cache is off. Either it cannot reuse the prompts of this model, or it was switched off: "
+            "vLLM's prefix caching is off. Either this model does not support it, or it was disabled: "
             "then start vLLM without --no-enable-prefix-caching"
         )
     if not config.model_config.is_prefix_caching_supported:
-        return "vLLM says that prompts of this model, or with this pooling, cannot be reused"
+        return "vLLM does not support prefix caching for this model or pooling type"
     parallel = config.parallel_config
     for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
         if getattr(parallel, name, 1) > 1:
-            return f"{name} is {getattr(parallel, name)}: the tokens of a block are spread over workers"
+            return f"{name} is {getattr(parallel, name)}: context parallelism splits a block across workers"
     if getattr(config.cache_config, "calculate_kv_scales", False):
-        return "calculate_kv_scales is on: the scales of the cache depend on the first request"
+        return "calculate_kv_scales is on: the KV cache scales depend on the first request"
     if reason := kinds.unsupported_reason(cache_config):
         return reason
     if lookahead_tokens(config) and any(kind.reach is not None for kind in kinds.kinds_of(cache_config)):
-        return "some layers keep the last tokens only, and a draft model reads ahead of them: start vLLM without it"
+        return "sliding-window or recurrent layers are not supported with a draft model: start vLLM without it"
     return None
 
 
@@ -128,7 +128,7 @@ def worker_cache_spec(
     stage, tensor_rank = divmod(parallel.rank, parallel.tensor_parallel_size)
     dtype = str(getattr(spec, "dtype", "")).removeprefix("torch.")
     if spec.block_size <= 0 or cache.heads * cache.head_bytes > getattr(spec, "page_size_bytes", 1 << 62):
-        raise UnsupportedModelError("the blocks of its cache are larger than vLLM says")
+        raise UnsupportedModelError("its KV cache blocks are larger than vLLM reports")
     return WorkerCacheSpec(
         rank=parallel.rank,
         shard=(tensor_rank // replicas, parallel.tensor_parallel_size // replicas),

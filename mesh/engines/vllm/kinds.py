@@ -77,15 +77,15 @@ def unsupported_reason(cache_config: Any) -> str | None:
     for group in cache_config.kv_cache_groups:
         names = _class_names(group)
         if not getattr(group, "prefix_cacheable", True):
-            return f"vLLM does not reuse what a cache of {', '.join(sorted(names))} holds"
+            return f"vLLM does not support prefix caching for {', '.join(sorted(names))}"
         if names <= _STATE:
             how = getattr(getattr(group, "manager_config", None), "params", _specs(group)[0])
             if getattr(how, "mamba_cache_mode", "align") != "align":
                 return f"mamba_cache_mode is {how.mamba_cache_mode!r}: start vLLM with --mamba-cache-mode align"
             if how.num_speculative_blocks:
-                return "the model has recurrent states, and their blocks hold drafts: start vLLM without speculation"
+                return "the recurrent state's blocks hold draft tokens: start vLLM without speculative decoding"
         elif not names <= _FULL and not names <= _WINDOW:
-            return f"kvmesh does not know which tokens a cache of {', '.join(sorted(names))} keeps"
+            return f"kvmesh does not support the KV cache type {', '.join(sorted(names))}"
     return None
 
 

@@ -109,9 +109,9 @@ class LookupClient:
             try:
                 self._answer(lookup)
             except (KVMeshError, OSError) as error:
-                log.debug("the agent was not asked: %s", error)
+                log.debug("a lookup at the agent failed: %s", error)
             except Exception:
-                log.exception("asking the agent failed by an error of kvmesh; the engine goes on without it")
+                log.exception("internal error in kvmesh: a lookup failed; the engine continues without it")
             lookup.done.set()
 
     def _answer(self, lookup: PrefixLookup) -> None:

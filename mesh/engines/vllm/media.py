@@ -32,7 +32,7 @@ def name_models_by_content() -> None:
 
         original = ProcessorInputs.get_mm_hashes
     except (ImportError, AttributeError) as error:
-        log.debug("images are named by the model's folder: %s", error)
+        log.debug("multimodal hashes depend on the model's path: %s", error)
         return
     if hasattr(original, "__wrapped__"):
         return

@@ -250,9 +250,9 @@ class OutputLookups:
             if self._held_bytes() <= HELD_BYTES_MAX:
                 lookup.output = self._load(lookup.name, lookup.medium.rows, salt, not lookup.repeats)
         except KVMeshError as error:
-            log.debug("an encoder output is computed: %s", error)
+            log.debug("recomputing a multimodal encoder output: %s", error)
         except Exception:
-            log.exception("an encoder output is computed, by an error of kvmesh")
+            log.exception("internal error in kvmesh: recomputing a multimodal encoder output")
 
 
 def medium_of(feature: Any) -> Medium:

@@ -40,13 +40,13 @@ class PagedCache:
         Raises `UnsupportedModelError` if the layers' tensors differ in shape, strides, dtype or device.
         """
         if not layers:
-            raise UnsupportedModelError("there is no cache to share")
+            raise UnsupportedModelError("there is no KV cache to share")
         forms = {(tuple(layer.shape), layer.stride(), layer.dtype, layer.device) for layer in layers}
         if len(forms) != 1:
-            raise UnsupportedModelError("its layers have caches of several forms")
+            raise UnsupportedModelError("its layers have different KV cache layouts")
         first = layers[0]
         if first.ndim != 4 or first.stride(-1) != 1 or first.shape[0] % num_blocks:
-            raise UnsupportedModelError(f"its cache has the shape {tuple(first.shape)}, for {num_blocks} blocks")
+            raise UnsupportedModelError(f"its KV cache has the shape {tuple(first.shape)}, for {num_blocks} blocks")
         self.device = first.device
         self.heads = first.shape[1]
         self.head_bytes = first[0, 0].numel() * first.element_size() * (first.shape[0] // num_blocks)
@@ -78,7 +78,7 @@ class PagedCache:
     def _awake(self) -> Iterator[None]:
         with self._changed:
             if self._asleep:
-                raise KVMeshError("the engine sleeps, and its cache is gone")
+                raise KVMeshError("the engine is in sleep mode, and its KV cache is released")
             self._copies += 1
         try:
             yield

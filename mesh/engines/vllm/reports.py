@@ -93,9 +93,9 @@ class Reporter:
                 with self._link.use() as mesh:
                     self._send(mesh, report)
             except (KVMeshError, OSError) as error:
-                log.debug("the agent was not told: %s", error)
+                log.debug("a report to the agent failed: %s", error)
             except Exception:
-                log.exception("telling the agent failed by an error of kvmesh; the engine goes on without it")
+                log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
 
     def _next(self) -> Report | None:
         try:
@@ -134,6 +134,6 @@ class Reporter:
         try:
             with self._link.use() as mesh:
                 node = mesh.stats()["node"]
-            log.info("kvmesh shares this engine's cache through agent %s at %s", node, mesh.socket)
+            log.info("kvmesh shares this engine's KV cache through agent %s at %s", node, mesh.socket)
         except KVMeshError as error:
-            log.warning("kvmesh shares nothing until an agent is there; requests are computed meanwhile (%s)", error)
+            log.warning("kvmesh shares nothing until an agent is available; vLLM prefills as usual (%s)", error)

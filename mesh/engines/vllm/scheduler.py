@@ -367,7 +367,7 @@ class MeshConnectorScheduler:
                     self._saves.add_pending_saves(tracker, computes, block_ids_of, states)
             except Exception:
                 # Nor is it tried again. The loads of this step must still go out.
-                log.exception("a request is not saved, by an error of kvmesh")
+                log.exception("internal error in kvmesh: a request's KV cache was not saved")
                 tracker.lookup = None
         self._add_candidates(tracker)
 

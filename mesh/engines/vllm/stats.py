@@ -12,18 +12,18 @@ from typing import Any, Self
 from vllm.distributed.kv_transfer.kv_connector.v1 import metrics
 
 _COUNTERS = {
-    "loads": "Requests for which tokens were loaded",
-    "loaded_blocks": "Blocks of the cache that were loaded, by all workers together",
-    "short_loads": "Loads that brought less than was promised; the rest was computed",
-    "late_lookups": "Prompts that were computed since the agent did not say in time what the mesh has",
-    "fetched_bytes": "Bytes that came from other nodes for loads",
-    "computed_chunks": "Chunks that were computed, and are stored, known or dropped",
-    "saved_chunks": "Chunks that were stored in this node's agent",
-    "saved_bytes": "Bytes of these chunks",
-    "known_chunks": "Chunks that were not stored, since some node has them already",
-    "dropped_chunks": "Chunks that were not stored: the agent had no room or was not there, or vLLM needed the blocks",
-    "load_us": "Time that loads took",
-    "save_us": "Time that saves took",
+    "loads": "Requests for which KV cache was loaded from the mesh",
+    "loaded_blocks": "KV cache blocks loaded, summed over all workers",
+    "short_loads": "Loads that returned fewer tokens than the lookup found; the rest was recomputed",
+    "late_lookups": "Prompts that were prefilled because the lookup at the agent timed out",
+    "fetched_bytes": "Bytes fetched from peers for loads",
+    "computed_chunks": "Chunks that this engine computed; each is then saved, known or dropped",
+    "saved_chunks": "Chunks saved to this node's agent",
+    "saved_bytes": "Bytes saved to this node's agent",
+    "known_chunks": "Chunks not saved because a node already has them",
+    "dropped_chunks": "Chunks not saved: the agent was full or unavailable, or vLLM reused the blocks",
+    "load_us": "Time spent loading KV cache, in microseconds",
+    "save_us": "Time spent saving KV cache, in microseconds",
 }
 
 

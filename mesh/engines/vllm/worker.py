@@ -182,7 +182,7 @@ class MeshConnectorWorker:
                     if good[kind] < part.chunks:
                         break  # the other kinds would be of no use
         except Exception:
-            log.exception("a load failed by an error of kvmesh; the tokens are computed")
+            log.exception("internal error in kvmesh: a load failed; its tokens are recomputed")
         counts["load_us"] += round((time.monotonic() - start) * 1e6)
         self._end_load(load, good, counts)
         self._connect()
@@ -236,7 +236,7 @@ class MeshConnectorWorker:
         )
         counts["fetched_bytes"] += loaded.bytes_moved
         if loaded.count < part.chunks:
-            log.info("the mesh gave %d of %d chunks: %s", loaded.count, part.chunks, loaded.reason)
+            log.info("loaded %d of %d chunks from the mesh: %s", loaded.count, part.chunks, loaded.reason)
             with self._lock:
                 self._report.load_reasons[load.request_id] = loaded.missing or Reason.HOLDER_GONE
         return loaded.count
@@ -252,7 +252,7 @@ class MeshConnectorWorker:
             if isinstance(error, KVMeshError):
                 log.debug("chunks were not saved: %s", error)
             else:
-                log.exception("a save failed by an error of kvmesh")
+                log.exception("internal error in kvmesh: a save failed")
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
         self._end_save(save, counts)
         self._connect()
@@ -269,7 +269,7 @@ class MeshConnectorWorker:
 
         def check() -> None:
             if cancelled.is_set():
-                raise KVMeshError("vLLM needed their blocks")
+                raise KVMeshError("vLLM reused their blocks")
 
         def copy(index: int, view: Any) -> None:
             self._caches[save.kind].read(_chunk_block_ids(save.block_ids, index, len(keys)), view)

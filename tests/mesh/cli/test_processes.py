@@ -139,7 +139,9 @@ def test_the_ready_line(cli: Cli, given: Given):
 def test_the_ready_line_names_every_port(capsys: pytest.CaptureFixture[str]):
     facts = {"role": "controller", "name": "c1", "mesh_address": "127.0.0.1:1", "gossip_address": "127.0.0.1:2"}
     print_ready(facts | {"http_address": "127.0.0.1:3", "version": "7"}, as_json=False)
-    assert capsys.readouterr().out.endswith("ready: mesh 127.0.0.1:1, gossip 127.0.0.1:2, http 127.0.0.1:3, version 7\n")
+    assert capsys.readouterr().out.endswith(
+        "ready: mesh 127.0.0.1:1, gossip 127.0.0.1:2, http 127.0.0.1:3, version 7\n"
+    )
 
 
 VALUES = [

@@ -140,7 +140,7 @@ def test_there_is_no_agent(tmp_path: Path) -> None:
     with pytest.raises(kvmesh.AgentUnavailableError, match=r"no agent socket at .*start `kvmesh agent`"):
         kvmesh.connect(tmp_path / "nobody.sock")
     (tmp_path / "file").write_text("x")
-    with pytest.raises(kvmesh.AgentUnavailableError, match="no agent answers"):
+    with pytest.raises(kvmesh.AgentUnavailableError, match="no agent responds"):
         kvmesh.connect(tmp_path / "file")
 
 

@@ -94,7 +94,7 @@ def test_an_agent_that_does_not_answer_in_time_takes_no_lease_from_under_a_view(
         stopped.wait(10)
         monkeypatch.setattr(client, "CLIENT_REPLY_GRACE_S", 0.0)
         monkeypatch.setattr(mesh, "_timeout_s", 0.05)
-        with pytest.raises(kvmesh.AgentUnavailableError, match="did not answer"):
+        with pytest.raises(kvmesh.AgentUnavailableError, match="did not respond"):
             mesh.nodes()
         go_on.set()
         fill_up(agents, "a")
@@ -130,7 +130,7 @@ def test_a_client_without_a_free_thread_says_so(agents: LocalAgents, monkeypatch
 
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", start)
-        with pytest.raises(kvmesh.AgentUnavailableError, match="no further thread"):
+        with pytest.raises(kvmesh.AgentUnavailableError, match="cannot start the thread"):
             mesh.get(SPACE, chain_of(1))
     with mesh.get(SPACE, chain_of(1)) as hit:
         assert hit.count == 1
@@ -150,7 +150,7 @@ def test_a_deadline_that_is_no_bounded_time_is_refused(agents: LocalAgents, dead
     agents.start("a")
     mesh = agents.mesh("a")
     for call in (mesh.get, mesh.lookup, mesh.prefetch):
-        with pytest.raises(kvmesh.CallerError, match=r"deadline_s is .*: give seconds, from 0 to 3600"):
+        with pytest.raises(kvmesh.CallerError, match=r"deadline_s is .*: use seconds, from 0 to 3600"):
             call(SPACE, [], deadline_s=deadline_s)
 
 
@@ -197,7 +197,7 @@ def test_a_rate_of_computing_that_is_none_is_refused(agents: LocalAgents, rate: 
     agents.start("a")
     mesh = agents.mesh("a")
     for call in (mesh.get, mesh.lookup, mesh.prefetch):
-        with pytest.raises(kvmesh.CallerError, match=r"prefill_tokens_per_s is .*: give tokens a second, more than 0"):
+        with pytest.raises(kvmesh.CallerError, match=r"prefill_tokens_per_s is .*: use tokens per second, more than 0"):
             call(SPACE, [], prefill_tokens_per_s=rate)
 
 
@@ -310,7 +310,7 @@ def test_after_half_a_frame_nothing_more_is_sent(agents: LocalAgents, monkeypatc
         for _ in range(100):
             connected.send(protocol.AbandonRequest(0, b"k" * 32 * 1000))
 
-    with pytest.raises(kvmesh.AgentUnavailableError, match="does not read"):
+    with pytest.raises(kvmesh.AgentUnavailableError, match="is not reading"):
         send_much()
     go_on.set()
     agents.wait_for(lambda: a.listener.clients == 1)

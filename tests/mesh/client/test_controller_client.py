@@ -99,8 +99,8 @@ def test_a_controller_with_a_key_says_which_key_is_missing(tmp_path: Path, monke
             with controller_client.open_cluster_client(controller=named, key_file=key) as seen:
                 assert seen.stats()["node"] == "c"
             for given, says in (
-                (None, "answers only .*: give --key-file"),
-                (other, f"does not take the key in {other}"),
+                (None, "requires the cluster key: pass --key-file"),
+                (other, f"rejects the cluster key in {other}"),
             ):
                 with (
                     pytest.raises(AgentUnavailableError, match=f"^{address} {says}"),
@@ -115,7 +115,7 @@ def test_a_controller_without_a_key_says_that_none_is_needed(tmp_path: Path) -> 
     with (
         controller(tmp_path) as address,
         controller_client.open_cluster_client(controller=address, key_file=key) as seen,
-        pytest.raises(AgentUnavailableError, match=f"^{address} has no key: leave out --key-file"),
+        pytest.raises(AgentUnavailableError, match=f"^{address} has no cluster key: omit --key-file"),
     ):
         seen.nodes()
 

@@ -212,7 +212,7 @@ def test_the_self_test_crosses_a_registration_wherever_its_extent_is(mesh, runti
     runtime.faults.add("copies that begin a registration are lost")
     path = cuda.CopyPath(torch.device("cuda", 3), size)
     mesh.start_pinning(path, wait=True)
-    assert "wrong bytes" in path.error
+    assert "corrupt data" in path.error
 
 
 @pytest.mark.parametrize("fault", ["", *COPY_FAULTS])

@@ -165,7 +165,7 @@ def test_a_client_that_was_stopped_finds_out_before_it_uses_a_byte(
         hit = mesh.get(SPACE, CHAIN)
         assert hit.count == 3
         agents.wait_for(lambda: a.leases.expire(time.monotonic()) == 1)
-        with pytest.raises(kvmesh.LeaseError, match="ran out"):
+        with pytest.raises(kvmesh.LeaseError, match="expired"):
             hit[0]
         with pytest.raises(LookupError), hit:
             raise LookupError  # an exception of the caller's own is not hidden
@@ -173,7 +173,7 @@ def test_a_client_that_was_stopped_finds_out_before_it_uses_a_byte(
         hit = mesh.get(SPACE, CHAIN)
         copied = [view.clone() for view in hit]
         agents.wait_for(lambda: a.leases.expire(time.monotonic()) == 1)
-        with pytest.raises(kvmesh.LeaseError, match="throw away"), hit:
+        with pytest.raises(kvmesh.LeaseError, match="discard the data"), hit:
             pass
         assert len(copied) == 3
         assert mesh.get(SPACE, CHAIN).count == 3, "the connection is in order: a late release means nothing"
@@ -258,7 +258,7 @@ def test_time_after_the_last_release_does_not_count(
     hit = mesh.get(SPACE, CHAIN)
     assert hit.count == 3
     views = [hit[0]] if case == "a view is left" else []
-    with nullcontext() if case == "closed in time" else pytest.raises(kvmesh.LeaseError, match="ran out"), hit:
+    with nullcontext() if case == "closed in time" else pytest.raises(kvmesh.LeaseError, match="expired"), hit:
         if case != "closed too late":
             hit.close()
         monkeypatch.setattr("kvmesh.client.leases.time", later)
@@ -276,8 +276,8 @@ def test_leases_that_ran_out_are_said_beside_another_failure_of_the_mesh(
         hit = mesh.get(SPACE, CHAIN)
         assert hit.count == 3
         agents.wait_for(lambda: a.leases.expire(time.monotonic()) == 1)
-        with pytest.raises(kvmesh.LeaseError, match="throw away"), hit:
-            raise kvmesh.AgentUnavailableError("went away")
+        with pytest.raises(kvmesh.LeaseError, match="discard the data"), hit:
+            raise kvmesh.AgentUnavailableError("disconnected")
 
 
 def test_a_grant_that_ends_while_its_get_still_fetches_ends_the_hit(

@@ -197,7 +197,7 @@ else:
         [sys.executable, "-c", code, agents.directory / "a.sock"], capture_output=True, text=True, timeout=60
     )
     said = ran.stdout.strip()
-    needs = "AgentUnavailableError this process has all of its 64 file descriptors open: raise the limit"
+    needs = "AgentUnavailableError this process has reached its limit of 64 file descriptors: raise it"
     assert said.startswith(needs) or (free >= 3 and said == "connected"), ran
 
 

@@ -245,8 +245,11 @@ def test_chunks_expire(agents: LocalAgents) -> None:
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        (torch.zeros(2, 2, 2, 16, 8), r"shape \(2, 2, 2, 16, 8\); its namespace says \(2, 2, 2, 16, 16\)"),
-        (torch.zeros(2, 2, 2, 16, 16, dtype=torch.bfloat16), "dtype torch.bfloat16; its namespace says torch.float32"),
+        (torch.zeros(2, 2, 2, 16, 8), r"shape \(2, 2, 2, 16, 8\); its namespace requires \(2, 2, 2, 16, 16\)"),
+        (
+            torch.zeros(2, 2, 2, 16, 16, dtype=torch.bfloat16),
+            "dtype torch.bfloat16; its namespace requires torch.float32",
+        ),
         ({"kv": torch.zeros(2, 2, 2, 16, 16), "x": torch.zeros(1)}, "has the tensors kv; given: kv, x"),
         ([1, 2], "must be a torch tensor, not list"),
     ],

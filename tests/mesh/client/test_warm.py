@@ -214,7 +214,7 @@ def test_one_that_fails_stops_no_other(mesh: Mesh, engine: Engine) -> None:
     done = mesh.warm(engine.url, {**texts(3), "odd": {"input_ids": [1]}})
     assert done.computed == 2
     assert done.failed == {
-        "1.txt": "the engine refuses it (400): it is too long",
+        "1.txt": "the engine rejected the request (400): it is too long",
         "odd": "it has neither messages nor a prompt",
     }
 
@@ -253,7 +253,7 @@ def test_long_documents_are_sent_one_by_one(mesh: Mesh, engine: Engine, monkeypa
 
 def test_an_engine_that_is_gone_is_said(mesh: Mesh, engine: Engine, agents: LocalAgents) -> None:
     agents.run(engine.stop())
-    with pytest.raises(kvmesh.UnreachableError, match=r"the engine at http://.* does not answer"):
+    with pytest.raises(kvmesh.UnreachableError, match=r"the engine at http://.* does not respond"):
         mesh.warm(engine.url, texts(1))
 
 
@@ -290,7 +290,8 @@ def test_the_command(
 
 
 @pytest.mark.parametrize(
-    ("answer", "says"), [("<html>", "is no engine"), ('{"data": []}', "serves no model"), ("[]", "is no engine")]
+    ("answer", "says"),
+    [("<html>", "is not an engine"), ('{"data": []}', "serves no model"), ("[]", "is not an engine")],
 )
 def test_what_is_no_engine_is_said(
     mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, answer: str, says: str

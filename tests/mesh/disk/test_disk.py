@@ -429,7 +429,7 @@ def test_a_changed_chunk_is_never_given_out(
         data.write(b"\x5a\xa5")
     assert read(node.mesh, chains[0], tensors) == 6
     assert node.stats()["disks"][0]["corrupt"] == 1
-    assert "a chunk there has changed, and was taken out" in caplog.text
+    assert "dropped a corrupt chunk" in caplog.text
 
 
 def test_a_disk_that_fails_takes_nothing_for_a_while_and_is_still_read(
@@ -447,7 +447,7 @@ def test_a_disk_that_fails_takes_nothing_for_a_while_and_is_still_read(
     for chain in (second, third):
         put(node.mesh, SPACE, chain)
     node.wait(lambda stats: stats["disks"][0]["state"] == "read only")
-    assert caplog.text.count("Input/output error; it takes no chunks for 60 s") == 1
+    assert caplog.text.count("Input/output error; writes are paused for 60 s") == 1
     assert read(node.mesh, third, tensors) == PROMPT
     assert read(node.mesh, first, tensors) == PROMPT
 
@@ -492,7 +492,7 @@ def test_a_disk_that_never_answers_holds_up_nobody(
     node.wait(lambda stats: [disk["state"] for disk in stats["disks"]] == ["hangs", "used"])
     assert sum(read(node.mesh, chain, tensors) for chain in chains) >= 3 * PROMPT - 1
     node.stop()
-    assert "does not answer; the agent ends without it" in caplog.text
+    assert "does not respond; the agent exits without it" in caplog.text
 
 
 def test_what_a_hanging_disk_has_is_not_asked_for_until_it_answers(
@@ -526,7 +526,7 @@ def test_an_agent_starts_without_a_disk_that_does_not_answer(
     put(node.mesh, SPACE, chain_of(SPACE, 2))
     assert node.stats()["disks"][0]["state"] == "loading"
     node.stop()
-    assert "does not answer; the agent ends without it" in caplog.text
+    assert "does not respond; the agent exits without it" in caplog.text
 
 
 def test_the_end_of_a_prompt_is_evicted_first_although_it_was_written_last(folder: Path) -> None:
@@ -583,11 +583,11 @@ def flip(file: Path, at: int, bit: int) -> None:
 @pytest.mark.parametrize(
     ("spoil", "message"),
     [
-        (lambda folder: folder.rmdir(), "there is no such folder"),
-        (lambda folder: (folder / "kvmesh").write_text("mine"), "is a link or a file"),
-        (lambda folder: (folder / "kvmesh").symlink_to(folder.parent), "is a link or a file"),
-        (lambda folder: head(folder, '{"format": "kvmesh disk", "version": 2}'), "a newer kvmesh has written it"),
-        (lambda folder: head(folder, "my notes"), "was not written by kvmesh"),
+        (lambda folder: folder.rmdir(), "no such directory"),
+        (lambda folder: (folder / "kvmesh").write_text("mine"), "is a symlink or a file"),
+        (lambda folder: (folder / "kvmesh").symlink_to(folder.parent), "is a symlink or a file"),
+        (lambda folder: head(folder, '{"format": "kvmesh disk", "version": 2}'), "a newer kvmesh wrote it"),
+        (lambda folder: head(folder, "my notes"), "were not written by kvmesh"),
         (lambda folder: (folder / "kvmesh/data").mkdir(parents=True), "cannot be used: Is a directory"),
     ],
     ids=["no folder", "a file", "a link", "newer", "not ours", "a folder as a file"],
@@ -628,7 +628,7 @@ def test_an_agent_waits_for_the_disk_of_another_one(
 
 
 def test_a_disk_that_is_too_small_is_said(folder: Path) -> None:
-    with pytest.raises(SettingsError, match=r"has no room for .* GiB: give a smaller size"):
+    with pytest.raises(SettingsError, match=r"not enough free space for .* GiB: use a smaller size"):
         Volume(folder, 1 << 60).load()
 
 

@@ -67,7 +67,7 @@ def test_a_model_that_is_nowhere_is_an_error_of_the_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
-    with pytest.raises(FileNotFoundError, match=f"the files of {name} are not found"):
+    with pytest.raises(FileNotFoundError, match=f"the files of {name} were not found"):
         local_model_path(name)
 
 

@@ -102,7 +102,7 @@ def test_an_error_of_our_own_ends_the_fetch_and_no_more(
     at_rest(agents, r)
     monkeypatch.undo()
     assert fetch(agents, r, chain, ask(SPACE)) == [None] * 4
-    assert "an error of our own" in caplog.text
+    assert "internal error" in caplog.text
     caplog.clear()  # its traceback would keep the arenas
 
 
@@ -234,7 +234,7 @@ def test_an_error_of_our_own_ends_the_fetch_and_leaves_nothing(
     at_rest_soon(agents, r)
     said = caplog.text
     caplog.clear()  # the records have the frames, and these the arena
-    assert "error of our own" in said
+    assert "internal error" in said
 
 
 def test_a_prefetch_that_is_longer_than_the_arena_keeps_its_front(agents: LocalAgents) -> None:

@@ -265,7 +265,7 @@ def test_a_prompt_of_too_many_chunks_is_refused() -> None:
 
 
 def test_a_parent_that_is_not_a_key_is_refused() -> None:
-    with pytest.raises(NamespaceError, match="parent key has 32 bytes, not 36"):
+    with pytest.raises(NamespaceError, match="parent chunk key has 32 bytes, not 36"):
         space().extend(bytes(36), TOKENS)
 
 
@@ -273,15 +273,15 @@ def test_a_parent_that_is_not_a_key_is_refused() -> None:
     ("changes", "named"),
     [
         ({"model": ""}, "'model' must not be empty"),
-        ({"model": None}, "'model' must be text"),
+        ({"model": None}, "'model' must be a string"),
         ({"model": "a\ud800"}, "'model' is .* not valid Unicode"),
-        ({"revision": b"main"}, "'revision' must be text"),
+        ({"revision": b"main"}, "'revision' must be a string"),
         ({"tenant": "\udfff"}, "'tenant' is .* not valid Unicode"),
         ({"dtype": "bf16"}, "'dtype' is 'bf16': use one of .*bfloat16"),
-        ({"layers": 0}, "'layers' must be a positive whole number"),
-        ({"kv_heads": True}, "'kv_heads' must be a positive whole number"),
-        ({"head_dim": 64.0}, "'head_dim' must be a positive whole number"),
-        ({"chunk_tokens": -1}, "'chunk_tokens' must be a positive whole number"),
+        ({"layers": 0}, "'layers' must be a positive integer"),
+        ({"kv_heads": True}, "'kv_heads' must be a positive integer"),
+        ({"head_dim": 64.0}, "'head_dim' must be a positive integer"),
+        ({"chunk_tokens": -1}, "'chunk_tokens' must be a positive integer"),
         ({"shard": 0}, "'shard' must be"),
         ({"shard": (0.5, 2)}, "'shard' must be"),
         ({"shard": (0, 1, 2)}, "'shard' must be"),
@@ -289,7 +289,7 @@ def test_a_parent_that_is_not_a_key_is_refused() -> None:
         ({"shard": (-1, 2)}, r"'shard' is \(-1, 2\)"),
         ({"layout": "vllm"}, "'tensors' must be given for layout 'vllm'"),
         ({"tensors": {"kv": (1, 2)}}, "'tensors' has .* not a TensorSpec"),
-        ({"tensors": {7: TensorSpec("int8", (1,))}}, "'tensors' must be text"),
+        ({"tensors": {7: TensorSpec("int8", (1,))}}, "'tensors' must be a string"),
         ({"tensors": {"kv": TensorSpec("bfloat16", (30, 2, 3, 256, 64))}}, "'tensors' has kv as"),
         ({"tensors": {str(i): TensorSpec("int8", (1,)) for i in range(1025)}}, "'tensors' has more than 1024"),
         ({"chunk_tokens": 2**20}, "lower 'chunk_tokens'"),

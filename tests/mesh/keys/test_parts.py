@@ -66,8 +66,8 @@ def test_the_runs_of_a_part_are_the_bytes_of_the_sliced_tensor(data: st.DataObje
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        ({}, "give one of the three"),
-        ({"heads": (0, 1), "tensor": "kv"}, "give one of the three"),
+        ({}, "pass one of the three"),
+        ({"heads": (0, 1), "tensor": "kv"}, "pass one of the three"),
         ({"heads": (0, 5)}, r"heads is \(0, 5\)"),
         ({"layers": (2, 2)}, r"layers is \(2, 2\)"),
         ({"layers": ()}, r"must be \(first, end\)"),
@@ -88,7 +88,7 @@ def test_heads_of_a_layout_that_we_do_not_know_are_refused() -> None:
         model="m", revision="r", dtype="float32", layers=1, kv_heads=1, head_dim=1, layout="vllm",
         tensors={"a": spec, "b": spec},
     )  # fmt: skip
-    with pytest.raises(kvmesh.NamespaceError, match="layout 'torch' alone"):
+    with pytest.raises(kvmesh.NamespaceError, match="only layout 'torch'"):
         space.part(heads=(0, 1))
     assert space.part(tensor="b").slice == Slice(64, 64)
 

@@ -369,7 +369,7 @@ def test_what_comes_late_is_not_kept_if_somebody_has_ended_that(agents: LocalAge
 @pytest.mark.parametrize("wrong", [{"keep_s": -1}, {"keep_s": float("nan")}, {"keep_s": "60"}, {"label": "x" * 101}])
 def test_what_cannot_be_kept_is_said(agents: LocalAgents, wrong: dict[str, object]) -> None:
     agents.start("a")
-    with pytest.raises(kvmesh.KVMeshError, match=r"give (seconds|a text)"):
+    with pytest.raises(kvmesh.KVMeshError, match=r"use (seconds|a string)"):
         agents.mesh("a").pin(chain(1), **wrong)
 
 

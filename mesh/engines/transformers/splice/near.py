@@ -85,7 +85,7 @@ class NearTexts:
         """The prompts with which a document is computed."""
         if self._neutral is None:
             raise CallerError(
-                "warm() needs the model's tokenizer, which is not in its folder: MeshModel(model, tokenizer=…)"
+                "warm() needs the model's tokenizer, which is not in its directory: MeshModel(model, tokenizer=…)"
             )
         piece = self._pieces[_name(document)] = Piece.of(document, front, self._neutral)
         return [torch.tensor(one.tokens) for one in (Piece.of(document, front, self._neutral, is_first=True), piece)]

@@ -41,7 +41,7 @@ class NonPrefixReuse:
         if reason is None and torch.is_autocast_enabled(self._model.device.type):
             reason = "autocast is on"
         if reason is not None:
-            raise UnsupportedModelError(f"what is computed now is not shared: {reason}")
+            raise UnsupportedModelError(f"the model's KV cache cannot be shared now: {reason}")
         for row in (Row(0, tokens) for document in documents for tokens in self._texts.add_document(document, front)):
             space = self._identity.current_space()
             loader = loader_of([row], pieces(space))
@@ -54,7 +54,7 @@ class NonPrefixReuse:
                 publish(self._link, self._identity, space, [row], cache, loader.loaded, space_of=pieces)
                 computed += len(row.tokens) - held
             if loader.loaded.errors:
-                raise KVMeshError(f"not all documents are warmed: {loader.loaded.errors[0]}")
+                raise KVMeshError(f"not all documents were warmed: {loader.loaded.errors[0]}")
         return computed
 
     def load(
@@ -69,7 +69,7 @@ class NonPrefixReuse:
         if self._splicer is None or self._splicer.geometry is not geometry:
             self._splicer = Splicer(self._model, geometry)
         if sibling is not None and sibling.tensors != space.tensors:
-            raise CallerError(f"the state of {sibling.model!r} has another shape than that of {space.model!r}")
+            raise CallerError(f"the KV caches of {sibling.model!r} and {space.model!r} differ in shape")
         loader, near = NearLoader(self._link, geometry, deadline_s), texts_with_runs(tokens, near)
         prefix = loader.prefix(space, tokens[:-1], self._texts.beginnings(tokens, near))
         texts = (loader.text(sibling or space, text) for text in self._texts.find(tokens, near, behind=prefix.shape[3]))

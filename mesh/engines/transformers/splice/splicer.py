@@ -101,7 +101,7 @@ class Splicer:
         self.geometry = geometry
         self._rotary = next((part for name, part in model.named_modules() if name.endswith("rotary_emb")), None)
         if reason := self._unsupported_reason():
-            raise UnsupportedModelError(f"{type(model).__name__} cannot take over state with near=: {reason}")
+            raise UnsupportedModelError(f"{type(model).__name__} cannot use non-prefix KV reuse (near=): {reason}")
 
     def splice(
         self, prompt: Sequence[int], known: Sequence[KnownText], prefix: torch.Tensor | None = None
@@ -147,17 +147,17 @@ class Splicer:
     def _unsupported_reason(self) -> str | None:
         config = self._model.config.get_text_config(decoder=True)
         if self.geometry.states:
-            return "some of its layers keep a state in place of keys"
+            return "it is a hybrid model with recurrent layers"
         kinds = set(getattr(config, "layer_types", None) or ("full_attention",))
         if kinds != {"full_attention"} or (config_window(config) is not None):
             return "some of its layers have a sliding window"
         if not all(getattr(config, "no_rope_layers", None) or (1,)):
-            return "some of its layers have no rotary positions"
+            return "some of its layers do not use RoPE"
         if self._rotary is None:
-            return "it has no rotary positions"
+            return "it does not use RoPE"
         if (attention := getattr(config, "_attn_implementation", None)) not in _MASKS:
-            return f"its attention {attention!r} takes no free mask: load it with attn_implementation='sdpa'"
-        return None if self._moves_right() else "its keys do not turn with their position as in Llama"
+            return f"its attention {attention!r} takes no custom mask: load it with attn_implementation='sdpa'"
+        return None if self._moves_right() else "its RoPE does not rotate K as Llama's does"
 
     def _moves_right(self) -> bool:
         """Whether tokens that are computed further on have the keys that `moved` gives them. In the first layer: later

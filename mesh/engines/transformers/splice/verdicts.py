@@ -69,7 +69,7 @@ def require_check(space: Namespace, model: Any, sibling: Namespace | None = None
         where = f"{getattr(model, 'name_or_path', '') or 'MODEL'} --dtype {space.dtype}"
         where += " --sibling MODEL" * (sibling is not None)
         raise UncheckedModelError(
-            f"near= is approximate, and {what}: run `kvmesh check {where} DOCUMENT…` with your texts"
+            f"non-prefix KV reuse (near=) is approximate, and {what}: run `kvmesh check {where} DOCUMENT…`"
         )
 
 

@@ -155,7 +155,8 @@ def test_an_engine_whose_weights_have_no_name_shares_with_itself(caplog: pytest.
     first, again, other = (engine.of("kv", space) for engine in (engines[0], engines[0], engines[1]))
     assert first is again is not None
     assert first != other
-    assert caplog.text.count('(they are on the moon): give them one with "revision"') == 2
+    assert caplog.text.count("cannot identify the weights (they are on the moon)") == 2
+    assert caplog.text.count('set "revision"') == 2
 
 
 def test_an_engine_that_cannot_be_shared_has_no_namespaces(caplog: pytest.LogCaptureFixture) -> None:
@@ -165,4 +166,4 @@ def test_an_engine_that_cannot_be_shared_has_no_namespaces(caplog: pytest.LogCap
     spaces = PoolSpaces(refused)
     weights_read()
     assert spaces.of("kv", space) is None
-    assert "does not share this engine's cache: it looks ahead" in caplog.text
+    assert "does not share this engine's KV cache: it looks ahead" in caplog.text

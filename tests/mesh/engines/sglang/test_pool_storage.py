@@ -95,7 +95,7 @@ def test_a_load_lasts_no_longer_than_sglang_waits(given: float | None, expected:
 def test_pools_that_cannot_be_read_are_refused_with_a_reason() -> None:
     pool = host_pool("page_first")
     pool.storage_format_tag = "interleaved"
-    with pytest.raises(UnsupportedModelError, match="a format of their own, interleaved"):
+    with pytest.raises(UnsupportedModelError, match="the unsupported format interleaved"):
         HostPages(pool)
     pool = host_pool("page_first")
     pool.get_page_buffer_meta = SimpleNamespace()

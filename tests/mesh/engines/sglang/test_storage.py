@@ -170,7 +170,7 @@ def test_an_agent_that_is_gone_costs_hits_and_nothing_else(
     assert storage.batch_get(names) == [None, None]
     assert not storage.set(names[0], before[0])
     assert equal(contents(pool, *range(engine.PAGES)), before)
-    assert caplog.text.count("kvmesh did not find or save all pages") == 1
+    assert caplog.text.count("kvmesh could not look up, load or save all pages") == 1
     agents.start("a")
     wait_until(lambda: all(storage.batch_set_v1(names, places(0, 1))), 20, "the backend uses the new agent")
     assert storage.batch_exists(names) == 2
@@ -262,7 +262,7 @@ def test_after_close_everything_is_a_miss(agents: LocalAgents, attach: Attach) -
     [
         ({"deadline_s": "soon"}, "'deadline_s' cannot be 'soon'"),
         ({"deadline_s": True}, "'deadline_s' cannot be True"),
-        ({"deadline_s": -1}, "'deadline_s' is in seconds"),
+        ({"deadline_s": -1}, "'deadline_s' must be 0 or more seconds"),
         ({"tenant": 7}, "'tenant' cannot be 7"),
     ],
 )
@@ -282,7 +282,7 @@ def test_small_pages_are_shared_with_a_word_about_it(
 ) -> None:
     agents.start("a")
     assert all(attach("a", host_pool("page_first")).batch_set_v1(page_names(1), places(0)))
-    assert caplog.text.count("pages have 4 tokens, and every page is an entry in every node's map") == 1
+    assert caplog.text.count("pages have 4 tokens, and each page is an entry in the cluster index") == 1
 
 
 class Unheard(SimpleNamespace):
@@ -297,7 +297,7 @@ def test_a_pool_that_is_not_known_is_not_shared(
     names = page_names(1)
     assert all(storage.batch_set_v1(names, places(0)))
     storage.register_mem_host_pool_v2(Unheard(), "swa")
-    assert "does not know what a Unheard keeps" in caplog.text
+    assert "pool type Unheard is not supported" in caplog.text
     assert storage.batch_exists(names) == 0, "without one of its pools the others are of no use"
 
 

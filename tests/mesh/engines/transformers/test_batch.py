@@ -258,8 +258,8 @@ def holes(mask: torch.Tensor) -> torch.Tensor:
     [
         (lambda mask: mask.flip(1), "padding_side='left'"),
         (holes, "inside a prompt"),
-        (lambda mask: mask * 2, "other values"),
-        (lambda mask: mask[:, None, None, :].bool(), "another shape"),
+        (lambda mask: mask * 2, "values other than"),
+        (lambda mask: mask[:, None, None, :].bool(), "differ in shape"),
         (lambda mask: mask * torch.tensor([[1], [0]]), "a prompt is empty"),
     ],
 )

@@ -77,7 +77,7 @@ def test_chat_reuses_the_earlier_turns_on_whichever_node(tmp_path: Path) -> None
         b = cluster.agent("b", join=[a.gossip_address])
         arguments = (str(folder), str(a.socket), str(b.socket))
         said = run(a.socket, "chat.py", *arguments, typed=f"{WORDS * 10}\n" * 4 + "\n")
-    turns = [tuple(map(int, turn)) for turn in re.findall(r"reused (\d+) of (\d+) tokens, (\d+) came", said)]
+    turns = [tuple(map(int, turn)) for turn in re.findall(r"reused (\d+) of (\d+) tokens, (\d+) fetched", said)]
     assert [tokens for _, tokens, _ in turns] == [120, 340, 560, 780]
     assert turns[0] == (0, 120, 0)
     # Each node has its own last turn in any case; what the other one has just stored it may not know yet.
@@ -111,7 +111,7 @@ def test_images_runs_the_encoder_for_the_first_question_alone(tmp_path: Path) ->
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
         said = run(agent.socket, "images.py", str(folder), str(photo), "what is this ?", "which colours ?")
-    assert [line.partition(",")[0] for line in said.splitlines()[::2]] == ["encoded", "encoder's output from the mesh"]
+    assert [line.partition(",")[0] for line in said.splitlines()[::2]] == ["encoded", "encoder output from the mesh"]
 
 
 def save_tiny_vision_model(folder: Path, text: str) -> Path:
@@ -188,6 +188,6 @@ def test_splice_takes_documents_over_once_the_model_is_checked(
     with Cluster(tmp_path) as cluster:
         agent = cluster.agent("a")
         said = run(agent.socket, "splice.py", str(folder), "the mill", *texts, *sibling)
-    found = re.findall(r"computed (\d+) of (\d+) tokens, spliced (\d+)", said)
+    found = re.findall(r"prefilled (\d+) of (\d+) tokens, spliced (\d+)", said)
     assert len(found) == 2
     assert all(int(tokens) - int(computed) > 250 and int(spliced) > 100 for computed, tokens, spliced in found), found

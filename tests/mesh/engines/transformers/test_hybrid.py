@@ -157,5 +157,5 @@ def test_prompts_that_no_state_fits_run_without_the_mesh() -> None:
 
 def test_a_model_that_forgets_its_state_between_two_passes_is_refused() -> None:
     sizes = {"num_hidden_layers": 2, "attn_layer_period": 2, "attn_layer_offset": 1, "mamba_d_state": 8}
-    with pytest.raises(UnsupportedModelError, match="cannot go on"):
+    with pytest.raises(UnsupportedModelError, match="cannot resume"):
         inspect_model(build("jamba", **sizes, num_experts=2, num_experts_per_tok=1, use_mamba_kernels=False))

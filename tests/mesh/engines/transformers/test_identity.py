@@ -177,8 +177,8 @@ def test_code_that_was_replaced_under_a_known_name_ends_the_sharing(what: str, m
     engine, named = engine_of(mesh, model), engine_of(mesh, model, revision="v1")
     assert ask(engine).bypass_reason is None
     REPLACED[what](monkeypatch)
-    assert "was replaced by code that is not of transformers" in str(ask(engine).bypass_reason)
-    assert "make a new MeshModel" in str(ask(named).bypass_reason)
+    assert "was replaced by code from outside transformers" in str(ask(engine).bypass_reason)
+    assert "create a MeshModel with a new revision" in str(ask(named).bypass_reason)
     assert ask(engine_of(mesh, model, revision="v2")).bypass_reason is None, "the revision stands for the code"
     monkeypatch.undo()
     assert ask(engine).tokens_reused == 4 * CHUNK
@@ -249,7 +249,7 @@ def test_a_model_that_cannot_be_shared_any_more_still_answers() -> None:
     ask(engine)
     model.config.is_causal = False
     for _ in range(2):
-        assert "looks ahead" in str(ask(engine).bypass_reason)
+        assert "not causal" in str(ask(engine).bypass_reason)
     del model.config.is_causal
     assert ask(engine).tokens_reused == 4 * CHUNK
 
@@ -355,7 +355,7 @@ def test_the_log_says_once_why_calls_are_not_shared(caplog: pytest.LogCaptureFix
             engine.generate(prompt(20), num_beams=2, **OPTIONS)
             engine.generate(prompt(20), use_mesh=False, **OPTIONS)
     assert [record.getMessage() for record in caplog.records] == [
-        "a call runs without the mesh, as others like it will: num_beams=2 may change how the cache is filled"
+        "this call and others like it bypass the mesh: num_beams=2 may change how the KV cache is filled"
     ]
 
 

@@ -215,9 +215,9 @@ def test_no_agent_at_all_is_told_and_nothing_more(tmp_path: Any) -> None:
         ({"prompt_lookup_num_tokens": 2}, "prompt_lookup_num_tokens=2"),
         (
             {"output_hidden_states": True, "return_dict_in_generate": True},
-            "output_hidden_states asks for all positions",
+            "output_hidden_states needs all positions",
         ),
-        ({"output_attentions": True, "return_dict_in_generate": True}, "output_attentions asks for all positions"),
+        ({"output_attentions": True, "return_dict_in_generate": True}, "output_attentions needs all positions"),
         ({"guidance_scale": 1.5}, "guidance_scale=1.5"),
         ({"logits_to_keep": 3}, "logits_to_keep is an input"),
         ({"position_ids": torch.arange(5 * CHUNK)[None]}, "position_ids is an input"),
@@ -241,7 +241,7 @@ def test_a_call_that_cannot_be_shared_runs_without_the_mesh_and_says_why(kwargs:
 def test_an_option_that_a_later_release_brings_is_not_known(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bypass, "_options", lambda: frozenset({"cache_tricks", "do_sample"}))
     reasons = [bypass.bypass_reason(llama(), prompt(9), {"cache_tricks": value}) for value in (None, False, 2)]
-    assert reasons == [None, None, "cache_tricks=2 may change how the cache is filled"]
+    assert reasons == [None, None, "cache_tricks=2 may change how the KV cache is filled"]
 
 
 SHARED: list[dict[str, Any]] = [

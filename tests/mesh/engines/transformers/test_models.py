@@ -33,7 +33,7 @@ def test_models_with_plain_caches_are_taken(kind: str) -> None:
     [
         ("llama", {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 1e4}}, "'dynamic'"),
         ("mamba", {"state_size": 4, "expand": 1, "conv_kernel": 2}, "cache"),
-        ("minimax", {"num_local_experts": 2, "num_experts_per_tok": 1}, "does not take a plain cache"),
+        ("minimax", {"num_local_experts": 2, "num_experts_per_tok": 1}, "does not accept a plain DynamicCache"),
     ],
 )
 def test_models_whose_cache_is_more_or_less_than_its_tokens_are_refused(
@@ -46,7 +46,7 @@ def test_models_whose_cache_is_more_or_less_than_its_tokens_are_refused(
 def test_a_model_whose_layers_share_keys_is_refused() -> None:
     model = make_llama()
     model.config.num_kv_shared_layers = 1
-    with pytest.raises(UnsupportedModelError, match="cannot share its cache"):
+    with pytest.raises(UnsupportedModelError, match="cannot share its KV cache"):
         inspect_model(model)
 
 
@@ -73,7 +73,7 @@ def test_a_quantised_cache_by_default_is_refused() -> None:
 def test_attention_that_looks_ahead_is_refused() -> None:
     model = make_llama()
     model.config.is_causal = False
-    with pytest.raises(UnsupportedModelError, match="looks ahead"):
+    with pytest.raises(UnsupportedModelError, match="not causal"):
         inspect_model(model)
 
 
@@ -100,7 +100,7 @@ def test_keys_and_values_of_different_size_are_refused() -> None:
         num_key_value_heads=2,
         head_dim=8,
     )
-    with pytest.raises(UnsupportedModelError, match="one shape"):
+    with pytest.raises(UnsupportedModelError, match="differ in shape"):
         inspect_model(mla)
 
 

@@ -128,8 +128,8 @@ def test_a_gap_in_a_prompt_is_computed_as_the_model_does(kind: str, attention: s
     ("kind", "changes", "reason"),
     [
         ("mistral", {"sliding_window": 16}, "a sliding window"),
-        ("gpt2", {"n_embd": 32, "n_layer": 2, "n_head": 2}, "no rotary positions"),
-        ("cohere", {}, "do not turn"),
+        ("gpt2", {"n_embd": 32, "n_layer": 2, "n_head": 2}, "not use RoPE"),
+        ("cohere", {}, "does not rotate K"),
     ],
 )
 def test_a_model_whose_keys_cannot_be_moved_is_refused(kind: str, changes: dict[str, Any], reason: str) -> None:
@@ -424,7 +424,7 @@ def test_the_state_of_a_sibling_has_a_check_of_its_own() -> None:
     assert engine.generate(ids, near=[tokens], sibling=other.space, max_new_tokens=1).tokens_spliced == 96 - 16 - 1
     smaller = MeshModel(make_llama(num_hidden_layers=1), mesh, revision="small", chunk_tokens=CHUNK).space
     save_verdict(engine.space, PASSED, smaller)
-    with pytest.raises(kvmesh.CallerError, match="another shape"):
+    with pytest.raises(kvmesh.CallerError, match="differ in shape"):
         engine.generate(ids, near=[tokens], sibling=smaller, max_new_tokens=1)
 
 

@@ -38,10 +38,10 @@ class Copying(compat.DynamicLayer):  # type: ignore[misc]
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
     [
-        ("GenerationMixin", Renamed, "by a name that kvmesh does not know"),
-        ("DynamicCache", type("DynamicCache", (), {}), "not made from a model's configuration"),
+        ("GenerationMixin", Renamed, "no cache argument that kvmesh recognizes"),
+        ("DynamicCache", type("DynamicCache", (), {}), "cannot be built from a model config"),
         ("DynamicLayer", type("DynamicLayer", (), {}), "no attribute 'lazy_initialization'"),
-        ("DynamicLayer", Copying, "in the order of the tokens"),
+        ("DynamicLayer", Copying, "in token order"),
     ],
 )
 def test_a_release_that_lacks_something_is_refused_by_its_number_and_what_is_missing(
@@ -49,7 +49,9 @@ def test_a_release_that_lacks_something_is_refused_by_its_number_and_what_is_mis
 ) -> None:
     monkeypatch.setattr(compat, name, value)
     monkeypatch.setattr(compat, "RELEASE", "5.99.0")
-    with pytest.raises(ImportError, match=rf"transformers 5\.99\.0: .*{re.escape(reason)}.* Tested are") as caught:
+    with pytest.raises(
+        ImportError, match=rf"transformers 5\.99\.0: .*{re.escape(reason)}.* Tested versions:"
+    ) as caught:
         compat._generate_cache()
     assert caught.value.name == "transformers"
 

@@ -241,7 +241,7 @@ def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     assert engine.worker.get_finished(set()) == (None, None)
     assert engine.worker.get_block_ids_with_load_errors() == set()
     assert engine.worker.build_connector_worker_meta() is None
-    assert caplog.text.count("failed by an error of kvmesh; vLLM goes on without it") == len(hooks) + 6
+    assert caplog.text.count(" failed; vLLM continues without it") == len(hooks) + 6
 
 
 def test_a_cache_that_is_refused_leaves_the_engine_alone(
@@ -249,7 +249,7 @@ def test_a_cache_that_is_refused_leaves_the_engine_alone(
 ) -> None:
     monkeypatch.setattr("kvmesh.engines.vllm.identity.unsupported_reason", lambda *_: "its blocks are odd")
     _is_left_alone(start())
-    assert "kvmesh does not share this engine's cache: its blocks are odd" in caplog.text
+    assert "kvmesh does not share this engine's KV cache: its blocks are odd" in caplog.text
 
 
 def test_a_worker_that_gets_no_threads_leaves_the_engine_alone(
@@ -282,7 +282,7 @@ def test_a_release_that_lacks_something_is_refused_by_its_name(
     with monkeypatch.context() as changed:
         changed.delattr(_BlockPool, "unpin_blocks")
         engine.step({})
-    assert "kvmesh does not know vLLM 0.99.0 (AttributeError: '_BlockPool' object has no attribute" in caplog.text
+    assert "kvmesh does not support vLLM 0.99.0 (AttributeError: '_BlockPool' object has no attribute" in caplog.text
     _is_left_alone(engine)
 
     other.step({})
@@ -298,7 +298,9 @@ def test_a_release_without_a_class_that_is_needed_is_refused_by_its_name(
 ) -> None:
     del sys.modules[CONNECTOR]
     monkeypatch.delattr(sys.modules["vllm.v1.metrics.cache_hit_source"], "CacheHitSource")
-    with pytest.raises(ImportError, match=r"kvmesh does not know vLLM 0\.99\.0: cannot import name 'CacheHitSource'"):
+    with pytest.raises(
+        ImportError, match=r"kvmesh does not support vLLM 0\.99\.0: cannot import name 'CacheHitSource'"
+    ):
         kvmesh.engines.vllm.MeshConnector  # noqa: B018
 
 
@@ -339,7 +341,7 @@ def test_an_engine_that_was_reset_before_its_first_step_shares_with_itself_alone
 def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) -> None:
     engine = start()
     engine.worker.unregister_kv_caches()
-    with pytest.raises(KVMeshError, match="sleeps"):
+    with pytest.raises(KVMeshError, match="sleep mode"):
         engine.worker._connector_worker._caches[0].read([[0]], torch.zeros(4, 2, 1, 1024, dtype=torch.uint8))
     engine.worker.restore_kv_caches()
     engine.worker._connector_worker._caches[0].read([[0]], torch.zeros(4, 2, 1, 1024, dtype=torch.uint8))

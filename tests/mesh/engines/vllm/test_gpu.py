@@ -375,7 +375,7 @@ def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
     assert not wrong
     assert loaded >= 100
     assert caplog.text.count("falls back to pageable copies") == bool(fault)
-    assert "failed by an error" not in caplog.text
+    assert "internal error" not in caplog.text
     assert fault or gpu.runtime.pinned_copies > 50
 
 

@@ -238,13 +238,13 @@ def test_random_weights_have_no_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "specs", "reason"),
     [
-        ({}, [attention(), ChunkedLocalAttentionSpec()], "which tokens a cache of ChunkedLocalAttentionSpec keeps"),
+        ({}, [attention(), ChunkedLocalAttentionSpec()], "not support the KV cache type ChunkedLocalAttentionSpec"),
         ({}, [attention(), state(mamba_cache_mode="all")], "--mamba-cache-mode align"),
-        ({}, [attention(), state(num_speculative_blocks=1)], "without speculation"),
-        ({"cache_config__enable_prefix_caching": False}, [attention()], "prefix cache is off"),
-        ({"model_config__is_prefix_caching_supported": False}, [attention()], "this pooling, cannot be reused"),
+        ({}, [attention(), state(num_speculative_blocks=1)], "without speculative decoding"),
+        ({"cache_config__enable_prefix_caching": False}, [attention()], "prefix caching is off"),
+        ({"model_config__is_prefix_caching_supported": False}, [attention()], "for this model or pooling type"),
         ({"cache_config__calculate_kv_scales": True}, [attention()], "first request"),
-        ({"parallel_config__decode_context_parallel_size": 2}, [attention()], "spread over workers"),
+        ({"parallel_config__decode_context_parallel_size": 2}, [attention()], "splits a block across workers"),
     ],
 )
 def test_caches_that_are_refused(tmp_path: Path, changes: dict[str, Any], specs: list[Any], reason: str) -> None:
@@ -255,7 +255,7 @@ def test_draft_models_are_for_layers_that_keep_all_tokens(tmp_path: Path) -> Non
     config = config_of(tmp_path)
     config.num_prefill_lookahead_tokens = 1
     assert identity.unsupported_reason(config, cache_config_of(attention()), VERSION) is None
-    assert "a draft model reads ahead" in str(
+    assert "not supported with a draft model" in str(
         identity.unsupported_reason(config, cache_config_of(attention(), window(64)), VERSION)
     )
 
@@ -309,7 +309,7 @@ def test_layers_of_vllm_035_are_told_apart_by_their_manager_too(tmp_path: Path) 
 
 def test_a_release_that_lacks_something_is_not_the_models_fault(tmp_path: Path) -> None:
     reason = str(identity.unsupported_reason(config_of(tmp_path), Fields(kv_cache_groups=[Fields()]), "0.99.0"))
-    assert reason.startswith("kvmesh does not know vLLM 0.99.0 (AttributeError: ")
+    assert reason.startswith("kvmesh does not support vLLM 0.99.0 (AttributeError: ")
     assert "kv_cache_spec" in reason
 
 
@@ -322,7 +322,7 @@ def test_a_draft_model_reads_ahead() -> None:
 
 def test_caches_of_another_form_are_refused() -> None:
     good = torch.zeros(8, 2, 4, 6)
-    with pytest.raises(UnsupportedModelError, match="several forms"):
+    with pytest.raises(UnsupportedModelError, match="different KV cache layouts"):
         PagedCache([good, torch.zeros(8, 2, 4, 8)], 8)
     with pytest.raises(UnsupportedModelError, match="shape"):
         PagedCache([torch.zeros(2, 8, 2, 4, 6)], 8)
@@ -556,7 +556,7 @@ def test_weights_that_cannot_be_found_are_shared_with_nobody(caplog: pytest.LogC
         raise FileNotFoundError("there are none")
 
     both = [spaces_of(revision), spaces_of(revision)]
-    wait_until(lambda: caplog.text.count('give them one with "revision"') == 2, 10, "it is said")
+    wait_until(lambda: caplog.text.count('set "revision"') == 2, 10, "it is said")
     assert both[0].of(None, None)()[CACHE.id] != both[1].of(None, None)()[CACHE.id]
 
 

@@ -415,7 +415,7 @@ def test_without_a_prefix_cache_of_its_own_vllm_gets_none_from_us(
     engine = start(enable_prefix_caching=False)
     engine.ask("first", TOKENS)
     engine.run()
-    assert caplog.text.count("vLLM's own prefix cache is off") == 1
+    assert caplog.text.count("vLLM's prefix caching is off") == 1
     assert not engine.scheduler.connector.has_pending_push_work()
 
 

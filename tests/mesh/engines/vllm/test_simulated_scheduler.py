@@ -146,7 +146,7 @@ def test_an_error_of_ours_costs_a_load_or_a_save(
     requests = [b.ask(text(50, seed=2)), b.ask(text(50))]
     b.run()
     assert [request.loaded_tokens for request in requests] == [0, 48]
-    assert "a request is not saved, by an error of kvmesh" in caplog.text
+    assert "internal error in kvmesh: a request's KV cache was not saved" in caplog.text
 
 
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
@@ -203,7 +203,7 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
     engine.planner._reporter._serves = fail
     for _ in range(8):
         engine.planner._reporter.send(EngineLoad(0))
-    wait_until(lambda: caplog.text.count("failed by an error of kvmesh") == 8, 10, "all were taken")
+    wait_until(lambda: caplog.text.count("internal error in kvmesh") == 8, 10, "all were taken")
     engine.planner._reporter._serves = dict
     engine.answer(text(50))
 
