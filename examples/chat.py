@@ -1,11 +1,11 @@
-"""Chat with a model on two nodes that take turns: each turn begins with all earlier ones, and the mesh has those.
+"""Multi-turn chat on two alternating nodes: each turn loads the KV cache of the earlier turns from the mesh.
 
     kvmesh agent --name a --socket a.sock &
     kvmesh agent --name b --socket b.sock --mesh-port 0 --gossip-port 0 --join 127.0.0.1:7951 &
     python examples/chat.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock
 
-A load balancer that sends a user to another machine each time makes every machine read the whole chat again. Here both
-nodes are on this host, and their engines in this process; on hosts of their own they would do the same.
+Behind a round-robin load balancer, each node would otherwise prefill the other's turns again. Here both nodes are on
+this host, and their engines in this process; separate hosts work the same way.
 """
 
 import sys

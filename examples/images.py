@@ -1,9 +1,8 @@
-"""Asks a vision-language model about an image. Its encoder runs for the first question alone, on whatever node.
-Without a GPU that takes minutes.
+"""Share multimodal encoder outputs: an image is encoded once, on any node. Without a GPU that takes minutes.
 
 pip install pillow
 kvmesh agent &
-python examples/images.py HuggingFaceTB/SmolVLM-256M-Instruct PHOTO.jpg "What is this?" "Which colours has it?"
+python examples/images.py HuggingFaceTB/SmolVLM-256M-Instruct PHOTO.jpg "What is this?" "What colour is it?"
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Retrieved documents in the order in which most of the prompt is cached. Run it twice, or with other questions.
+"""Order RAG documents for the longest prefix cache hit. Run it twice, or with other questions.
 
 kvmesh agent &
 python examples/order.py HuggingFaceTB/SmolLM2-135M-Instruct "A question?" DOCUMENT.txt …
@@ -22,7 +22,7 @@ model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
 
 
 def ids(text: str) -> list[int]:
-    """Each part of the prompt is tokenized alone, so that its tokens are the same at every place."""
+    """Each part of the prompt is tokenized alone, so that its tokens are the same at every position."""
     return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
 

@@ -3,7 +3,7 @@
     kvmesh agent &                    # once on this host
     python examples/put_get.py        # on this host, or on another one that has joined
 
-The second run, here or on another node, finds what the first one stored.
+The second run, on this node or a peer, hits the chunks that the first one stored.
 """
 
 import sys

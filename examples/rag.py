@@ -1,11 +1,11 @@
-"""Several questions about one long document, on two nodes: only the first node reads it.
+"""RAG on two nodes: several questions about one long document, which only the first node prefills.
 
     kvmesh agent --name a --socket a.sock &
     kvmesh agent --name b --socket b.sock --mesh-port 0 --gossip-port 0 --join 127.0.0.1:7951 &
     python examples/rag.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock [DOCUMENT.txt "A question?" …]
 
-Retrieval is left out: the document is what it would have found. It comes first in each prompt and the question last, so
-that the prompts begin alike. Node a answers the first question, and node b all others at once, as one batch.
+Retrieval is left out: the document stands for its result. It comes before the question, so that all prompts share a
+prefix. Node a answers the first question, and node b all others in one batch.
 """
 
 import sys
@@ -28,7 +28,7 @@ model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
 
 
 def ask(engine: MeshModel, questions: list[str], *, use_mesh: bool = True) -> Generation:
-    """Answer all questions together. Their prompts differ in length: padding goes to the left, where no answer is."""
+    """Answer the questions in one batch, padded on the left."""
     chats = [[{"role": "user", "content": f"{document}\n\n{question}"}] for question in questions]
     batch = tokenizer.apply_chat_template(
         chats,

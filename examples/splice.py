@@ -1,11 +1,11 @@
-"""Documents that are computed once and then used at any place of a prompt. This is approximate: see docs/rag.md.
+"""Non-prefix KV reuse (experimental, approximate): prefill documents once, use them at any position. See docs/rag.md.
 
 kvmesh agent &
 kvmesh check HuggingFaceTB/SmolLM2-360M-Instruct DOCUMENT.txt …
 python examples/splice.py HuggingFaceTB/SmolLM2-360M-Instruct "A question?" DOCUMENT.txt …
 
-With ``--sibling HuggingFaceTB/SmolLM2-360M`` in both commands, that model computes the documents. Its state costs more
-right answers.
+For cross-model KV reuse, add `--sibling HuggingFaceTB/SmolLM2-360M` to both commands: that model then prefills the
+documents, which costs more accuracy.
 """
 
 import argparse
@@ -30,7 +30,7 @@ model = AutoModelForCausalLM.from_pretrained(arguments.model)
 
 
 def ids(text: str) -> list[int]:
-    """Each part of the prompt is tokenized alone, so that its tokens are the same at every place."""
+    """Each part of the prompt is tokenized alone, so that its tokens are the same at every position."""
     return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
 

@@ -3,9 +3,8 @@
     kvmesh agent &    # once on each host
     python examples/transformers_generate.py HuggingFaceTB/SmolLM2-135M-Instruct "$(cat README.md)"
 
-Run it twice, here or on two nodes: the second run reads the beginning of the prompt from the mesh instead of computing
-it again. Only whole chunks of 256 tokens are shared, so a shorter prompt is always computed. With no agent on this host
-it runs as it would without kvmesh.
+Run it twice, here or on two nodes: the second run loads the prefix from the mesh instead of prefilling it. Only whole
+chunks of 256 tokens are shared, so a shorter prompt never hits. Without a local agent it runs as plain transformers.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Shares the KV cache of LLM inference engines between machines.
+"""Peer-to-peer KV cache sharing for LLM inference engines.
 
     import kvmesh
     mesh = kvmesh.connect()
@@ -7,8 +7,7 @@
     mesh.put(space, {chain[0]: tensor})
     with mesh.get(space, chain, deadline_s=0.5) as hit: ...
 
-A name is loaded when it is first used. So ``import kvmesh`` and ``kvmesh --help`` are quick, and need neither numpy nor
-torch.
+Names are imported lazily, so `import kvmesh` and `kvmesh --help` are fast and need neither numpy nor torch.
 """
 
 from importlib import import_module

@@ -1,8 +1,7 @@
-"""The client for asyncio: the same calls as coroutines.
+"""The asyncio client: the methods of `kvmesh.Mesh` as coroutines.
 
-Each call runs in a thread of a small pool, so neither a wait for peers nor a copy into the arena blocks the loop. A hit
-has its last report already, so using it does not wait. A put that is cancelled ends only when it no longer reads your
-tensors.
+Each call runs in a small thread pool, so neither waiting for peers nor copying blocks the event loop. A cancelled `put`
+returns only when it no longer reads your tensors.
 
     mesh = await kvmesh.aio.connect()
     async with mesh.get(space, chain) as hit: ...
@@ -37,7 +36,7 @@ async def connect(
     timeout_s: float = AGENT_HELLO_TIMEOUT_S,
     lease_s: float = LEASE_S_DEFAULT,
 ) -> AsyncMesh:
-    """As `kvmesh.connect`."""
+    """Connect to the local agent and return an `AsyncMesh`. Arguments and errors are those of `kvmesh.connect`."""
     threads = ThreadPoolExecutor(CLIENT_CONNECTIONS_MAX, thread_name_prefix="kvmesh-client")
     try:
         mesh = await _run(threads, client.connect, socket, timeout_s=timeout_s, lease_s=lease_s)
@@ -77,7 +76,7 @@ def _as_coroutine(
 
 
 class AsyncMesh:
-    """`kvmesh.Mesh`, with coroutines for methods."""
+    """`kvmesh.Mesh` with coroutines for methods. Close it, or use it in an `async with` block."""
 
     def __init__(self, mesh: client.Mesh, threads: ThreadPoolExecutor) -> None:
         self._mesh = mesh
@@ -121,7 +120,7 @@ class AsyncMesh:
         prefill_tokens_per_s: float | None = None,
         verify: bool = True,
     ) -> AsyncIterator[Hit]:
-        """As `kvmesh.Mesh.get`. The hit has its last report already."""
+        """Like `kvmesh.Mesh.get`, for `async with`. The hit is complete when the block starts, so it never blocks."""
         check_terms(deadline_s, prefill_tokens_per_s)
         asked_s = time.monotonic()
 
@@ -152,7 +151,7 @@ class AsyncMesh:
             yield hit
 
     async def close(self) -> None:
-        """Disconnect."""
+        """Disconnect from the agent."""
         loop = asyncio.get_running_loop()  # in other threads: all of this pool may be waiting for peers
         await loop.run_in_executor(None, self._mesh.close)
         await loop.run_in_executor(None, self._threads.shutdown)

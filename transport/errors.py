@@ -1,84 +1,82 @@
 """The exceptions of kvmesh: one tree, and what a caller does about each.
 
     KVMeshError
-    ├── CallerError              you erred: what was asked cannot be; correct the call
-    │   ├── NamespaceError       a field of a namespace is missing, wrong, or unknown to the agent
-    │   ├── TensorError          a tensor's name, shape, dtype or device is not what its namespace says
-    │   ├── ChunkTooLargeError   a chunk can never fit into the arena
-    │   ├── LeaseError           a hit was used after its release, or after its leases ran out
-    │   ├── UnsupportedModelError a model's cache cannot be shared safely: run it without the mesh
-    │   └── SettingsError        a flag, a variable, a file or an address is not usable
-    ├── AgentUnavailableError    the local agent is not there, or went away: start it, then connect again
-    │   └── VersionMismatchError the agent speaks another version of the protocol: upgrade one of the two
-    ├── CorruptChunkError        a chunk's bytes changed in memory: use those before it, compute the rest
-    └── PeerError                they erred: counted where it happens, and a miss for whoever asked
-        ├── ProtocolError        a peer's message is malformed, too large, or of a version that we do not speak
-        └── UnreachableError     a peer did not answer in time, or nothing listens there
+    ├── CallerError               an invalid argument or call: correct it
+    │   ├── NamespaceError        a namespace field is missing, invalid, or unknown to the agent
+    │   ├── TensorError           a tensor's name, shape, dtype or device does not match its namespace
+    │   ├── ChunkTooLargeError    a chunk can never fit into the host memory cache
+    │   ├── LeaseError            a hit was used after its release, or after its leases expired
+    │   ├── UnsupportedModelError a model's KV cache cannot be shared safely: run it without the mesh
+    │   ├── UncheckedModelError   non-prefix KV reuse with a model that has not passed `kvmesh check`: run that
+    │   └── SettingsError         a flag, an environment variable, a file or an address is invalid
+    ├── AgentUnavailableError     the local agent is not running, or disconnected: start it, then reconnect
+    │   └── VersionMismatchError  the agent uses another protocol version: upgrade one of the two
+    ├── CorruptChunkError         a chunk failed its checksum: use those before it, recompute the rest
+    └── PeerError                 a peer failed: counted where it happens, and a miss for the caller
+        ├── ProtocolError         a peer's message is malformed, too large, or of an unsupported version
+        └── UnreachableError      a peer did not respond in time, or nothing listens at its address
 
-A miss is never an exception (design.md, promise 3): it is a shorter hit. A `PeerError` never reaches an engine.
+A miss is never an exception: it is a shorter hit. A `PeerError` never reaches an engine.
 
 This module stands in the lowest layer, so that all three folders raise from one tree. It imports nothing.
 """
 
 
 class KVMeshError(Exception):
-    """The root. Catch it where any failure of the mesh means "go on without it"."""
+    """The base class of all kvmesh errors. Catch it to continue without the mesh after any failure."""
 
 
 class CallerError(KVMeshError):
-    """You asked for what cannot be. The message says which argument, and what would be right."""
+    """An invalid argument or call. The message says what is wrong and what would be valid."""
 
 
 class NamespaceError(CallerError):
-    """A namespace's field is missing or wrong. The message names the field."""
+    """A namespace field is missing or invalid. The message names the field."""
 
 
 class TensorError(CallerError):
-    """A tensor is not of the shape, dtype or name that its namespace gives to chunks. The message has both."""
+    """A tensor's name, shape or dtype does not match its namespace. The message has both values."""
 
 
 class ChunkTooLargeError(CallerError):
-    """A chunk is larger than the whole arena. Start the agent with more ``--memory``, or use fewer tokens a chunk."""
+    """A chunk is larger than the host memory cache. Raise the agent's `--memory`, or lower `chunk_tokens`."""
 
 
 class LeaseError(CallerError):
-    """A hit was used after its ``with`` block, or after its leases ran out. The message says which: copy what you need
-    inside the block, or get the chain again."""
+    """A hit was used after its `with` block, or its leases expired. Copy inside the block, or repeat the get."""
 
 
 class UnsupportedModelError(CallerError):
-    """A model's cache is not a function of the tokens alone, or has a form that chunks cannot hold. The message says
-    why."""
+    """A model's KV cache depends on more than the tokens, or has an unsupported layout. The message says why."""
 
 
 class UncheckedModelError(CallerError):
-    """What you asked for is approximate, and nobody has measured yet what it costs with this model. The message names
-    the command."""
+    """The model has not passed `kvmesh check`, which non-prefix and cross-model KV reuse (experimental) require."""
 
 
 class SettingsError(CallerError):
-    """A flag, an environment variable, a file or an address cannot be used. The message says which and why."""
+    """A flag, an environment variable, a file or an address is invalid. The message says which and why."""
 
 
 class AgentUnavailableError(KVMeshError):
-    """The local agent does not answer. Start ``kvmesh agent``; an engine goes on without hits until then."""
+    """The local agent does not respond. Start `kvmesh agent`; until then engines run without cache hits."""
 
 
 class VersionMismatchError(AgentUnavailableError):
-    """The agent speaks another protocol version. Upgrade kvmesh on the side that the message names."""
+    """The agent uses another protocol version. Upgrade kvmesh on the side that the message names."""
 
 
 class CorruptChunkError(KVMeshError):
-    """The bytes of a chunk do not match the checksum of its put. It was not given out: compute from this chunk on."""
+    """A chunk failed its checksum and was not returned. Use the chunks before it, and recompute the rest."""
 
 
 class PeerError(KVMeshError):
-    """Another process of the mesh erred. It is counted, and the caller sees a miss."""
+    """A peer failed. The agent counts the error, and the caller sees a miss."""
 
 
 class ProtocolError(PeerError):
-    """A peer sent what the protocol does not allow. The message is dropped; the peer is not trusted further."""
+    """A peer sent a message that violates the protocol. The message is dropped, and the peer is no longer trusted."""
 
 
 class UnreachableError(PeerError):
-    """A peer did not answer within the time given. Try the next one."""
+    """A peer did not respond in time. Try another one."""

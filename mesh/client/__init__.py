@@ -1,1 +1,1 @@
-"""Puts and gets chunks for engines and scripts, through the agent on their host."""
+"""The Python client: stores and loads KV cache chunks through the local agent."""

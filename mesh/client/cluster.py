@@ -25,8 +25,8 @@ class ClusterClient(ABC):
     """The cluster, as one of its processes sees it."""
 
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
-        """The holders of the front of `chain`, the longest run first: ``{"chunks", "holders": [{"node", "run_chunks",
-        "tier"}]}``."""
+        """The nodes that have a cached prefix of `chain` (chunk keys), the longest prefix first: `{"chunks", "holders":
+        [{"node", "run_chunks", "tier"}]}`."""
         return self._ask(queries.LocateQuery(protocol.pack_keys(chain)))
 
     def route(
@@ -38,11 +38,11 @@ class ClusterClient(ABC):
         nodes: Sequence[str] = (),
         will_send: bool = True,
     ) -> dict[str, Any]:
-        """The node that would give the first token of a prompt soonest: ``{"node", "reason", "candidates": [{"node",
-        "queue_s", "fetch_s", "prefill_s", "total_s", "assumed", …}]}``; `node` is None if no agent answers.
+        """The node with the lowest expected TTFT for a prompt: `{"node", "reason", "candidates": [{"node", "queue_s",
+        "fetch_s", "prefill_s", "total_s", "assumed", …}]}`. `node` is None if no agent responds.
 
-        `tokens`: of the whole prompt; without it, those of the chain. `nodes`: the candidates; empty: all agents.
-        `will_send`: you send the prompt to that node, so the next answers take it into account.
+        `tokens`: the prompt length, by default that of `chain`. `nodes`: the candidates, by default all agents.
+        `will_send`: you will send the prompt to that node, so later routing counts it as load.
         """
         least = max(len(chain) * space.chunk_tokens, 1)
         if tokens is not None and tokens < least:
@@ -60,10 +60,10 @@ class ClusterClient(ABC):
         deadline_s: float = GET_DEADLINE_DEFAULT_S,
         prefill_tokens_per_s: float | None = None,
     ) -> dict[str, Any]:
-        """What a get of `chain` would do now at the node that answers, and why it would give no more: ``{"node",
-        "chunks", "found", "by_chunk": [{"does", "holders", "fetch_s", "prefill_s", "reason", …}], …}``.
+        """What a `get` of `chain` would do now on this node, and why it would miss: `{"node", "chunks", "found",
+        "by_chunk": [{"does", "holders", "fetch_s", "prefill_s", "reason", …}], …}`.
 
-        `prefill_tokens_per_s`: without it, the rate that the engines of that node have reported.
+        `prefill_tokens_per_s`: by default the prefill throughput that the node's engines have reported.
         """
         return self._ask(
             queries.ExplainQuery(
@@ -78,10 +78,9 @@ class ClusterClient(ABC):
         )
 
     def order(self, space: Namespace, front: Tokens, documents: Sequence[Tokens], *, keep_last: int = 0) -> list[int]:
-        """The indexes of `documents` (token ids) in the order in which most of the prompt that they make behind `front`
-        is cached. For prompts of which the order does not matter, as with retrieved texts.
+        """Order RAG documents for the longest cached prefix. Returns indexes into `documents` (token ids).
 
-        `keep_last`: so many documents stay at the end, where models read best.
+        `front`: the tokens before them. `keep_last`: this many documents stay at the end, where models read best.
         """
         if len(documents) > queries.ORDERED_DOCUMENTS_MAX:
             raise CallerError(f"{len(documents)} documents are too many: pass at most {queries.ORDERED_DOCUMENTS_MAX}")
@@ -93,44 +92,42 @@ class ClusterClient(ABC):
         return order
 
     def inspect(self, chain: Sequence[bytes] = (), *, label: str = "") -> dict[str, Any]:
-        """What the answering agent knows of each chunk of `chain`, or of those with a label: ``{"node", "chunks":
-        [{"key", "tier", "bytes", "age_s", "maker", "recipe", "reads", "saved_s", …}]}``."""
+        """This node's metadata for each chunk of `chain`, or for the chunks with `label`: `{"node", "chunks": [{"key",
+        "tier", "bytes", "age_s", "maker", "recipe", "reads", "saved_s", …}]}`."""
         return self._ask(queries.InspectQuery(protocol.pack_keys(chain), label))
 
     def models(self) -> dict[str, Namespace]:
-        """The namespaces that engines use for the models that they serve, by the names in requests: those of the
-        answering agent, or of all if a controller answers. Only vLLM reports them, and engines that use
-        `Mesh.tell_load`."""
+        """The namespace of each model served on this node (on all nodes, from a controller), by its name in requests.
+        Only vLLM and engines that call `Mesh.tell_load` report their models."""
         served: dict[str, str] = self._ask(queries.LoadQuery()).get("serves", {})
         return {name: namespace_from_json(space.encode()) for name, space in served.items()}
 
     def last_gets(self, count: int = 20) -> dict[str, Any]:
-        """The last gets of the engines at the answering node, the newest first, and why they got no more: ``{"node",
-        "gets": [{"kind", "age_s", "chunks", "found", "fetched", "misses": [{"reason", "chunks", "node", …}], …}]}``."""
+        """The last `count` gets of this node's engines, newest first, with miss reasons: `{"node", "gets": [{"kind",
+        "age_s", "chunks", "found", "fetched", "misses": [{"reason", "chunks", "node", …}], …}]}`."""
         if not isinstance(count, int) or count < 1:
             raise CallerError(f"count is {count!r}: use an integer, 1 or more")
         return self._ask(queries.LastGetsQuery(count))
 
     def top(self) -> dict[str, Any]:
-        """How much all nodes save their engines, and the prefixes that save most: ``{"nodes": [{"name", "gets",
-        "missed_chunks", "saved_prefill_s", …}], "prefixes": […]}``."""
+        """Hits, misses and saved prefill time by node, and the prefixes that save most: `{"nodes": [{"name", "gets",
+        "missed_chunks", "saved_prefill_s", …}], "prefixes": […]}`."""
         return self._ask(queries.TopQuery())
 
     def nodes(self) -> dict[str, Any]:
-        """The members of the mesh: ``{"nodes": [{"name", "role", "state", "address", "chunks", …}]}``."""
+        """The members of the cluster: `{"nodes": [{"name", "role", "state", "address", "chunks", …}]}`."""
         return self._ask(queries.NodesQuery())
 
     def map(self) -> dict[str, Any]:
-        """All chunks, by namespace and by node: ``{"complete", "entries", "missing", "namespaces": […], "nodes":
-        […]}``."""
+        """The cluster index by namespace and node: `{"complete", "entries", "missing", "namespaces", "nodes"}`."""
         return self._ask(queries.MapQuery())
 
     def stats(self) -> dict[str, Any]:
-        """The counters of the answering process: an agent's store, transport, fetches and discovery."""
+        """The agent's counters: store, transport, fetches and discovery."""
         return self._ask(queries.StatsQuery())
 
     def keys(self, operation: Operation, key: bytes = b"") -> dict[str, Any]:
-        """The gossip keys of all nodes, or a change of them on all nodes: the document of ``kvmesh keys --json``."""
+        """Apply "list", "install", "use" or "remove" to the cluster keys of all nodes, like `kvmesh keys --json`."""
         return self._ask(queries.KeysQuery(operation, key))
 
     @abstractmethod

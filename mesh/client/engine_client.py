@@ -42,12 +42,11 @@ class EngineClient(ClusterClient):
         url: str = "",
         open_requests: int = 0,
     ) -> None:
-        """Report how busy this engine is, for `route`: the tokens that it has yet to compute, of running and waiting
-        prompts. Call it after large changes, and every few seconds: a report counts for 10 s.
+        """Report this engine's load, for `route`. Reports expire in 10 s: repeat it often, and after large changes.
 
-        The agent also learns the rate from each `get`. `serves`: the models that the engine serves, by the names in
-        requests, so that a router can find the chunks of a request's prompt. `url`: where the engine takes requests, if
-        the agent was not started with it (``--engine``). `open_requests`: those that wait, prefill or decode.
+        `queue_tokens`: tokens left to prefill, in running and waiting requests. `prefill_tokens_per_s`: also learned
+        from each `get`. `serves`: the namespace of each served model, by its name in requests, for routers. `url`: the
+        engine's URL, if the agent has no `--engine`. `open_requests`: requests that wait, prefill or decode.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
             raise CallerError(f"open_requests is {open_requests!r}: use an integer, 0 or more")
@@ -72,13 +71,13 @@ class EngineClient(ClusterClient):
         is_warm_up: bool = False,
         prefill_tokens_per_s: float | None = None,
     ) -> None:
-        """For engines, once for each request, when its prefill begins. ``kvmesh top``, ``explain --last`` and the
-        metrics show it, and it ends retention hints that last until the next use.
+        """For engines: report a request once, when its prefill starts. It appears in `kvmesh top`,
+        `kvmesh explain --last` and the metrics, and ends the `until_used` retention hints of its chunks (see `keep`).
 
-        `chains`: the prompt's keys in `space`, then those of other shards and kinds of layers. The engine's own cache
-        had the first `engine_tokens`, and the next `loaded_tokens` were loaded in `load_s` seconds, as this `part` of
-        their chunks. `reason`: why no more was loaded, as in `Hit.missing`; empty: the agent finds out.
-        `is_warm_up`: nobody waits for the request, so it is listed and not counted.
+        `chains`: the prompt's chunk keys in `space`, then those of other shards and layer types. The first
+        `engine_tokens` hit the engine's own prefix cache; the next `loaded_tokens` were loaded in `load_s` seconds, as
+        this `part` of their chunks. `reason`: the miss reason, as in `Hit.missing`; if empty, the agent determines it.
+        `is_warm_up`: list the request, but do not count it.
         """
         with self._connection(space) as connection:
             report = protocol.RequestReport(
@@ -89,23 +88,22 @@ class EngineClient(ClusterClient):
             self._call(connection, report, protocol.CountReply)
 
     def peers_prefill_rate(self, space: Namespace) -> float | None:
-        """The prefill rate, in tokens a second, of other nodes that hold chunks of `space`; None if none is known."""
+        """The prefill throughput, in tokens per second, of peers that have chunks of `space`; None if unknown."""
         rate: float | None = self._ask(queries.PeersRateQuery(space.id_bytes))["prefill_tokens_per_s"]
         return rate
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
-        """Which of `keys` this node holds, by their indexes, and what it has evicted since: ``{"epoch", "seq", "held",
-        "evicted"}``. `since`: the epoch and seq of the last answer. `evicted` is None if too much has changed, or if
-        the agent was restarted."""
+        """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",
+        "held", "evicted"}`. `since`: the epoch and seq of the previous result. `evicted` is None if the agent has
+        restarted or too much has changed."""
         return self._ask(queries.ChangesQuery(protocol.pack_keys(keys), *since))
 
     # --- GPUs ------------------------------------------------------------------------------------------------------
     def pin_memory(self) -> bool:
-        """Register the arena with CUDA, so that copies between it and a GPU need no bounce buffer. An engine on a GPU
-        calls this once. It locks the whole arena into memory. Returns whether the arena is registered, for writing and
-        for reading.
+        """Page-lock the whole host memory cache and register it with CUDA, so that GPU copies need no bounce buffer.
+        Call it once. Returns whether it is registered for both reading and writing.
 
-        From then on a copy with ``non_blocking=True`` is asynchronous: wait for it before the hit's block ends.
+        Copies with `non_blocking=True` are then asynchronous: synchronize before the hit's `with` block ends.
         """
         from kvmesh.client import cuda
 
@@ -114,9 +112,8 @@ class EngineClient(ClusterClient):
         return cuda.register_views(mappings)
 
     def start_pinning(self, *paths: CopyPath, wait: bool = False) -> None:
-        """Begin to register the arena with CUDA and to self-test these ways to copy (by default that of `put`, on the
-        current GPU), for an engine that goes on meanwhile and copies with `kvmesh.client.cuda`. Costs little if that
-        has begun. Do not call it while a CUDA graph is captured. `wait`: return when it has ended."""
+        """Like `pin_memory`, but in the background, with a self-test of the copy `paths` (default: that of `put`, on
+        the current GPU). Cheap to repeat. Do not call it during CUDA graph capture. `wait`: block until done."""
         import torch
 
         from kvmesh.client import cuda

@@ -36,10 +36,8 @@ if TYPE_CHECKING:
 
 
 class Hit:
-    """Chunks from the front of a chain. Use it in a ``with`` block; not shared between threads.
-
-    `wanted` is the length of the chain that was asked for.
-    """
+    """The result of `Mesh.get`: the cached prefix of a chain. Iterate over it or index it for read-only, zero-copy
+    views of its chunks. Use it in a `with` block, in one thread. `wanted` is the number of chunks requested."""
 
     def __init__(
         self,
@@ -57,7 +55,7 @@ class Hit:
         """Made by `Mesh.get`. `on_settled` takes the connection back after the last report."""
         self.space = space
         self.part = part
-        """The wanted part of each chunk; None: all of it."""
+        """The requested part of each chunk, or None for whole chunks."""
         self.wanted = len(chain)
         self._connection = connection
         self._arena = arena
@@ -80,50 +78,48 @@ class Hit:
     # --- what was found --------------------------------------------------------------------------------------------
     @property
     def count(self) -> int:
-        """How many chunks are there, from the front. Waits for the agent's last report, at most about the deadline."""
+        """The number of chunks in the hit. Blocks until the get has finished, at most about its deadline."""
         self._settle()
         return len(self._offsets)
 
     @property
     def tokens(self) -> int:
-        """How many tokens the chunks stand for."""
+        """The number of tokens that these chunks cover."""
         return self.count * self.space.chunk_tokens
 
     @property
     def fetched(self) -> int:
-        """How many of the chunks came from peers for this get."""
+        """How many of the chunks were fetched from peers for this get."""
         return self._settle().fetched
 
     @property
     def bytes_moved(self) -> int:
-        """How many bytes came from peers for this get."""
+        """How many bytes were fetched from peers for this get."""
         return self._settle().bytes_moved
 
     @property
     def reason(self) -> str:
-        """Why the hit ends here: "complete", "miss", "deadline", "arena full" or "computing is faster".
-
-        "deadline" also means that, by the measured rates, the rest could not land in time, and was not asked for.
-        "computing is faster" is only possible with `prefill_tokens_per_s`. `missing` is more exact."""
+        """Why the hit ends here: "complete", "miss", "deadline", "arena full" or "computing is faster" (only with
+        `prefill_tokens_per_s`). "deadline" includes chunks that were not requested because, at the measured bandwidth,
+        they could not arrive in time. `missing` has more detail."""
         missing = self.missing
         return older(missing[0] if missing else None)
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """Why each of the other chunks, from `count` on, is not there: "absent", "evicted", "other_namespace",
-        "holder_gone", "slower_than_computing", "deadline", "no_room" or "damaged" (`kvmesh.protocol.reasons`).
-
-        A chunk that a peer holds is useless without those before it, and has the reason of the first missing one."""
+        """The miss reason of each chunk from `count` on: "absent", "evicted", "other_namespace", "holder_gone" (the
+        peer is down), "slower_than_computing", "deadline", "no_room" (the host memory cache is full) or "damaged"
+        (corrupt). A chunk that a peer has is useless after a missing one, and has the reason of the first miss."""
         return tuple(reason for reason, chunks in self._settle().misses for _ in range(chunks))
 
     def __len__(self) -> int:
         return self.count
 
     def __getitem__(self, index: int) -> Views:
-        """The chunk `index`, or the wanted part of it, as a read-only view without a copy: a tensor, or several by
-        name. Writing to it crashes the process.
+        """Chunk `index`, or its requested part, as a read-only, zero-copy view: a tensor, or a dict of named tensors.
+        Writing to it crashes the process.
 
-        Raises `CorruptChunkError` if its bytes have changed since they were put, `LeaseError` if the hit is over.
+        Raises `CorruptChunkError` on a checksum mismatch, and `LeaseError` if the hit was released or has expired.
         """
         if self._final is None:
             self._wait_for(index)
@@ -145,7 +141,7 @@ class Hit:
             raise
 
     def __iter__(self) -> Iterator[Views]:
-        """The chunks from the front, each as soon as it is there."""
+        """Yield the chunks in prompt order, each as soon as it has arrived."""
         index = 0
         while True:
             self._wait_for(index)
@@ -157,7 +153,7 @@ class Hit:
 
     # --- its end ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
-        """Release the chunks. A chunk that a tensor still uses is released with it. A second call does nothing."""
+        """Release the chunks. A chunk that a tensor still references is released with that tensor. Idempotent."""
         if self._closed:
             return
         self._closed = True

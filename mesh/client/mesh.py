@@ -66,12 +66,11 @@ def connect(
     timeout_s: float = AGENT_HELLO_TIMEOUT_S,
     lease_s: float = LEASE_S_DEFAULT,
 ) -> Mesh:
-    """Connect to the mesh, through the local agent at `socket` (by default ``KVMESH_SOCKET``, or else the default
-    path).
+    """Connect to the local agent at `socket` (default: the environment variable `KVMESH_SOCKET`, else the default
+    path), and return a `Mesh`. `timeout_s`: seconds to wait for the agent.
+    `lease_s`: seconds for which a stopped process keeps its leases on chunks; a running process renews them.
 
-    `lease_s`: how long a stopped process keeps its leases. A process that runs keeps them as long as it needs them.
-
-    Raises `AgentUnavailableError` if no agent answers there, `VersionMismatchError` if it has another version.
+    Raises `AgentUnavailableError` if no agent responds, and `VersionMismatchError` if its protocol version differs.
     """
     if not LEASE_S_MIN <= lease_s <= LEASE_S_MAX:
         raise CallerError(f"lease_s is {lease_s}: use {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
@@ -79,11 +78,11 @@ def connect(
 
 
 class Mesh(EngineClient):
-    """The local agent, and through it the chunks of all nodes. Thread-safe. Close it, or use it in a ``with`` block."""
+    """A client of the local agent, and through it of the cluster's KV cache. Thread-safe. Close it, or use `with`."""
 
     def __init__(self, path: Path, *, timeout_s: float, lease_s: float = LEASE_S_DEFAULT) -> None:
         self.socket = path
-        """Where the agent listens."""
+        """The path of the agent's socket."""
         self._timeout_s = timeout_s
         self._lease_s = lease_s
         self._renewals = LeaseRenewer(lease_s, self._renew, self._end_renewing)
@@ -92,12 +91,12 @@ class Mesh(EngineClient):
         self._closed: Future[None] = Future()
         connection = self._pool.take()
         self.node = connection.welcome.node
-        """The agent's name."""
+        """The name of the agent's node."""
         self._pool.put_back(connection)
 
     @property
     def arena_bytes(self) -> int:
-        """The size of the agent's arena."""
+        """The size of the agent's host memory cache, in bytes."""
         return self._pool.arena_bytes
 
     # --- chunks ----------------------------------------------------------------------------------------------------
@@ -110,16 +109,15 @@ class Mesh(EngineClient):
         ttl_s: float | None = None,
         label: str = "",
     ) -> PutResult:
-        """Store chunks in this node; `chunks` maps keys, in the chain's order, to tensors.
+        """Store chunks on this node. `chunks` maps chunk keys, in prompt order, to values.
 
         A value is a tensor of the namespace's shape and dtype (on any device), a mapping of its named tensors, or a
-        function. The function is called only for new chunks, with the writable view(s) in the arena, and fills them.
-        `pin` keeps the chunks until `unpin` or `delete`; after `ttl_s` seconds they expire on this node, while others
-        keep what they have fetched. Both also apply to chunks that are held already, and the longer time counts.
-        `label`: a name for people, for all of `chunks` together.
+        function that fills the writable view(s) passed to it. The function is called only for new chunks.
+        `pin`: protect the chunks from eviction until `unpin` or `delete`. `ttl_s`: seconds until they expire on this
+        node; peers keep their copies. Both also apply to chunks that are already cached, and the longer time wins.
+        `label`: a display name for all of `chunks`.
 
-        Raises `TensorError` and `ChunkTooLargeError`. An error of a fill function is raised to the caller, and its
-        chunk is not stored.
+        Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
         from kvmesh.client import cuda, registration, tensors
 
@@ -181,14 +179,13 @@ class Mesh(EngineClient):
         verify: bool = True,
         is_reported: bool = False,
     ) -> Hit:
-        """The longest run of chunks from the front of `chain` that can be here within `deadline_s` seconds.
+        """Return the longest prefix of `chain` (chunk keys) that can be on this node within `deadline_s` seconds.
 
         Local chunks are leased at once; the others are fetched from peers. A miss is a shorter hit, never an exception.
-
-        `part`: fetch and return only this part of each chunk (`space.part(…)`).
-        `prefill_tokens_per_s`: how fast you compute. Chunks that would take longer to fetch are not fetched.
-        `verify`: check each chunk's checksum before you get its view (at some 25 GB/s).
-        `is_reported`: it loads for a request that you report with `report_request`, which is counted in its place.
+        `part`: fetch and return only this slice of each chunk (see `Namespace.part`).
+        `prefill_tokens_per_s`: your prefill throughput. Chunks that are faster to recompute are not fetched.
+        `verify`: check each chunk's checksum before returning its view (about 25 GB/s).
+        `is_reported`: you will call `report_request` for this request, so the statistics do not count the get too.
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
@@ -246,13 +243,11 @@ class Mesh(EngineClient):
         each: bool = False,
         node: str = "",
     ) -> Lookup:
-        """An estimate of what a `get` with the same arguments would give. The local agent answers from what it knows:
-        it asks no peer, and leases and moves nothing.
+        """Estimate the result of the same `get` from the local cluster index, without querying peers or moving data.
 
-        `decides`: you will get no more than this gives. So the missing chunks count as missed, with their reasons, as
-        after a `get` of the whole chain.
-        `each`: also report for each chunk whether any node has it, and how long it would take to fetch.
-        `node`: the get will be made at this other node, so the chunks that it holds cost nothing.
+        `decides`: you will get no more than this finds, so count the other chunks as misses, with their reasons.
+        `each`: also report for each chunk whether any node has it, and its fetch time.
+        `node`: estimate for a get on this other node, whose own chunks need no fetch.
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
@@ -274,11 +269,8 @@ class Mesh(EngineClient):
         deadline_s: float = PREFETCH_DEADLINE_DEFAULT_S,
         prefill_tokens_per_s: float | None = None,
     ) -> int:
-        """Start to fetch what peers hold of the front of `chain`. Returns at once, with the number of chunks on their
-        way.
-
-        `prefill_tokens_per_s`: as for `get`.
-        """
+        """Start fetching the cached prefix of `chain` from peers, without waiting. Returns how many chunks are in
+        transit. `deadline_s` and `prefill_tokens_per_s` are as for `get`."""
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
         with self._connection(space) as connection:
@@ -289,12 +281,9 @@ class Mesh(EngineClient):
             return self._call(connection, request, protocol.CountReply).chunks
 
     def pin(self, chain: Sequence[bytes], *, keep_s: float | None = None, label: str = "") -> int:
-        """Keep this node's copies until `unpin` or `delete`, also those with a `ttl_s`. Returns how many chunks of
-        `chain` it holds.
-
-        `keep_s`: only for so many seconds, and only as long as what is kept for a time fits into the agent's
-        ``--keep-share``. `label`: a name for people.
-        """
+        """Protect this node's copies of `chain` from eviction and expiry until `unpin` or `delete`. Returns how many of
+        the chunks it has. `keep_s`: instead set a retention hint of this many seconds, which counts against the agent's
+        `--keep-share` (see `keep`). `label`: a display name."""
         if keep_s == 0:
             raise CallerError("keep_s is 0: use seconds, more than 0, or call unpin")
         if keep_s is not None or label:
@@ -304,18 +293,18 @@ class Mesh(EngineClient):
         return self._count(lambda id_, keys: protocol.PinRequest(id_, keys, True), chain)
 
     def keep(self, chain: Sequence[bytes], keep_s: float | None, *, until_used: bool = False, label: str = "") -> int:
-        """For engines, at the end of a request: keep its chunks for `keep_s` seconds, with those that are still being
-        stored. 0: nobody will ask for them again, so they are evicted first. None: only give them the label. Returns
-        how many chunks of `chain` this node holds.
+        """Set a retention hint: evict the chunks of `chain` last for `keep_s` seconds, within the agent's
+        `--keep-share`. It also covers chunks that are still being stored. Returns how many of the chunks this node has.
 
-        `until_used`: the next get of a chunk ends it.
+        `keep_s=0` evicts them first; `keep_s=None` only sets `label`, a display name.
+        `until_used`: end the hint early when a chunk is next requested, as by the next turn of a conversation.
         """
         _check_keep(keep_s)
         _check_label(label)
         return self._count(lambda id_, keys: protocol.KeepRequest(id_, keys, keep_s, until_used, label), chain)
 
     def unpin(self, chain: Sequence[bytes]) -> int:
-        """Let this node evict its copies again. Returns how many chunks of `chain` it holds."""
+        """Make this node's copies of `chain` evictable again. Returns how many of the chunks it has."""
         return self._count(lambda id_, keys: protocol.PinRequest(id_, keys, False), chain)
 
     def warm(
@@ -330,14 +319,13 @@ class Mesh(EngineClient):
         api_key: str = "",
         on_change: Callable[[Warmed], object] = lambda _: None,
     ) -> Warmed:
-        """Have the engine at the URL `engine` compute documents before people ask about them, and keep what it stores
-        for `keep_s` seconds. Returns what became of them.
+        """Warm the cache: have the engine at the URL `engine` prefill documents, and retain their KV cache for `keep_s`
+        seconds. Returns a record with `computed`, `skipped`, `failed`, `tokens`, `size_bytes` and `seconds`.
 
-        `documents`: by name, texts or bodies of requests. A text is sent as a message of the user, after `system`; so
-        prompts find it that begin with both. `model`: one that the engine serves; by default its first one. `label`: a
-        name for people; by default the document's. `api_key`: the engine's. `on_change` is called after each document.
-
-        What a node holds already is skipped. So if this is stopped, call it again to go on.
+        `documents`: texts or request bodies, by name. A text is sent as a user message after the system prompt
+        `system`, so only prompts that start with both hit. `model`: by default the engine's first. `label`: a display
+        name, by default the document's. `api_key`: the engine's API key. `on_change` gets the record after each
+        document. Cached documents are skipped, so a second call resumes an interrupted one.
         """
         from kvmesh.client.warm import Engine, Warmer
 
@@ -350,13 +338,12 @@ class Mesh(EngineClient):
         return warmer.run(documents.items(), on_change)
 
     def delete(self, chain: Sequence[bytes]) -> int:
-        """Remove this node's copies, pinned or not. A copy that is being read is removed after its last reader. Returns
-        how many."""
+        """Delete this node's copies of `chain`, even pinned ones, once they are not being read. Returns how many."""
         return self._count(protocol.DeleteRequest, chain)
 
     # --- its end ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
-        """Disconnect. Living views stay valid: their connection is closed with the last of them. Ends `warm`."""
+        """Disconnect, and stop a running `warm`. Views of chunks that are still referenced stay valid."""
         with suppress(InvalidStateError):  # it is closed already
             self._closed.set_result(None)
         self._pool.close()

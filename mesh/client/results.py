@@ -8,27 +8,26 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """What happened to the chunks of one put."""
+    """The result of `Mesh.put`, in chunks; `bytes_stored` is the size of the new ones."""
 
     stored: int
-    """New in this node."""
+    """Newly stored on this node."""
     existed: int
-    """Held already, or just being written by another client. Nothing was copied."""
+    """Already cached, or being written by another client. Nothing was copied."""
     refused: int
-    """No room: the arena is full of chunks that are leased, pinned or being written. This is no error."""
+    """Not stored: the host memory cache is full of chunks that are leased, pinned or being written. Not an error."""
     bytes_stored: int
 
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """What a get of a chain would probably give, in chunks from its front."""
+    """The result of `Mesh.lookup`: the expected length of the hit, in chunks."""
 
     local: int
-    """Held by this node."""
+    """The prefix that is cached on this node."""
     chunks: int
-    """The same, with the chunks that can be fetched from peers in time, if that is worth it. A get may give fewer."""
+    """The prefix including chunks that are worth fetching from peers and can arrive in time. A get may return fewer."""
     there: Sequence[bool] = ()
-    """With `each`: for every chunk of the chain, whether this node or a peer has it, whatever it costs to fetch."""
+    """With `each`: for every chunk, whether this node or a peer has it, regardless of its fetch time."""
     fetch_s: Sequence[float] = field(default=(), compare=False)
-    """With `each`: for every chunk, the seconds that it adds to a fetch. 0: it is here, or its peer's bandwidth was not
-    measured yet. Infinite: no node has it."""
+    """With `each`: for every chunk, its fetch time in seconds; 0 if local or not measured yet, infinite if absent."""

@@ -1,4 +1,4 @@
-"""Connects inference engines to their agent.
+"""Connectors between inference engines and their local agent.
 
 There is a package for each engine. None is imported here, since each needs its engine.
 """

@@ -10,44 +10,44 @@ import torch
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """The result of `MeshModel.generate`, and what the mesh did for it. Times count from the start of the call."""
+    """The result of `MeshModel.generate`, with cache statistics. Times are seconds since the start of the call."""
 
     output: Any
     """The result of `model.generate`: a tensor, or a ModelOutput with `return_dict_in_generate`."""
     sequences: torch.Tensor
-    """Prompts and answers, ``[prompts, columns]``, as `model.generate` returns them: padding first."""
+    """Prompts and outputs, `[prompts, columns]`, left-padded, as `model.generate` returns them."""
     prompt_columns: int
-    """The column in `sequences` where the answers begin."""
+    """The column in `sequences` where the outputs start."""
     prompt_tokens: int
-    """The tokens of all prompts together, without padding. The next counts are for all prompts, too."""
+    """Prompt tokens, without padding. Like the following counts, it is summed over the batch."""
     tokens_reused: int
-    """Prompt tokens whose keys and values came from the mesh."""
+    """Prompt tokens whose KV cache was loaded from the mesh."""
     tokens_reused_by_row: tuple[int, ...]
-    """The same for each prompt."""
+    """`tokens_reused` for each prompt."""
     tokens_fetched: int
-    """Tokens in chunks that came from another node for this call. Each chunk counts once."""
+    """Tokens in chunks that were fetched from peers for this call. Each chunk counts once."""
     tokens_computed: int
-    """The other prompt tokens, which this model computed."""
+    """Prompt tokens that this model prefilled."""
     tokens_published: int
-    """Tokens in chunks that the local agent did not have before."""
+    """Tokens in chunks that this call newly stored on the local agent."""
     bytes_moved: int
-    """Bytes that the agent read from other nodes for this call."""
+    """Bytes fetched from peers for this call."""
     load_s: float
-    """The time to ask the mesh, to wait and to copy. It is part of `ttft_s`."""
+    """The time to look up, fetch and copy the KV cache. It is part of `ttft_s`."""
     ttft_s: float
-    """Time to first token, with loading."""
+    """Time to first token (TTFT), including the load."""
     total_s: float
-    """The time until the call returned, with publishing."""
+    """The time until the call returned, including storing new chunks."""
     bypass_reason: str | None = None
-    """Why this call did not use the mesh."""
+    """Why this call bypassed the mesh ("asked to" for `use_mesh=False`), or None."""
     mesh_error: str | None = None
-    """An error of the mesh. The call went on without it."""
+    """The error if the mesh failed, or None. The call then continued without the mesh."""
     tokens_spliced: int = 0
-    """Of those that were reused, the ones that came from other places (`near`). They are approximate."""
+    """The part of `tokens_reused` that came from non-prefix KV reuse (`near`; experimental and approximate)."""
     encoder_outputs_reused: int = 0
-    """What encoders of images and videos had put out elsewhere, so that they did not run for this call."""
+    """Multimodal encoder outputs that were loaded from the mesh instead of computed."""
 
     @property
     def answers(self) -> torch.Tensor:
-        """The new tokens, ``[prompts, tokens]``, for `tokenizer.batch_decode(…, skip_special_tokens=True)`."""
+        """The generated tokens, `[prompts, tokens]`, for `tokenizer.batch_decode(…, skip_special_tokens=True)`."""
         return self.sequences[:, self.prompt_columns :]

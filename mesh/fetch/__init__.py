@@ -1,1 +1,1 @@
-"""Brings chunks from other nodes: finds their holders, weighs the cost, plans the reads."""
+"""Fetches chunks from peers: finds source nodes, compares fetch and prefill time, and plans the reads."""

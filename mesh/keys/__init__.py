@@ -1,4 +1,4 @@
-"""Names chunks: hashes a namespace and the tokens of a prompt into keys."""
+"""Chunk keys: hashes of a namespace and a prompt's prefix."""
 
 from typing import Any
 

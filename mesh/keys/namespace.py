@@ -92,7 +92,7 @@ def parent_of(key: bytes, before: bytes = ROOT_KEY) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One named tensor of a chunk: contiguous, row-major, `shape` in elements of `dtype`."""
+    """The dtype (as torch names it, such as "bfloat16") and shape of one contiguous, row-major tensor of a chunk."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -112,13 +112,12 @@ class TensorSpec:
 
 @dataclass(frozen=True)
 class Namespace:
-    """All that the content of chunks depends on. Chunks with equal tokens are the same only if every field is equal.
+    """Everything besides the tokens that a KV cache depends on. Chunks are shared only if all fields are equal.
 
-    `tensors` names the tensors of one chunk. If it is empty, a chunk is the KV cache of `layout` "torch": one tensor
-    ``kv`` of shape ``[layers, 2, kv_heads, chunk_tokens, head_dim]`` (index 0 of the second axis is K, 1 is V), with
-    the heads of this shard only.
-
-    Raises `NamespaceError` with the name of the field.
+    `revision` identifies the weights, and `tenant` isolates users. `tensors` describes a chunk of `chunk_tokens`
+    tokens. By default (`layout` "torch") that is one tensor `kv` of shape
+    `[layers, 2, kv_heads, chunk_tokens, head_dim]`: K, then V, with this shard's heads only. Raises `NamespaceError`,
+    which names the invalid field.
     """
 
     model: str
@@ -176,7 +175,7 @@ class Namespace:
 
     @cached_property
     def chunk_bytes(self) -> int:
-        """The size of one chunk in the arena: its tensors one after the other, each at a multiple of 64 bytes."""
+        """The size of one chunk in bytes: its tensors in sequence, each aligned to 64 bytes."""
         end = 0
         for start, spec in self.placements.values():
             end = start + spec.bytes
@@ -184,7 +183,7 @@ class Namespace:
 
     @cached_property
     def placements(self) -> dict[str, tuple[int, TensorSpec]]:
-        """Where each tensor begins within a chunk, in bytes."""
+        """The byte offset within a chunk and the spec of each tensor, by name."""
         found: dict[str, tuple[int, TensorSpec]] = {}
         at = 0
         for name, spec in self.tensors.items():
@@ -194,7 +193,7 @@ class Namespace:
 
     @cached_property
     def canonical(self) -> bytes:
-        """The namespace as bytes, for its digest. The tenant is not among them: it is the key of the digest."""
+        """The serialized namespace that `digest` hashes. It omits the tenant, with which that hash is keyed."""
         parts = [b"kvmesh namespace 1"]
         for item in fields(self):
             if item.name in ("tenant", "tensors"):
@@ -208,17 +207,17 @@ class Namespace:
 
     @cached_property
     def digest(self) -> bytes:
-        """32 bytes that identify the namespace, tenant included, in every key."""
+        """32 bytes that identify the namespace, including its tenant. Every chunk key depends on them."""
         return hashlib.blake2b(self.canonical, digest_size=32, key=self._tenant_key, person=b"kvmesh-space").digest()
 
     @cached_property
     def id_bytes(self) -> bytes:
-        """The front of its digest, which identifies the namespace in messages and journals."""
+        """The first bytes of `digest`, which identify the namespace on the wire."""
         return self.digest[:NAMESPACE_ID_BYTES]
 
     @property
     def id(self) -> str:
-        """The same in hex."""
+        """`id_bytes` in hex."""
         return self.id_bytes.hex()
 
     @cached_property
@@ -233,23 +232,23 @@ class Namespace:
         tensor: str | None = None,
         byte_range: Range | None = None,
     ) -> Part:
-        """A slice of each chunk, for a get that needs no more than that.
+        """Select a slice of each chunk, so that a get transfers only that. Ranges are (first, end), end excluded.
 
-        `layers`, `heads`: (first, end), of the KV cache of layout "torch"; `heads` count within this shard. `tensor`:
-        one of the named tensors. `byte_range`: (first, end) within the chunk. Raises `NamespaceError`.
+        Pass one of: `layers` and/or `heads` (layout "torch" only; heads count within this shard); `tensor`, the name of
+        one tensor; `byte_range` within the chunk. Raises `NamespaceError`.
         """
         return part_of(self, layers=layers, heads=heads, tensor=tensor, byte_range=byte_range)
 
     def chain(self, token_ids: Tokens) -> list[bytes]:
-        """The keys of a prompt's whole chunks, first to last. Tokens after the last whole chunk have no key.
+        """The chunk keys of a prompt: one per whole chunk, each a hash of the prefix up to that chunk's end.
 
-        `token_ids`: one-dimensional integers in [0, 2^32): a list, a numpy array or a CPU tensor. Raises
-        `NamespaceError` for anything else, and for a prompt of more than `CHAIN_CHUNKS_MAX` chunks.
+        `token_ids`: integers in [0, 2^32), as a list, a 1-D numpy array or a CPU tensor. Raises `NamespaceError` for
+        anything else, and for a prompt of more than 16,384 chunks.
         """
         return self.extend(ROOT_KEY, token_ids)
 
     def extend(self, parent: bytes, token_ids: Tokens) -> list[bytes]:
-        """As `chain`, for tokens that follow the chunk `parent`."""
+        """Like `chain`, for tokens that follow the chunk with the key `parent`."""
         if len(parent) != KEY_BYTES:
             raise NamespaceError(f"a parent chunk key has {KEY_BYTES} bytes, not {len(parent)}")
         view = token_bytes(token_ids)
@@ -270,11 +269,8 @@ class Namespace:
         return keys
 
     def key_of(self, name: bytes) -> bytes:
-        """The key of a chunk for which an engine has a name of its own.
-
-        `name` must identify all tokens up to the chunk's end, as the hashes of an engine's prefix cache do. The model
-        need not be in it: that is in the namespace. No chunk of `chain` has such a key.
-        """
+        """The chunk key for an engine's own block hash, `name`. It never collides with a key from `chain`. `name` must
+        identify all tokens up to the chunk's end, but need not identify the model."""
         return hashlib.blake2b(
             self.digest + name, digest_size=KEY_BYTES, key=self._tenant_key, person=b"kvmesh-named"
         ).digest()

@@ -33,14 +33,14 @@ Range = Sequence[SupportsIndex]
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A slice of every chunk of one namespace. Made by `Namespace.part`."""
+    """A slice of every chunk of a namespace, for `Mesh.get(part=…)`. Create it with `Namespace.part`."""
 
     slice: Slice
     dtype: str
     shape: tuple[int, ...]
-    """The shape of the view that a get gives, in elements of `dtype`."""
+    """The shape of the view that a get returns, in elements of `dtype`."""
     stride: tuple[int, ...]
-    """The stride of this view within the whole chunk, in elements. A part that is stored alone is contiguous."""
+    """The strides of that view within a whole chunk, in elements. A part that is fetched on its own is contiguous."""
 
 
 def part_of(

@@ -1,1 +1,1 @@
-"""Keeps chunks in shared memory, leases them, and evicts the least recently used."""
+"""The host memory cache: chunks in shared memory, with leases and LRU eviction."""

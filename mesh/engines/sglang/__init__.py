@@ -1,4 +1,4 @@
-"""Connects SGLang, as a storage backend of its hierarchical cache.
+"""The storage backend for SGLang's hierarchical KV cache (HiCache).
 
 Users switch it on with flags, and need no code:
 

@@ -1,4 +1,4 @@
-"""Connects Hugging Face transformers, as a wrapper around a model."""
+"""Prefix caching across nodes for Hugging Face transformers, as a wrapper around a model."""
 
 from kvmesh.engines.generation import Generation
 from kvmesh.engines.transformers.model import MeshModel

@@ -64,20 +64,18 @@ _REASONS_MAX = 64
 
 
 class MeshModel:
-    """A causal LM that loads the chunks of the mesh, computes the rest, and publishes new chunks. Close it, or use
-    `with`.
+    """Wraps a transformers causal LM: loads cached prefixes, prefills the rest, and stores the new KV cache.
 
-    `mesh`: an open `kvmesh.Mesh`, which stays open, or the path of an agent's socket, or None for the default agent.
-    The agent need not run yet, and may be restarted at any time. `name`, `revision`: part of the namespace, so they
-    must be equal on all nodes. By default the name has type and size, and the revision is a fingerprint of code,
-    configuration and weights, computed again when they change. Your own revision is not checked: when you change the
-    weights, make a new `MeshModel` with another one.
-    `chunk_tokens`: with smaller chunks, prompts share more of their end, but have more keys.
-    `deadline_s`: the longest time that a load may take. By default it is the time that computing the missing tokens
-    would take, as measured, and then no chunk is fetched that would be slower than computing.
-    `tokenizer`: needed by `warm`, if it is not in the model's folder.
+    `mesh`: an open `kvmesh.Mesh`, the path of an agent's socket, or None for the default agent, which may start or
+    restart at any time. Close the wrapper, or use `with`. `name`, `revision`, `tenant`: part of the namespace, so they
+    must be equal on all nodes. The default revision is a fingerprint of code, config and weights, and follows their
+    changes. Your own is not checked: after changing the weights, create a `MeshModel` with a new one.
+    `chunk_tokens`: smaller chunks give longer hits, but more chunk keys.
+    `deadline_s`: the time limit of a load, in seconds. By default it is the measured time to prefill the same tokens,
+    and chunks that are faster to recompute are not fetched.
+    `tokenizer`: needed by `warm` if it is not in the model's directory.
 
-    Raises `UnsupportedModelError`, with the reason, if the model's cache cannot be shared safely.
+    Raises `UnsupportedModelError`, with the reason, if the model's KV cache cannot be shared safely.
     """
 
     def __init__(
@@ -94,7 +92,7 @@ class MeshModel:
     ) -> None:
         self.model = model
         self.bypasses: Counter[str] = Counter()
-        """How many calls ran without the mesh, by reason."""
+        """The number of calls that bypassed the mesh, by reason."""
         self._identity = ModelIdentity(model, name=name, revision=revision, tenant=tenant, chunk_tokens=chunk_tokens)
         self._rate = PrefillRate(probe_rate(model), deadline_s=deadline_s)
         if mesh is None or isinstance(mesh, (str, os.PathLike)):
@@ -107,17 +105,17 @@ class MeshModel:
 
     @property
     def space(self) -> Namespace:
-        """The namespace of the chunks that this engine loads and publishes, for the model in its present state."""
+        """The namespace of the chunks that this engine loads and stores, for the model's current weights."""
         return self._identity.current_space()
 
     @property
     def prefill_tokens_per_s(self) -> float:
-        """The measured prefill rate. The default deadline depends on it."""
+        """The measured prefill throughput, in tokens per second. The default deadline depends on it."""
         assert self._rate.tokens_per_s is not None
         return self._rate.tokens_per_s
 
     def close(self) -> None:
-        """Close the connection to the agent, unless it was open before. Later calls run without the mesh."""
+        """Disconnect from the agent, so that later calls bypass the mesh. A `Mesh` that you passed in stays open."""
         if self._owns_mesh:
             self._link.close()
 
@@ -128,13 +126,12 @@ class MeshModel:
         self.close()
 
     def warm(self, documents: Sequence[Tokens], *, front: Tokens = ()) -> int:
-        """Compute documents (token ids) ahead of time, for `generate(near=…)`. `front`: what stands before the
-        documents in every prompt, such as the system prompt. Returns how many tokens were computed: what the mesh has
-        is not. Each document is computed and stored twice: for the first place, and for all others.
+        """Experimental: prefill documents (token ids) for non-prefix KV reuse with `generate(near=…)`. Returns how many
+        tokens were prefilled: each uncached document counts twice, for the first position and for all others.
 
-        Other processes and siblings find them in prompts that have one of them right behind `front`. Raises
-        `UnsupportedModelError` if the model's present state cannot be shared, and `KVMeshError` if the mesh fails, as
-        without an agent. What was stored until then stays.
+        `front`: the tokens before the documents in every prompt, such as the system prompt. Other processes and models
+        find the documents in prompts in which one directly follows `front`. Raises `UnsupportedModelError` if the KV
+        cache cannot be shared now, and `KVMeshError` if the mesh fails; documents stored until then stay cached.
         """
         return self._non_prefix.warm(documents, front, self._loader)
 
@@ -147,16 +144,15 @@ class MeshModel:
         sibling: Namespace | None = None,
         **kwargs: Any,
     ) -> Generation:
-        """Do the same as `model.generate(input_ids, **kwargs)`, with the mesh.
+        """Run `model.generate(input_ids, **kwargs)` with prefix caching through the mesh, whose failures never raise.
 
-        `input_ids`: ``[prompts, tokens]``. Prompts of different length must be padded on the left, and need their
-        `attention_mask`, as a tokenizer with `padding_side="left"` returns it.
-        `use_mesh=False` computes everything and publishes nothing, for a comparison.
-        `near`: texts (token ids) that this prompt has parts of, in whatever order: documents that were warmed, and
-        earlier prompts. Their state is taken over, and only the rest is computed. This is approximate. Raises
-        `UncheckedModelError` if the model has not passed ``kvmesh check``. For single prompts.
-        `sibling`: take their state from another model of equal shape, by its engine's `space`. This costs far more
-        right answers, and has a check of its own (``--sibling``).
+        `input_ids`: `[prompts, tokens]`. Pad a batch on the left (`padding_side="left"`) and pass its `attention_mask`.
+        `use_mesh=False`: prefill everything and store nothing, as a baseline.
+        `near` (experimental, approximate): non-prefix KV reuse, for a single prompt. Pass the warmed documents or
+        earlier prompts (token ids) that overlap with it, in any order. Raises `UncheckedModelError` unless the model
+        has passed `kvmesh check`.
+        `sibling` (experimental): cross-model KV reuse. Load `near` from the `space` of another model of the same shape.
+        This costs much more accuracy, and needs `kvmesh check --sibling`.
         """
         start = time.perf_counter()
         reason = self._bypass_reason(input_ids, kwargs) if use_mesh else _ASKED_TO
@@ -188,7 +184,7 @@ class MeshModel:
         return _generation(output, rows, loader.loaded, clock, start, load_s=load_s, published=published, reason=reason)
 
     def deadline_s(self, tokens: int) -> float:
-        """How long loading `tokens` tokens may take."""
+        """The time limit for loading `tokens` tokens, in seconds."""
         return self._rate.deadline_s(tokens)
 
     def _bypass_reason(self, input_ids: Any, kwargs: dict[str, Any]) -> str | None:

@@ -1,4 +1,4 @@
-"""Connects vLLM, as its KV connector and its encoder cache connector.
+"""The vLLM connectors for the KV cache and for multimodal encoder outputs.
 
 Users switch it on with a flag, and need no code:
 

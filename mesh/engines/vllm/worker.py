@@ -12,9 +12,8 @@ On a GPU, the model may still have to do what vLLM has launched: a drafter write
 vLLM's scheduler waits for, and blocks that are free may still be written to. So every copy first waits for the work
 that was launched before its step.
 
-Nothing is loaded layer by layer while the model computes other layers. Loading is 0.03 s of the 0.51 s to the first
-token of a prompt that another node has computed, so little could be hidden. And all requests of a step would wait for
-its slowest layer.
+Nothing is loaded layer by layer while the model computes other layers. Loading is a small part of the TTFT of a remote
+cache hit, so little could be hidden. And all requests of a step would wait for its slowest layer.
 
 vLLM's thread only puts work into queues and takes results out. No method raises, since that would end the engine.
 """
