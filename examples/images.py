@@ -1,9 +1,8 @@
-"""Asks a vision-language model about an image. Its encoder runs for the first question alone, on whatever node.
-Without a GPU that takes minutes.
+"""Share multimodal encoder outputs: an image is encoded once, on any node. Without a GPU that takes minutes.
 
 pip install pillow
 kvmesh agent &
-python examples/images.py HuggingFaceTB/SmolVLM-256M-Instruct PHOTO.jpg "What is this?" "Which colours has it?"
+python examples/images.py HuggingFaceTB/SmolVLM-256M-Instruct PHOTO.jpg "What is this?" "What colour is it?"
 """
 
 import sys
@@ -27,6 +26,6 @@ with MeshModel(model) as engine:
             said, add_generation_prompt=True, tokenize=True, return_dict=True, return_tensors="pt"
         )
         result = engine.generate(**inputs, max_new_tokens=24, do_sample=False)
-        how = "encoder's output from the mesh" if result.encoder_outputs_reused else "encoded"
-        print(f"{how}, first token after {result.ttft_s:.2f} s")
+        how = "encoder output from the mesh" if result.encoder_outputs_reused else "encoded"
+        print(f"{how}, TTFT {result.ttft_s:.2f} s")
         print(" ", " ".join(processor.decode(result.answers[0], skip_special_tokens=True).split()))

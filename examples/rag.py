@@ -1,11 +1,11 @@
-"""Several questions about one long document, on two nodes: only the first node reads it.
+"""RAG on two nodes: several questions about one long document, which only the first node prefills.
 
     kvmesh agent --name a --socket a.sock &
     kvmesh agent --name b --socket b.sock --mesh-port 0 --gossip-port 0 --join 127.0.0.1:7951 &
     python examples/rag.py HuggingFaceTB/SmolLM2-135M-Instruct a.sock b.sock [DOCUMENT.txt "A question?" …]
 
-Retrieval is left out: the document is what it would have found. It comes first in each prompt and the question last, so
-that the prompts begin alike. Node a answers the first question, and node b all others at once, as one batch.
+Retrieval is left out: the document stands for its result. It comes before the question, so that all prompts share a
+prefix. Node a answers the first question, and node b all others in one batch.
 """
 
 import sys
@@ -28,7 +28,7 @@ model = AutoModelForCausalLM.from_pretrained(name, dtype="float32")
 
 
 def ask(engine: MeshModel, questions: list[str], *, use_mesh: bool = True) -> Generation:
-    """Answer all questions together. Their prompts differ in length: padding goes to the left, where no answer is."""
+    """Answer the questions in one batch, padded on the left."""
     chats = [[{"role": "user", "content": f"{document}\n\n{question}"}] for question in questions]
     batch = tokenizer.apply_chat_template(
         chats,
@@ -41,16 +41,16 @@ def ask(engine: MeshModel, questions: list[str], *, use_mesh: bool = True) -> Ge
     result = engine.generate(**batch, use_mesh=use_mesh, max_new_tokens=32, do_sample=False)
     way = "with the mesh" if use_mesh else "without it"
     print(
-        f"  {way}: first token after {result.ttft_s:.2f} s; "
-        f"reused {result.tokens_reused} of {result.prompt_tokens} tokens, moved {result.bytes_moved / 1e6:.1f} MB"
+        f"  {way}: TTFT {result.ttft_s:.2f} s; "
+        f"reused {result.tokens_reused} of {result.prompt_tokens} tokens, fetched {result.bytes_moved / 1e6:.1f} MB"
     )
     return result
 
 
 with MeshModel(model, a, chunk_tokens=128) as node_a, MeshModel(model, b, chunk_tokens=128) as node_b:
-    print("Node a, one question: nobody has read the document yet")
+    print("Node a, one question: the document is not cached yet")
     answers = tokenizer.batch_decode(ask(node_a, questions[:1]).answers, skip_special_tokens=True)
-    print(f"Node b, {len(questions) - 1} questions at once")
+    print(f"Node b, {len(questions) - 1} questions in one batch")
     ask(node_b, questions[1:], use_mesh=False)
     answers += tokenizer.batch_decode(ask(node_b, questions[1:]).answers, skip_special_tokens=True)
 for question, answer in zip(questions, answers, strict=True):

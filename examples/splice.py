@@ -1,11 +1,11 @@
-"""Documents that are computed once and then used at any place of a prompt. This is approximate: see docs/rag.md.
+"""Non-prefix KV reuse (experimental, approximate): prefill documents once, use them at any position. See docs/rag.md.
 
 kvmesh agent &
 kvmesh check HuggingFaceTB/SmolLM2-360M-Instruct DOCUMENT.txt …
 python examples/splice.py HuggingFaceTB/SmolLM2-360M-Instruct "A question?" DOCUMENT.txt …
 
-With ``--sibling HuggingFaceTB/SmolLM2-360M`` in both commands, that model computes the documents. Its state costs more
-right answers.
+For cross-model KV reuse, add `--sibling HuggingFaceTB/SmolLM2-360M` to both commands: that model then prefills the
+documents, which costs more accuracy.
 """
 
 import argparse
@@ -30,7 +30,7 @@ model = AutoModelForCausalLM.from_pretrained(arguments.model)
 
 
 def ids(text: str) -> list[int]:
-    """Each part of the prompt is tokenized alone, so that its tokens are the same at every place."""
+    """Each part of the prompt is tokenized alone, so that its tokens are the same at every position."""
     return list(tokenizer(text, add_special_tokens=False)["input_ids"])
 
 
@@ -46,13 +46,13 @@ documents = [ids(f"{file.read_text().strip()}\n\n") for file in arguments.files]
 
 try:
     with MeshModel(AutoModelForCausalLM.from_pretrained(arguments.sibling) if arguments.sibling else model) as warmer:
-        print(f"computed {warmer.warm(documents, front=front)} tokens ahead of time")
+        print(f"prefilled {warmer.warm(documents, front=front)} tokens ahead of time")
         sibling = warmer.space if arguments.sibling else None
     with MeshModel(model) as engine:
         for turned in (documents, documents[::-1]):
             prompt = torch.tensor([[*front, *(token for document in turned for token in document), *question]])
             done = engine.generate(prompt, near=documents, sibling=sibling, max_new_tokens=24, do_sample=False)
-            print(f"computed {done.tokens_computed} of {done.prompt_tokens} tokens, spliced {done.tokens_spliced}")
+            print(f"prefilled {done.tokens_computed} of {done.prompt_tokens} tokens, spliced {done.tokens_spliced}")
             print(" ", " ".join(tokenizer.decode(done.answers[0], skip_special_tokens=True).split()))
 except KVMeshError as error:  # no agent runs, or the model has not passed its check
     sys.exit(str(error))

@@ -3,9 +3,8 @@
     kvmesh agent &    # once on each host
     python examples/transformers_generate.py HuggingFaceTB/SmolLM2-135M-Instruct "$(cat README.md)"
 
-Run it twice, here or on two nodes: the second run reads the beginning of the prompt from the mesh instead of computing
-it again. Only whole chunks of 256 tokens are shared, so a shorter prompt is always computed. With no agent on this host
-it runs as it would without kvmesh.
+Run it twice, here or on two nodes: the second run loads the prefix from the mesh instead of prefilling it. Only whole
+chunks of 256 tokens are shared, so a shorter prompt never hits. Without a local agent it runs as plain transformers.
 """
 
 import sys
@@ -27,7 +26,7 @@ inputs = tokenizer(prompt, return_tensors="pt")
 result = engine.generate(inputs.input_ids, max_new_tokens=32, do_sample=False)  # all arguments of model.generate
 
 print(tokenizer.decode(result.sequences[0, result.prompt_tokens :], skip_special_tokens=True))
-print(f"reused {result.tokens_reused} of {result.prompt_tokens} tokens; first token after {result.ttft_s:.3f} s")
+print(f"reused {result.tokens_reused} of {result.prompt_tokens} tokens; TTFT {result.ttft_s:.3f} s")
 if result.mesh_error:
     print(f"without the mesh: {result.mesh_error}")
 engine.close()

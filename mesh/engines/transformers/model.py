@@ -40,17 +40,14 @@ from kvmesh.engines.transformers.batch import Row, rows_of, without_filling
 from kvmesh.engines.transformers.bypass import bypass_reason, pad_token_id
 from kvmesh.engines.transformers.cache import LoadResult, PrefixLoader, chain_of, publish
 from kvmesh.engines.transformers.compat import GENERATE_CACHE, StoppingCriteria, StoppingCriteriaList, new_cache
-from kvmesh.engines.transformers.gaps import Gaps, filled_by_generate
 from kvmesh.engines.transformers.identity import ModelIdentity
 from kvmesh.engines.transformers.media import EncoderOutputs, takes_media
-from kvmesh.engines.transformers.near import PIECE_TOKENS, NearLoader, NearTexts, pieces, spliced
-from kvmesh.engines.transformers.prefill import forward_pass
-from kvmesh.engines.transformers.splice import Splicer, texts_with_runs
+from kvmesh.engines.transformers.splice.gaps import filled_by_generate
+from kvmesh.engines.transformers.splice.near import spliced
+from kvmesh.engines.transformers.splice.reuse import NonPrefixReuse
 from kvmesh.engines.transformers.states import StateLoader
-from kvmesh.engines.transformers.verdicts import require_check
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.transport.errors import CallerError, KVMeshError, UnsupportedModelError
 
 __all__ = ["Generation", "MeshModel"]
 
@@ -61,28 +58,24 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvmesh.engines.transformers")
 
 _ASKED_TO = "asked to"
-_NEW_PROMPT = (
-    "a prompt of the batch is new, and the others would gain too little: a forward pass computes all rows alike"
-)
+_NEW_PROMPT = "a prompt of the batch is new, so the others gain too little: all rows are prefilled together"
 _REASONS_MAX = 64
 """How many reasons are counted separately: some contain a value of the caller."""
 
 
 class MeshModel:
-    """A causal LM that loads the chunks of the mesh, computes the rest, and publishes new chunks. Close it, or use
-    `with`.
+    """Wraps a transformers causal LM: loads cached prefixes, prefills the rest, and stores the new KV cache.
 
-    `mesh`: an open `kvmesh.Mesh`, which stays open, or the path of an agent's socket, or None for the default agent.
-    The agent need not run yet, and may be restarted at any time. `name`, `revision`: part of the namespace, so they
-    must be equal on all nodes. By default the name has type and size, and the revision is a fingerprint of code,
-    configuration and weights, computed again when they change. Your own revision is not checked: when you change the
-    weights, make a new `MeshModel` with another one.
-    `chunk_tokens`: with smaller chunks, prompts share more of their end, but have more keys.
-    `deadline_s`: the longest time that a load may take. By default it is the time that computing the missing tokens
-    would take, as measured, and then no chunk is fetched that would be slower than computing.
-    `tokenizer`: needed by `warm`, if it is not in the model's folder.
+    `mesh`: an open `kvmesh.Mesh`, the path of an agent's socket, or None for the default agent, which may start or
+    restart at any time. Close the wrapper, or use `with`. `name`, `revision`, `tenant`: part of the namespace, so they
+    must be equal on all nodes. The default revision is a fingerprint of code, config and weights, and follows their
+    changes. Your own is not checked: after changing the weights, create a `MeshModel` with a new one.
+    `chunk_tokens`: smaller chunks give longer hits, but more chunk keys.
+    `deadline_s`: the time limit of a load, in seconds. By default it is the measured time to prefill the same tokens,
+    and chunks that are faster to recompute are not fetched.
+    `tokenizer`: needed by `warm` if it is not in the model's directory.
 
-    Raises `UnsupportedModelError`, with the reason, if the model's cache cannot be shared safely.
+    Raises `UnsupportedModelError`, with the reason, if the model's KV cache cannot be shared safely.
     """
 
     def __init__(
@@ -98,10 +91,8 @@ class MeshModel:
         tokenizer: Any = None,
     ) -> None:
         self.model = model
-        self._near = NearTexts(model, tokenizer)
-        self._splicer: Splicer | None = None
         self.bypasses: Counter[str] = Counter()
-        """How many calls ran without the mesh, by reason."""
+        """The number of calls that bypassed the mesh, by reason."""
         self._identity = ModelIdentity(model, name=name, revision=revision, tenant=tenant, chunk_tokens=chunk_tokens)
         self._rate = PrefillRate(probe_rate(model), deadline_s=deadline_s)
         if mesh is None or isinstance(mesh, (str, os.PathLike)):
@@ -110,22 +101,21 @@ class MeshModel:
         else:
             self._link = AgentLink(connect_to(mesh.socket), mesh=mesh)
             self._owns_mesh = False
+        self._non_prefix = NonPrefixReuse(model, tokenizer, self._identity, self._link)
 
     @property
     def space(self) -> Namespace:
-        """The namespace of the chunks that this engine loads and publishes, for the model in its present state."""
-        if self._identity.unsupported_reason() is None:
-            self._identity.update_if_weights_changed()
-        return self._identity.space
+        """The namespace of the chunks that this engine loads and stores, for the model's current weights."""
+        return self._identity.current_space()
 
     @property
     def prefill_tokens_per_s(self) -> float:
-        """The measured prefill rate. The default deadline depends on it."""
+        """The measured prefill throughput, in tokens per second. The default deadline depends on it."""
         assert self._rate.tokens_per_s is not None
         return self._rate.tokens_per_s
 
     def close(self) -> None:
-        """Close the connection to the agent, unless it was open before. Later calls run without the mesh."""
+        """Disconnect from the agent, so that later calls bypass the mesh. A `Mesh` that you passed in stays open."""
         if self._owns_mesh:
             self._link.close()
 
@@ -136,33 +126,14 @@ class MeshModel:
         self.close()
 
     def warm(self, documents: Sequence[Tokens], *, front: Tokens = ()) -> int:
-        """Compute documents (token ids) ahead of time, for `generate(near=…)`. `front`: what stands before the
-        documents in every prompt, such as the system prompt. Returns how many tokens were computed: what the mesh has
-        is not. Each document is computed and stored twice: for the first place, and for all others.
+        """Experimental: prefill documents (token ids) for non-prefix KV reuse with `generate(near=…)`. Returns how many
+        tokens were prefilled: each uncached document counts twice, for the first position and for all others.
 
-        Other processes and siblings find them in prompts that have one of them right behind `front`. Raises
-        `UnsupportedModelError` if the model's present state cannot be shared, and `KVMeshError` if the mesh fails, as
-        without an agent. What was stored until then stays.
+        `front`: the tokens before the documents in every prompt, such as the system prompt. Other processes and models
+        find the documents in prompts in which one directly follows `front`. Raises `UnsupportedModelError` if the KV
+        cache cannot be shared now, and `KVMeshError` if the mesh fails; documents stored until then stay cached.
         """
-        computed, reason = 0, self._identity.unsupported_reason()
-        if reason is None and torch.is_autocast_enabled(self.model.device.type):
-            reason = "autocast is on"
-        if reason is not None:
-            raise UnsupportedModelError(f"what is computed now is not shared: {reason}")
-        for row in (Row(0, tokens) for document in documents for tokens in self._near.add_document(document, front)):
-            space = self.space
-            loader = self._loader([row], pieces(space))
-            loader.load(self._link)
-            cache = new_cache(self.model)
-            if not loader.loaded.errors and len(loader.loaded.keys) < len(row.tokens) // PIECE_TOKENS:
-                loader.fill(self.model, cache)
-                held = int(cache.get_seq_length())
-                forward_pass(self.model, cache, row.tokens[None, held:])
-                publish(self._link, self._identity, space, [row], cache, loader.loaded, space_of=pieces)
-                computed += len(row.tokens) - held
-            if loader.loaded.errors:
-                raise KVMeshError(f"not all documents are warmed: {loader.loaded.errors[0]}")
-        return computed
+        return self._non_prefix.warm(documents, front, self._loader)
 
     def generate(
         self,
@@ -173,16 +144,15 @@ class MeshModel:
         sibling: Namespace | None = None,
         **kwargs: Any,
     ) -> Generation:
-        """Do the same as `model.generate(input_ids, **kwargs)`, with the mesh.
+        """Run `model.generate(input_ids, **kwargs)` with prefix caching through the mesh, whose failures never raise.
 
-        `input_ids`: ``[prompts, tokens]``. Prompts of different length must be padded on the left, and need their
-        `attention_mask`, as a tokenizer with `padding_side="left"` returns it.
-        `use_mesh=False` computes everything and publishes nothing, for a comparison.
-        `near`: texts (token ids) that this prompt has parts of, in whatever order: documents that were warmed, and
-        earlier prompts. Their state is taken over, and only the rest is computed. This is approximate. Raises
-        `UncheckedModelError` if the model has not passed ``kvmesh check``. For single prompts.
-        `sibling`: take their state from another model of equal shape, by its engine's `space`. This costs far more
-        right answers, and has a check of its own (``--sibling``).
+        `input_ids`: `[prompts, tokens]`. Pad a batch on the left (`padding_side="left"`) and pass its `attention_mask`.
+        `use_mesh=False`: prefill everything and store nothing, as a baseline.
+        `near` (experimental, approximate): non-prefix KV reuse, for a single prompt. Pass the warmed documents or
+        earlier prompts (token ids) that overlap with it, in any order. Raises `UncheckedModelError` unless the model
+        has passed `kvmesh check`.
+        `sibling` (experimental): cross-model KV reuse. Load `near` from the `space` of another model of the same shape.
+        This costs much more accuracy, and needs `kvmesh check --sibling`.
         """
         start = time.perf_counter()
         reason = self._bypass_reason(input_ids, kwargs) if use_mesh else _ASKED_TO
@@ -192,7 +162,15 @@ class MeshModel:
             return self._generate_without_mesh(input_ids, kwargs, clock, start, reason)
         rows = rows_of(input_ids, kwargs.get("attention_mask"))
         if near:
-            return self._generate_near(input_ids, rows, (near, sibling), clock, start, kwargs)
+            deadline_s = self.deadline_s(len(rows[0].tokens))
+            space, gaps, loaded, tokens_spliced = self._non_prefix.load(rows, near, sibling, deadline_s)
+            load_s = time.perf_counter() - start
+            with filled_by_generate(self.model, gaps) as cache:
+                output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
+            finished = self._finished(rows, _sequences(output), kwargs)
+            published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
+            found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
+            return replace(found, tokens_spliced=tokens_spliced)
         loader = self._load(rows)
         load_s = time.perf_counter() - start
         cache = new_cache(self.model)
@@ -205,50 +183,8 @@ class MeshModel:
         reason = _NEW_PROMPT if loader.loaded.is_useless and not any(loader.loaded.reused) else None
         return _generation(output, rows, loader.loaded, clock, start, load_s=load_s, published=published, reason=reason)
 
-    def _generate_near(
-        self,
-        input_ids: torch.Tensor,
-        rows: Sequence[Row],
-        near: tuple[Sequence[Tokens], Namespace | None],
-        clock: _FirstToken,
-        start: float,
-        kwargs: dict[str, Any],
-    ) -> Generation:
-        """`generate` on top of spliced state. What it computes is published where no exact get finds it."""
-        if len(rows) != 1 or rows[0].padding:
-            raise CallerError("near= takes one prompt at a time, without padding")
-        self._identity.update_if_weights_changed()
-        space, tokens = self._identity.space, rows[0].tokens.tolist()
-        require_check(space, self.model, near[1])
-        gaps, exact, loaded = self._take_over(space, tokens, *near)
-        load_s = time.perf_counter() - start
-        with filled_by_generate(self.model, gaps) as cache:
-            output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
-        taken = len(tokens) - len(gaps.columns)
-        loaded.reused = (taken,)
-        finished = self._finished(rows, _sequences(output), kwargs)
-        published = publish(self._link, self._identity, space, finished, cache, loaded, space_of=spliced)
-        found = _generation(output, rows, loaded, clock, start, load_s=load_s, published=published)
-        return replace(found, tokens_spliced=taken - exact)
-
-    def _take_over(
-        self, space: Namespace, tokens: list[int], near: Sequence[Tokens], sibling: Namespace | None
-    ) -> tuple[Gaps, int, LoadResult]:
-        """What the mesh has of a prompt's state, how many of its tokens are an exact beginning, and what it took."""
-        geometry = self._identity.geometry
-        if self._splicer is None or self._splicer.geometry is not geometry:
-            self._splicer = Splicer(self.model, geometry)
-        if sibling is not None and sibling.tensors != space.tensors:
-            raise CallerError(f"the state of {sibling.model!r} has another shape than that of {space.model!r}")
-        loader, near = NearLoader(self._link, geometry, self.deadline_s(len(tokens))), texts_with_runs(tokens, near)
-        prefix = loader.prefix(space, tokens[:-1], self._near.beginnings(tokens, near))
-        texts = self._near.find(tokens, near, behind=prefix.shape[3])
-        loaded = (loader.text(sibling or space, text) for text in texts)
-        known = [text for text in loaded if text.tokens]
-        return self._splicer.take_over(tokens, known, prefix), prefix.shape[3], loader.loaded
-
     def deadline_s(self, tokens: int) -> float:
-        """How long loading `tokens` tokens may take."""
+        """The time limit for loading `tokens` tokens, in seconds."""
         return self._rate.deadline_s(tokens)
 
     def _bypass_reason(self, input_ids: Any, kwargs: dict[str, Any]) -> str | None:
@@ -257,7 +193,7 @@ class MeshModel:
         if reason is None and self._identity.states is not None:
             rows = rows_of(input_ids, kwargs.get("attention_mask"))
             if len(rows) > 1 or rows[0].padding:
-                return "some layers keep a state in place of keys, which is shared for single prompts without padding"
+                return "a hybrid model's recurrent state is shared only for single prompts without padding"
         return reason
 
     def _generate_without_mesh(
@@ -269,7 +205,7 @@ class MeshModel:
             kwargs = media.encode(kwargs)
         counted = reason if reason in self.bypasses or len(self.bypasses) < _REASONS_MAX else "other reasons"
         if counted not in self.bypasses and reason != _ASKED_TO and media is None:
-            log.warning("a call runs without the mesh, as others like it will: %s", reason)
+            log.warning("this call and others like it bypass the mesh: %s", reason)
         self.bypasses[counted] += 1
         output = self.model.generate(input_ids, **kwargs)
         if media is not None:

@@ -1,4 +1,4 @@
-"""Connects vLLM, as its KV connector and its encoder cache connector.
+"""The vLLM connectors for the KV cache and for multimodal encoder outputs.
 
 Users switch it on with a flag, and need no code:
 
@@ -64,5 +64,5 @@ def __getattr__(name: str) -> Any:
     except (ImportError, AttributeError) as error:
         if isinstance(error, ImportError) and not (error.name or "vllm").startswith("vllm"):
             raise  # something else is not installed
-        raise ImportError(f"kvmesh does not know vLLM {vllm.__version__}: {error}") from error
+        raise ImportError(f"kvmesh does not support vLLM {vllm.__version__}: {error}") from error
     return connector

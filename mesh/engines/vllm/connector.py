@@ -27,7 +27,6 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
-from kvmesh.engines.foreign_code import code_fingerprint, package_code
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.events import BlockEvents
@@ -60,7 +59,7 @@ def safe(otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
             try:
                 return hook(*args, **kwargs)
             except Exception:
-                log.exception("%s failed by an error of kvmesh; vLLM goes on without it", hook.__name__)
+                log.exception("internal error in kvmesh: %s failed; vLLM continues without it", hook.__name__)
                 return otherwise()
 
         return guarded  # type: ignore[return-value]
@@ -89,7 +88,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._link = AgentLink(connect_to(self._settings.get("socket")))
         # The worker side:
         self._connector_worker: MeshConnectorWorker | None = None
-        self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no cache"
+        self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
         self._must_report_caches = False
         self._failed: set[str] = set()
         # The scheduler side:
@@ -147,7 +146,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             caches, specs = dict[int, PagedCache](), list[WorkerCacheSpec]()
             kinds = kinds_of(cache_config)
             for number, kind in enumerate(kinds):
-                rows = _rows_of(kind, cache_config.kv_cache_groups, kv_caches)
+                rows = kind.rows_of(cache_config.kv_cache_groups, kv_caches)
                 own = {(rows[name], kv_caches[name].data_ptr()): name for name in rows}  # layers may share a cache
                 if not own and len(cache_config.kv_cache_groups) > 1:
                     continue  # they are in another stage of the pipeline
@@ -158,7 +157,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                     [row for row, _ in own],
                     chunk_blocks=self._chunk_tokens(kinds) // kind.spec.block_size,
                 )
-                backend = _backend(config, next(iter(own.values())))
+                backend = identity.attention_backend(config, next(iter(own.values())))
                 specs.append(
                     identity.worker_cache_spec(
                         config, kind, cache, vllm.__version__, backend, number=number,
@@ -171,7 +170,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         except KVMeshError as error:
             self._cache_specs = str(error)
         except Exception as error:
-            log.exception("kvmesh cannot use this worker's cache")
+            log.exception("kvmesh cannot use this worker's KV cache")
             self._cache_specs = identity.unknown_release(vllm.__version__, error)
 
     def unregister_kv_caches(self) -> None:
@@ -255,7 +254,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def _refuse(self, reason: str) -> None:
         self._is_refused = True
         self._early.clear()
-        log.warning("kvmesh does not share this engine's cache: %s", reason)
+        log.warning("kvmesh does not share this engine's KV cache: %s", reason)
 
     @property
     def _waits_for_caches(self) -> bool:
@@ -273,7 +272,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 self._track(request)
             self._early.clear()
         except Exception as error:
-            log.exception("kvmesh cannot begin")
+            log.exception("kvmesh failed to start")
             self._connector_scheduler = None
             self._refuse(identity.unknown_release(vllm.__version__, error))
 
@@ -475,29 +474,12 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 part.close()
 
 
-def _rows_of(kind: LayerKind, groups: Sequence[Any], kv_caches: dict[str, torch.Tensor]) -> dict[str, int]:
-    """For each layer of a kind, in the order of the model, the index of its group in `kind.groups`."""
-    if len(groups) == 1:
-        return dict.fromkeys(kv_caches, 0)
-    rows = {name: row for row, group in enumerate(kind.groups) for name in groups[group].layer_names}
-    return {name: rows[name] for name in kv_caches if name in rows}
-
-
 def _fp8_dtype(cache: PagedCache) -> str:
     if cache.gpu is None:
         return ""
     from vllm.platforms import current_platform
 
     return str(current_platform.fp8_dtype())
-
-
-def _backend(config: Any, layer_name: str) -> str:
-    """The attention backend, with the code of one that is not vLLM's, and on a CPU the instructions for which it packs
-    the blocks."""
-    layer = config.compilation_config.static_forward_context[layer_name]
-    backend = layer.get_attn_backend()
-    parts = [backend.get_name(), code_fingerprint(package_code(backend.__module__, "vllm")), getattr(layer, "isa", "")]
-    return " ".join(filter(None, parts))
 
 
 # MultiConnector finds the classes of its connectors' statistics by their names.

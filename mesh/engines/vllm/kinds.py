@@ -19,7 +19,7 @@ This module reads vLLM's objects and never imports them, so that tests can repla
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -44,6 +44,13 @@ class LayerKind:
     reach: int | None
     """How many of the tokens so far the next token needs; None: all."""
     is_state: bool
+
+    def rows_of(self, all_groups: Sequence[Any], layers: Iterable[str]) -> dict[str, int]:
+        """For each of `layers` that is of this kind, in their order, the index of its group in `groups`."""
+        if len(all_groups) == 1:
+            return dict.fromkeys(layers, 0)
+        rows = {name: row for row, group in enumerate(self.groups) for name in all_groups[group].layer_names}
+        return {name: rows[name] for name in layers if name in rows}
 
 
 def kinds_of(cache_config: Any) -> list[LayerKind]:
@@ -70,15 +77,15 @@ def unsupported_reason(cache_config: Any) -> str | None:
     for group in cache_config.kv_cache_groups:
         names = _class_names(group)
         if not getattr(group, "prefix_cacheable", True):
-            return f"vLLM does not reuse what a cache of {', '.join(sorted(names))} holds"
+            return f"vLLM does not support prefix caching for {', '.join(sorted(names))}"
         if names <= _STATE:
             how = getattr(getattr(group, "manager_config", None), "params", _specs(group)[0])
             if getattr(how, "mamba_cache_mode", "align") != "align":
                 return f"mamba_cache_mode is {how.mamba_cache_mode!r}: start vLLM with --mamba-cache-mode align"
             if how.num_speculative_blocks:
-                return "the model has recurrent states, and their blocks hold drafts: start vLLM without speculation"
+                return "the recurrent state's blocks hold draft tokens: start vLLM without speculative decoding"
         elif not names <= _FULL and not names <= _WINDOW:
-            return f"kvmesh does not know which tokens a cache of {', '.join(sorted(names))} keeps"
+            return f"kvmesh does not support the KV cache type {', '.join(sorted(names))}"
     return None
 
 

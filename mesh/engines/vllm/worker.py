@@ -12,9 +12,8 @@ On a GPU, the model may still have to do what vLLM has launched: a drafter write
 vLLM's scheduler waits for, and blocks that are free may still be written to. So every copy first waits for the work
 that was launched before its step.
 
-Nothing is loaded layer by layer while the model computes other layers. Loading is 0.03 s of the 0.51 s to the first
-token of a prompt that another node has computed, so little could be hidden. And all requests of a step would wait for
-its slowest layer.
+Nothing is loaded layer by layer while the model computes other layers. Loading is a small part of the TTFT of a remote
+cache hit, so little could be hidden. And all requests of a step would wait for its slowest layer.
 
 vLLM's thread only puts work into queues and takes results out. No method raises, since that would end the engine.
 """
@@ -182,7 +181,7 @@ class MeshConnectorWorker:
                     if good[kind] < part.chunks:
                         break  # the other kinds would be of no use
         except Exception:
-            log.exception("a load failed by an error of kvmesh; the tokens are computed")
+            log.exception("internal error in kvmesh: a load failed; its tokens are recomputed")
         counts["load_us"] += round((time.monotonic() - start) * 1e6)
         self._end_load(load, good, counts)
         self._connect()
@@ -236,7 +235,7 @@ class MeshConnectorWorker:
         )
         counts["fetched_bytes"] += loaded.bytes_moved
         if loaded.count < part.chunks:
-            log.info("the mesh gave %d of %d chunks: %s", loaded.count, part.chunks, loaded.reason)
+            log.info("loaded %d of %d chunks from the mesh: %s", loaded.count, part.chunks, loaded.reason)
             with self._lock:
                 self._report.load_reasons[load.request_id] = loaded.missing or Reason.HOLDER_GONE
         return loaded.count
@@ -252,7 +251,7 @@ class MeshConnectorWorker:
             if isinstance(error, KVMeshError):
                 log.debug("chunks were not saved: %s", error)
             else:
-                log.exception("a save failed by an error of kvmesh")
+                log.exception("internal error in kvmesh: a save failed")
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
         self._end_save(save, counts)
         self._connect()
@@ -269,7 +268,7 @@ class MeshConnectorWorker:
 
         def check() -> None:
             if cancelled.is_set():
-                raise KVMeshError("vLLM needed their blocks")
+                raise KVMeshError("vLLM reused their blocks")
 
         def copy(index: int, view: Any) -> None:
             self._caches[save.kind].read(_chunk_block_ids(save.block_ids, index, len(keys)), view)

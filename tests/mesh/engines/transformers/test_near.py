@@ -12,14 +12,14 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import kvmesh
-from kvmesh.engines.transformers.check import Comparison, Prompts, Question, check
-from kvmesh.engines.transformers.few_tokens import few_tokens
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.model import MeshModel
-from kvmesh.engines.transformers.near import PIECE_SEAM_TOKENS
 from kvmesh.engines.transformers.prefill import prefill_buffer
-from kvmesh.engines.transformers.splice import KnownText, Run, Splicer, shared_runs
-from kvmesh.engines.transformers.verdicts import Verdict, save_verdict, verdict_file
+from kvmesh.engines.transformers.splice.check import Comparison, Prompts, Question, check
+from kvmesh.engines.transformers.splice.few_tokens import few_tokens
+from kvmesh.engines.transformers.splice.near import PIECE_SEAM_TOKENS
+from kvmesh.engines.transformers.splice.splicer import KnownText, Run, Splicer, shared_runs
+from kvmesh.engines.transformers.splice.verdicts import Verdict, save_verdict, verdict_file
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.support import MeshStandIn, build, llama, make_llama, prompt, save_tiny_model
 from tests.support.agents import LocalAgents
@@ -128,8 +128,8 @@ def test_a_gap_in_a_prompt_is_computed_as_the_model_does(kind: str, attention: s
     ("kind", "changes", "reason"),
     [
         ("mistral", {"sliding_window": 16}, "a sliding window"),
-        ("gpt2", {"n_embd": 32, "n_layer": 2, "n_head": 2}, "no rotary positions"),
-        ("cohere", {}, "do not turn"),
+        ("gpt2", {"n_embd": 32, "n_layer": 2, "n_head": 2}, "not use RoPE"),
+        ("cohere", {}, "does not rotate K"),
     ],
 )
 def test_a_model_whose_keys_cannot_be_moved_is_refused(kind: str, changes: dict[str, Any], reason: str) -> None:
@@ -309,7 +309,7 @@ def test_a_call_tells_once_that_loads_have_failed() -> None:
 def test_without_an_agent_nothing_is_warmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody would get what it computes."""
     with engine_of(tmp_path / "none.sock") as engine:
-        monkeypatch.setattr("kvmesh.engines.transformers.model.forward_pass", pytest.fail)
+        monkeypatch.setattr("kvmesh.engines.transformers.splice.reuse.forward_pass", pytest.fail)
         with pytest.raises(kvmesh.KVMeshError, match="kvmesh agent"):
             engine.warm([text(60, 1)])
 
@@ -424,7 +424,7 @@ def test_the_state_of_a_sibling_has_a_check_of_its_own() -> None:
     assert engine.generate(ids, near=[tokens], sibling=other.space, max_new_tokens=1).tokens_spliced == 96 - 16 - 1
     smaller = MeshModel(make_llama(num_hidden_layers=1), mesh, revision="small", chunk_tokens=CHUNK).space
     save_verdict(engine.space, PASSED, smaller)
-    with pytest.raises(kvmesh.CallerError, match="another shape"):
+    with pytest.raises(kvmesh.CallerError, match="differ in shape"):
         engine.generate(ids, near=[tokens], sibling=smaller, max_new_tokens=1)
 
 

@@ -20,7 +20,7 @@ import torch
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.transformers.cache import LoadResult
 from kvmesh.engines.transformers.geometry import CacheGeometry
-from kvmesh.engines.transformers.splice import KnownText, common_tokens, texts_with_runs
+from kvmesh.engines.transformers.splice.splicer import KnownText, common_tokens, texts_with_runs
 from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.keys.recipes import derived
 from kvmesh.transport.errors import CallerError
@@ -85,7 +85,7 @@ class NearTexts:
         """The prompts with which a document is computed."""
         if self._neutral is None:
             raise CallerError(
-                "warm() needs the model's tokenizer, which is not in its folder: MeshModel(model, tokenizer=…)"
+                "warm() needs the model's tokenizer, which is not in its directory: MeshModel(model, tokenizer=…)"
             )
         piece = self._pieces[_name(document)] = Piece.of(document, front, self._neutral)
         return [torch.tensor(one.tokens) for one in (Piece.of(document, front, self._neutral, is_first=True), piece)]
