@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
 
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
-LOOPBACK_ONLY = "this node listens on loopback only, where no other machine reaches it: give --bind and --key-file"
+LOOPBACK_ONLY = "this node listens on loopback only, so other hosts cannot reach it: give --bind and --key-file"
 MESH_PORT_DEFAULT = 7950
 GOSSIP_PORT_DEFAULT = 7951
 HTTP_PORT_DEFAULT = 7952
 ROUTER_PORT_DEFAULT = 8000
 """The same as vLLM's, so that clients of an engine can use the router without a change."""
 NAME = r"[A-Za-z0-9][A-Za-z0-9._-]*"
-OWN_PORT = "the one that is listened on"
+OWN_PORT = "the listening port"
 MEMBERSHIPS = ("gossip", "static")
 PROFILES = ("lan", "wan", "local", "memberlist-lan")
 """The names in `kvmesh.discovery.gossip.swim.profile`, which is not imported here."""
@@ -143,7 +143,7 @@ class NodeSettings:
         """Raises `SettingsError` for an address that other machines reach, unless there is a key or ``--insecure``."""
         if not is_loopback(address) and self.key_file is None and not self.insecure:
             raise SettingsError(
-                f"--bind {self.bind} lets other machines in, and this node has no key: make one with "
+                f"--bind {self.bind} is open to other hosts, but this node has no cluster key: create one with "
                 "`kvmesh keygen cluster.key`, copy it to each host, and give --key-file cluster.key"
             )
 
@@ -170,19 +170,16 @@ class NodeSettings:
         _one_of("--profile", self.profile, PROFILES)
         _one_of("--bulk", self.bulk, BULK)
         if self.bulk == "clear" and self.key_file is None:
-            raise SettingsError("--bulk clear is for nodes with a --key-file: without one nothing is sealed")
+            raise SettingsError("--bulk clear needs --key-file: without a cluster key nothing is encrypted anyway")
         if len(self.label.encode()) > LABEL_BYTES_MAX:
             raise SettingsError(f"--label: use at most {LABEL_BYTES_MAX} bytes")
         if self.map_entries < 1:
             raise SettingsError(f"--map-entries {self.map_entries}: use 1 or more")
         if self.membership == "static":
             # --gossip-port and --profile have defaults, so it is unknown here whether they were given.
-            for flag, given, does in (
-                ("--label", self.label, "is gossip's"),
-                ("--advertise", self.advertise, "is told by gossip"),
-            ):
+            for flag, given in (("--label", self.label), ("--advertise", self.advertise)):
                 if given:
-                    raise SettingsError(f"{flag} {does}, which --membership static does without: give one of the two")
+                    raise SettingsError(f"{flag} needs gossip, which --membership static turns off: drop one of them")
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,14 +219,14 @@ class AgentSettings(NodeSettings):
         for urls in self.engine_events:
             parse_engine_events(urls)
         if self.engine_space is not None and not self.engine_events:
-            raise SettingsError("--engine-space is for engines that publish events: give --engine-events, too")
+            raise SettingsError("--engine-space is for engines that publish KV events: give --engine-events, too")
         for url in self.engines:
             parse_url(url, flag="--engine")  # the agent does the same, since settings do not change
         if not 0 <= self.keep_share <= 1:
-            raise SettingsError(f"--keep-share {self.keep_share:g}: use a part of the memory, from 0 to 1")
+            raise SettingsError(f"--keep-share {self.keep_share:g}: use a fraction from 0 to 1")
         paths = [parse_disk(disk)[0] for disk in self.disks]
         if len(set(paths)) < len(paths):
-            raise SettingsError("--disk names a folder twice: give each device once, with its whole size")
+            raise SettingsError("--disk names a directory twice: give each device once, with its whole size")
         _one_of("--disk-write", self.disk_write, DISK_WRITES)
         _check_shutdown(self.shutdown_s)
         for name in self.transports:
@@ -333,7 +330,7 @@ def parse_duration(text: str, *, flag: str) -> float:
     """Seconds from a time such as ``90s``, ``10m``, ``24h``, ``7d`` or ``600``."""
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([smhd]?)\s*", text)
     if not match:
-        raise SettingsError(f"{flag} {text!r} is not a time: write for example 90s, 10m, 24h or 7d")
+        raise SettingsError(f"{flag} {text!r} is not a duration: write for example 90s, 10m, 24h or 7d")
     return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}[match[2]]
 
 
@@ -377,8 +374,8 @@ def parse_engine_events(text: str) -> tuple[str, str]:
         match = re.fullmatch(r"ipc://.+|tcp://(?:\[[0-9A-Fa-f:.%]+\]|[^\[\]:/;*\s]+):(\d{1,5})", one)
         if not match or (match[1] and not 0 < int(match[1]) <= 65535):
             raise SettingsError(
-                f"--engine-events {text!r}: write where the engine publishes, for example tcp://127.0.0.1:5557, and "
-                "behind a comma its replay_endpoint, if it has one"
+                f"--engine-events {text!r}: give the engine's KV events endpoint, such as tcp://127.0.0.1:5557, and "
+                "after a comma its replay_endpoint, if it has one"
             )
     return url, replay
 

@@ -1,4 +1,4 @@
-"""Runs the commands of kvmesh.
+"""The `kvmesh` command-line interface.
 
 The modules:
 

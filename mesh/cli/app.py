@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperArgument, TyperGroup
 
 from kvmesh.cli import bench, chunks, cluster, gossipkeys, machine, processes, replay
 from kvmesh.cli.check import check
@@ -12,6 +13,33 @@ from kvmesh.cli.explain import explain, inspect
 from kvmesh.cli.options import with_flag_groups
 from kvmesh.cli.top import top
 from kvmesh.cli.warm import warm
+
+COMMAND_GROUPS = {
+    "Run": ("agent", "controller", "router", "demo"),
+    "Inspect the cluster": ("nodes", "top", "map", "locate", "route", "explain", "inspect"),
+    "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict"),
+    "Security": ("keygen", "keys"),
+    "Test and measure": ("doctor", "bench", "replay", "check"),
+}
+"""The headings of ``kvmesh --help``, and the commands under each."""
+
+
+class GroupedCommands(TyperGroup):
+    """Lists the commands under the headings of `COMMAND_GROUPS`."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        for parameter in (one for command in self.commands.values() for one in command.params):
+            if isinstance(parameter, TyperArgument):  # typer has no setting to hide a type such as <list[Path]>
+                parameter.display_type_rich = lambda ctx: None  # type: ignore[method-assign]
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the first sentence of each command's help. A narrow terminal wraps it instead of cutting it off."""
+        width = max(map(len, self.commands))
+        with formatter.section("Commands"):
+            for heading, names in COMMAND_GROUPS.items():
+                formatter.write(f"\n {heading}:\n")
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(200)) for name in names])
 
 
 def _version(wanted: bool) -> None:
@@ -23,41 +51,23 @@ def _version(wanted: bool) -> None:
 
 
 # Plain help: that of rich takes 0.15 s more, and has the same content.
-app = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
+app = typer.Typer(cls=GroupedCommands, rich_markup_mode=None, pretty_exceptions_enable=False)
 
 
-@app.callback(epilog="Exit codes: 0 found or done, 1 nothing found, 2 an error. Every command takes --json.")
+@app.callback(epilog="Exit codes: 0 success, 1 nothing found, 2 error. Every command takes --json.")
 def kvmesh(
     version: Annotated[
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Share the KV cache of LLM inference engines between machines."""
+    """Peer-to-peer KV cache sharing for LLM inference engines."""
 
 
 for command in (
-    processes.agent,
-    processes.controller,
-    processes.router,
-    cluster.nodes,
-    cluster.map_,
-    cluster.locate,
-    cluster.route,
-    explain,
-    inspect,
-    top,
-    replay.replay,
-    gossipkeys.keys,
-    chunks.put,
-    chunks.get,
-    chunks.pin,
-    chunks.unpin,
-    chunks.evict,
-    warm,
-    check,
-    gossipkeys.keygen,
-    machine.doctor,
-    machine.demo,
-):
+    processes.agent, processes.controller, processes.router, machine.demo,
+    cluster.nodes, top, cluster.map_, cluster.locate, cluster.route, explain, inspect,
+    warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict,
+    gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
+):  # fmt: skip
     app.command(name=command.__name__.rstrip("_"))(with_flag_groups(command))
 app.add_typer(bench.app, name="bench")

@@ -67,6 +67,7 @@ MODELS = {
 }
 """The shapes are from the config.json of each model."""
 MODELS_DEFAULT = ["Llama-3.1-8B", "Llama-3.1-70B"]
+MODEL_HELP = f"A built-in model: {', '.join(MODELS)}. Repeatable. Or give --layers, --kv-heads and --head-dim."
 
 # Plain help, as for the other commands.
 app = typer.Typer(add_completion=False, rich_markup_mode=None, epilog="Every command takes --json.")
@@ -74,9 +75,9 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None, epilog="Every com
 
 @app.callback()
 def bench() -> None:
-    """Work out what the mesh gains.
+    """Estimate when fetching beats prefill, and measure bandwidth.
 
-    What was measured against what: python -m benchmarks, in the source tree.
+    For the full benchmark suite, run python -m benchmarks in the source tree.
     """
 
 
@@ -87,43 +88,37 @@ app.command()(bench_wire.wire)
 def crossover(
     model: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help=f"Repeat it for several: {', '.join(MODELS)}.", show_default="two Llamas"),
+        typer.Option(metavar="NAME", help=MODEL_HELP, show_default=", ".join(MODELS_DEFAULT)),
     ] = None,
-    layers: Annotated[
-        int, typer.Option(min=0, metavar="N", show_default=False, help="Another model: its layers, and")
-    ] = 0,
+    layers: Annotated[int, typer.Option(min=0, metavar="N", show_default=False, help="Layers of a custom model.")] = 0,
     kv_heads: Annotated[
-        int, typer.Option(min=0, metavar="N", show_default=False, help="its KV heads in a layer, and")
+        int, typer.Option(min=0, metavar="N", show_default=False, help="KV heads per layer of a custom model.")
     ] = 0,
-    head_dim: Annotated[int, typer.Option(min=0, metavar="N", show_default=False, help="the size of a head.")] = 0,
-    dtype: Annotated[str, typer.Option(help="What a key is kept in.", metavar="NAME")] = "bfloat16",
+    head_dim: Annotated[
+        int, typer.Option(min=0, metavar="N", show_default=False, help="Head dimension of a custom model.")
+    ] = 0,
+    dtype: Annotated[str, typer.Option(help="The dtype of the KV cache.", metavar="NAME")] = "bfloat16",
     link: Annotated[
-        list[float] | None, typer.Option(metavar="GBIT", help="Gbit/s; repeat it.", show_default="1, 10, 25, 100, 400")
+        list[float] | None,
+        typer.Option(metavar="GBIT", help="Link bandwidth in Gbit/s. Repeatable.", show_default="1, 10, 25, 100, 400"),
     ] = None,
     prefill: Annotated[
         list[float] | None,
-        typer.Option(metavar="TOKENS", help="Tokens/s of prefill; repeat it.", show_default="1000 to 100000"),
+        typer.Option(metavar="TOKENS/S", help="Prefill throughput. Repeatable.", show_default="1000 to 100000"),
     ] = None,
-    rtt_ms: Annotated[
-        float, typer.Option(min=0, metavar="MS", help="What a fetch costs however short it is.")
-    ] = RTT_MS,
-    chunk_tokens: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Whole chunks are fetched.")
-    ] = CHUNK_TOKENS_DEFAULT,
+    rtt_ms: Annotated[float, typer.Option(min=0, metavar="MS", help="Fixed latency of each fetch.")] = RTT_MS,
+    chunk_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Tokens per chunk.")] = CHUNK_TOKENS_DEFAULT,
     peer: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NODE", help="Add the rate that this host's agent has measured from a peer.", show_default=False
-        ),
+        str | None, typer.Option(metavar="NODE", help="Add the bandwidth that the local agent measured from this peer.")
     ] = None,
     measure: Annotated[
-        bool, typer.Option("--measure", help="Also measure two agents on this machine, over TCP.")
+        bool, typer.Option("--measure", help="Add the TCP bandwidth between two temporary agents on this host.")
     ] = False,
     as_json: AsJson = False,
 ) -> int:
-    """Show from how many tokens on fetching beats computing.
+    """Show the prefix length at which fetching beats prefill.
 
-    "never" is a link that brings fewer tokens a second than the engine computes.
+    "never" means that the link delivers fewer tokens per second than the engine prefills.
     """
     shapes = _shapes(model, (layers, kv_heads, head_dim), dtype)
     links = [(f"{rate:g} Gbit/s", rate * GBIT_BYTES) for rate in _positive("--link", link or LINKS_GBIT)]
@@ -162,16 +157,16 @@ def _row(
 
 def _print_rows(rows: list[dict[str, Any]], rates: list[float], rtt_ms: float, chunk_tokens: int) -> None:
     """Print a table for each model, with a line for each link."""
-    print_line("Tokens of prefix from which on fetching beats computing, by rate of prefill;")
-    print_line(f"in whole chunks of {chunk_tokens} tokens, {rtt_ms:g} ms for each fetch beside its bytes.")
+    print_line("Shortest prefix (tokens) for which fetching beats prefill, by prefill throughput")
+    print_line(f"(chunks of {chunk_tokens} tokens, {rtt_ms:g} ms of latency per fetch)")
     columns = (
         Column("link", number=True),
-        Column("it brings", number=True),
+        Column("delivers", number=True),
         *(Column(f"{rate:,.0f} tokens/s" if rate == rates[0] else f"{rate:,.0f}", number=True) for rate in rates),
     )
     for name in dict.fromkeys(row["model"] for row in rows):
         cells = [row for row in rows if row["model"] == name]
-        print_line(f"\n{name}: {cells[0]['kv_bytes_per_token'] / KIB:.4g} KiB of KV a token")
+        print_line(f"\n{name}: {cells[0]['kv_bytes_per_token'] / KIB:.4g} KiB of KV cache per token")
         lines = []
         for first in range(0, len(cells), len(rates)):
             cell = cells[first]
@@ -220,7 +215,7 @@ def _measured_bytes_per_s(peer: str) -> float:
     with open_cluster_client(None, None) as client:
         rate: float | None = find_peer(peer, client.nodes()["nodes"]).get("bytes_per_s")
     if rate is None:
-        raise SettingsError(f"--peer {peer}: nothing was read from it yet; run `kvmesh bench wire` on both hosts")
+        raise SettingsError(f"--peer {peer}: no bandwidth measured yet; run `kvmesh bench wire` on both hosts")
     return rate
 
 
@@ -266,7 +261,7 @@ def _get_s(reader: Mesh, space: Namespace, chain: list[bytes]) -> float:
     start = time.perf_counter()
     with reader.get(space, chain, deadline_s=60) as hit:
         if hit.count < len(chain):
-            raise DemoError(f"{hit.count} of {len(chain)} chunks came: {hit.reason}")
+            raise DemoError(f"{hit.count} of {len(chain)} chunks arrived: {hit.reason}")
     took = time.perf_counter() - start
     reader.delete(chain)
     return took

@@ -15,7 +15,7 @@ import typer
 
 from kvmesh.cli import options
 from kvmesh.cli.options import AgentSocket, AsJson
-from kvmesh.cli.output import print_json, print_line, print_note
+from kvmesh.cli.output import counted, print_json, print_line, print_note
 from kvmesh.cli.peers import find_peer
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, SettingsError
@@ -34,18 +34,19 @@ POLL_S = 0.2
 CHECKED_BYTES = 256 * MIB
 BUSY = 0.8
 """The share of its time from which on something counts as the limit."""
+LIMIT_LABELS = {"Python's lock": "the GIL", "the processor": "the CPU", "the number of its threads": "the thread count"}
 
 
 def wire(
     peer: Annotated[str, typer.Option(metavar="NODE", help="The other host's agent: its name, HOST or HOST:PORT.")],
-    size: Annotated[str, typer.Option(metavar="SIZE", help="How much each host sends at once.")] = "2GiB",
+    size: Annotated[str, typer.Option(metavar="SIZE", help="Data that each host sends per round.")] = "2GiB",
     wait: Annotated[float, typer.Option(min=1, metavar="SECONDS", help="How long to wait for the other host.")] = 300.0,
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
-    """Measure the network between two hosts. Run it on both, each with the other one as its --peer.
+    """Measure the bandwidth between two hosts. Run it on both, each with the other as its --peer.
 
-    Both need an agent of the same mesh. Its other work goes on, and slows the measurement down.
+    Both need an agent in the same cluster. Other traffic on these agents lowers the result.
     """
     chunks = parse_size(size) // CHUNK_BYTES
     if not chunks:
@@ -53,7 +54,7 @@ def wire(
     with options.open_mesh(agent) as mesh:
         name = find_peer(peer, mesh.nodes()["nodes"])["name"]
         if 2 * chunks * CHUNK_BYTES > mesh.arena_bytes:
-            raise SettingsError(f"--size {size}: the agent's memory must hold twice as much; give less")
+            raise SettingsError(f"--size {size}: the agent's --memory must be at least twice that; use a smaller size")
         document = _measure(mesh, name, chunks, wait)
     if as_json:
         print_json(document)
@@ -84,10 +85,10 @@ def _measure(mesh: Mesh, peer: str, chunks: int, wait_s: float) -> dict[str, Any
     content = torch.rand(spec.shape)
     try:
         if mesh.put(own, dict.fromkeys(chain, content), ttl_s=EXPIRES_S).refused:
-            raise CallerError("the agent's memory has no room for them: give a smaller --size")
-        print_note(f"waits for the same command on {peer}")
+            raise CallerError("the agent's cache has too little free space: use a smaller --size")
+        print_note(f"waiting for the same command on {peer}")
         if not _until(lambda: _holds(mesh, wanted, peer), wait_s):
-            raise AgentUnavailableError(f"{peer} has not begun within {wait_s:.0f} s: run the same there")
+            raise AgentUnavailableError(f"{peer} did not start within {wait_s:.0f} s: run the same command there")
         before, seconds = mesh.stats()["process"], list[float]()
         psutil.cpu_percent()
         for _ in range(ROUNDS):
@@ -95,7 +96,7 @@ def _measure(mesh: Mesh, peer: str, chunks: int, wait_s: float) -> dict[str, Any
             start = time.perf_counter()
             with mesh.get(theirs, wanted, deadline_s=END_S) as hit:
                 if hit.fetched < chunks:
-                    raise CallerError(f"{hit.fetched} of {chunks} chunks came: {hit.reason}")
+                    raise CallerError(f"{hit.fetched} of {chunks} chunks arrived: {hit.reason}")
             seconds.append(time.perf_counter() - start)
         after = mesh.stats()["process"] | {"busy": psutil.cpu_percent() / 100}
         mesh.put(done, {end: torch.zeros(next(iter(done.tensors.values())).shape)}, ttl_s=EXPIRES_S)
@@ -160,9 +161,8 @@ def checksum_s(size_bytes: int) -> float:
 
 def _print(found: dict[str, Any]) -> None:
     gbit = 8 * found["gb_per_s"]
-    print_line(f"{found['node']} gets {found['gb_per_s']:.2f} GB/s ({gbit:.0f} Gbit/s) from {found['peer']},")
-    print_line(f"over {found['lanes']} of its threads, while it sends as much. The slowest round: "
-               f"{found['gb_per_s_min']:.2f} GB/s.")  # fmt: skip
-    print_line(f"A GB each way took {found['processor_s_per_gb']:.2f} s of processor time, and held Python's lock for "
-               f"{found['lock_s_per_gb']:.2f} s.")  # fmt: skip
-    print_line(f"The limit was {found['limit']}.")
+    print_line(f"{found['node']} reads {found['gb_per_s']:.2f} GB/s ({gbit:.0f} Gbit/s) from {found['peer']}")
+    print_line(f"on {counted(found['lanes'], 'thread')}, full duplex. Slowest round: {found['gb_per_s_min']:.2f} GB/s.")
+    print_line(f"Per GB each way: {found['processor_s_per_gb']:.2f} s of CPU time, "
+               f"{found['lock_s_per_gb']:.2f} s of GIL time.")  # fmt: skip
+    print_line(f"The bottleneck was {LIMIT_LABELS.get(found['limit'], found['limit'])}.")

@@ -19,48 +19,46 @@ if TYPE_CHECKING:
 
 
 def check(
-    model: Annotated[str, typer.Argument(metavar="MODEL", help="The folder of a transformers model, or its name.")],
-    files: Annotated[list[Path], typer.Argument(metavar="FILE", help="Texts such as those of your prompts.")],
+    model: Annotated[str, typer.Argument(metavar="MODEL", help="A transformers model: its directory or name.")],
+    files: Annotated[list[Path], typer.Argument(metavar="FILE", help="Sample documents, typical of your prompts.")],
     questions: Annotated[
         Path | None,
         typer.Option(
             metavar="Q.jsonl",
-            help='Lines such as {"question": "…", "answer": "38 euros", "document": "a.txt"}; only "question" must be.',
-            show_default="to summarize",
+            help='JSON lines with "question", and optionally the expected "answer" and the FILE as "document".',
+            show_default="ask for summaries",
         ),
     ] = None,
     equal: Annotated[
-        float, typer.Option(min=0, max=1, metavar="SHARE", help="How many of the next tokens must be the same.")
+        float, typer.Option(min=0, max=1, metavar="SHARE", help="Minimum next-token agreement with a full prefill.")
     ] = 0.95,
     lost: Annotated[
-        float, typer.Option(min=0, max=1, metavar="SHARE", help="How many of the right answers may be lost.")
+        float, typer.Option(min=0, max=1, metavar="SHARE", help="Largest fraction of correct answers that may be lost.")
     ] = 0.05,
     sibling: Annotated[
         str | None,
-        typer.Option(metavar="MODEL", help="Check it on the state of this model, which has the same shape."),
+        typer.Option(metavar="MODEL", help="Check cross-model KV reuse: use the KV cache of this same-shape model."),
     ] = None,
     revision: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="That of your MeshModel(…, revision=…), if it has one.")
+        str | None, typer.Option(metavar="TEXT", help="The revision that you pass to MeshModel, if any.")
     ] = None,
     dtype: Annotated[
         str | None,
-        typer.Option(
-            metavar="TYPE", help="That of your model, such as float32 or bfloat16.", show_default="as its files say"
-        ),
+        typer.Option(metavar="TYPE", help="The model's dtype, such as bfloat16.", show_default="from the checkpoint"),
     ] = None,
-    device: Annotated[str, typer.Option(metavar="DEVICE", help="Where to compute, such as cuda.")] = "cpu",
+    device: Annotated[str, typer.Option(metavar="DEVICE", help="The torch device, such as cuda.")] = "cpu",
     as_json: AsJson = False,
 ) -> int:
-    """Check whether a model may use texts at other places.
+    """Measure the accuracy of non-prefix KV reuse (experimental).
 
-    MeshModel.generate(near=...) is approximate. This compares its answers about your own texts with those on computed
-    state, and remembers the result for this model, user and host. Without a passed check, near= is refused.
+    Non-prefix and cross-model KV reuse, MeshModel.generate(near=...), are approximate. This compares their output on
+    your documents with a full prefill, and saves the result for this model, user and host. near= needs a passed check.
     """
     asked = [] if questions is None else _questions(questions)
     names = Counter(path.name for path in files)
     documents = {path.name if names[path.name] == 1 else str(path): read_text(path, "FILE") for path in files}
     if unknown := {one.document for one in asked if one.document} - documents.keys():
-        raise SettingsError(f"--questions {questions}: {min(unknown)!r} is none of the FILEs")
+        raise SettingsError(f"--questions {questions}: {min(unknown)!r} is not one of the FILEs")
     try:
         import torch
         from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -72,7 +70,7 @@ def check(
     from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 
     if dtype is not None and not isinstance(getattr(torch, dtype, None), torch.dtype):
-        raise SettingsError(f"--dtype {dtype}: write float32, bfloat16 or float16")
+        raise SettingsError(f"--dtype {dtype}: use float32, bfloat16 or float16")
 
     def read(kind: Any, name: str, what: str, **how: Any) -> Any:
         try:
@@ -95,7 +93,7 @@ def check(
     tokenizer = read(AutoTokenizer, model, "tokenizer of")
     space, their_space = space_of(loaded, revision), None if other is None else space_of(other, None)
     if their_space is not None and their_space.tensors != space.tensors:
-        raise SettingsError(f"--sibling {sibling}: its state has another shape than that of {model}")
+        raise SettingsError(f"--sibling {sibling}: its KV cache shape differs from that of {model}")
     found = checking.check(loaded, tokenizer, documents, asked, other)
     verdict = found.verdict(equal, lost)
     save_verdict(space, verdict, their_space)
@@ -105,12 +103,12 @@ def check(
         print_json({"model": model, **asdict(verdict), "time_share": found.time_share})
     else:
         rows = [
-            ["next tokens that are the same", f"{verdict.equal:.1%} of {verdict.positions:,}"],
-            ["difference of distributions (KL)", f"{verdict.kl:.4f}"],
-            ["right answers that are lost", f"{verdict.lost} of {verdict.answers}"],
-            ["time to the first token, without loading", f"{found.time_share:.0%} of computing all"],
+            ["next-token agreement", f"{verdict.equal:.1%} of {verdict.positions:,}"],
+            ["KL divergence", f"{verdict.kl:.4f}"],
+            ["correct answers lost", f"{verdict.lost} of {verdict.answers}"],
+            ["TTFT, without load time", f"{found.time_share:.0%} of a full prefill"],
         ]
-        print_table((Column("figure"), Column("value", number=True)), rows)
+        print_table((Column("metric"), Column("value", number=True)), rows)
         print_line("")
         print_line(
             f"{'passed' if verdict.passed else 'failed'}: near= is {'allowed' if verdict.passed else 'refused'}"

@@ -64,21 +64,21 @@ class ChunkFile:
             match = TENSOR_NAME.fullmatch(full_name)
             if not match or match[2] not in expected:
                 raise TensorError(
-                    f"{self._path}: tensor {full_name!r} is not of this namespace; its chunks have "
+                    f"{self._path}: tensor {full_name!r} is not in this namespace, whose chunks have "
                     f"{', '.join(f'chunk.<i>.{name}' for name in expected)}"
                 )
             self._check_tensor(full_name, expected[match[2]])
             found.setdefault(int(match[1]), set()).add(match[2])
         if not found:
-            raise TensorError(f"{self._path} holds no chunk: name its tensors chunk.<i>.<tensor name>")
+            raise TensorError(f"{self._path} contains no chunks: name its tensors chunk.<i>.<tensor name>")
         if max(found) >= chunks_max:
             raise TensorError(
                 f"{self._path} holds chunk {max(found)}, but the prompt has {chunks_max} whole chunks: "
-                "give the tokens of the file"
+                "pass the --tokens that the file was made from"
             )
         for index in range(max(found) + 1):
             if missing := expected.keys() - found.get(index, set()):
-                raise TensorError(f"{self._path} lacks chunk.{index}.{min(missing)}: chunks must be whole, from 0 on")
+                raise TensorError(f"{self._path} lacks chunk.{index}.{min(missing)}: chunks must be complete and start at 0")
         return len(found)
 
     def _check_tensor(self, full_name: str, spec: TensorSpec) -> None:
@@ -95,10 +95,10 @@ class ChunkFile:
         metadata = self._handle.metadata() or {}
         written = metadata.get("namespace", self._space.id)
         if written != self._space.id:
-            raise NamespaceError(f"{self._path} is of namespace {written}, but --space is {self._space.id}")
+            raise NamespaceError(f"{self._path} belongs to namespace {written}, but --space is {self._space.id}")
         keys = metadata.get("keys", "").split()
         if keys and keys != [key.hex() for key in chain[: len(keys)]]:
-            raise TensorError(f"{self._path} is of other tokens: its keys are not those of --tokens in --space")
+            raise TensorError(f"{self._path} is for another prompt: its chunk keys do not match --tokens and --space")
 
 
 @contextmanager

@@ -17,25 +17,25 @@ from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError
 
 Label = Annotated[
-    str, typer.Option("--label", metavar="TEXT", help="A name for people: kvmesh top --by saved shows it.")
+    str, typer.Option("--label", metavar="TEXT", help="A label for the chunks, shown by 'kvmesh top --by saved'.")
 ]
 
 
 def put(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A safetensors file with chunk.<i>.<tensor name>.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A safetensors file with tensors chunk.<i>.<name>.")],
     tokens: Annotated[Path, TOKENS],
     space: Annotated[Path, SPACE],
-    pin: Annotated[bool, typer.Option("--pin", help="Keep the chunks from eviction until they are unpinned.")] = False,
+    pin: Annotated[bool, typer.Option("--pin", help="Protect the chunks from eviction until unpinned.")] = False,
     ttl: Annotated[
-        float | None, typer.Option(metavar="SECONDS", help="Forget the chunks after so long.", show_default="never")
+        float | None, typer.Option(metavar="SECONDS", help="Expire the chunks after this time.", show_default="never")
     ] = None,
     label: Label = "",
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
-    """Store a file's chunks on the local node."""
+    """Store chunks from a safetensors file on the local node."""
     if ttl is not None and not ttl > 0:
-        raise SettingsError(f"--ttl {ttl}: give seconds above zero")
+        raise SettingsError(f"--ttl {ttl}: use a number of seconds above 0")
     namespace, chain = read_space_and_chain(tokens, space)
     from kvmesh.cli.chunkfile import open_chunks
 
@@ -61,8 +61,8 @@ def put(
         )
     if result.refused:
         print_note(
-            f"{node} refused {result.refused:,} of {counted(len(fills), 'chunk')}: its arena is full of chunks "
-            "that are pinned, in use or of this put; put fewer, unpin some, or start the agent with more --memory"
+            f"{node} refused {result.refused:,} of {counted(len(fills), 'chunk')}: its cache is full of chunks "
+            "that are pinned, in use or from this put; put fewer, unpin some, or start the agent with more --memory"
         )
         return 1
     return 0
@@ -73,14 +73,14 @@ def get(
     space: Annotated[Path, SPACE],
     out: Annotated[Path, typer.Option(metavar="FILE", help="The safetensors file to write.")],
     deadline: Annotated[
-        float, typer.Option(metavar="SECONDS", help="How long to wait for chunks from other nodes.")
+        float, typer.Option(metavar="SECONDS", help="How long to wait for chunks from peers.")
     ] = GET_DEADLINE_DEFAULT_S,
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
-    """Write what the mesh has of a prompt to a file."""
+    """Write a prompt's cached prefix to a safetensors file."""
     if not 0 <= deadline < float("inf"):
-        raise SettingsError(f"--deadline {deadline}: give seconds, zero or more")
+        raise SettingsError(f"--deadline {deadline}: use a number of seconds, 0 or more")
     namespace, chain = read_space_and_chain(tokens, space)
     from kvmesh.cli.chunkfile import save_chunks
 
@@ -103,12 +103,12 @@ def get(
     elif count:
         print_line(
             f"{count:,} of {counted(len(chain), 'chunk')} written to {out} ({human_bytes(written)}); "
-            f"{fetched:,} came from other nodes ({human_bytes(moved)})"
+            f"{fetched:,} fetched from peers ({human_bytes(moved)})"
         )
     if not count:
         print_note(f"no chunk of {len(chain):,} found ({why}); {out} was not written")
     elif count < len(chain):
-        print_note(f"the other {counted(len(chain) - count, 'chunk')} did not come: {why}")
+        print_note(f"the other {counted(len(chain) - count, 'chunk')} did not arrive: {why}")
     return 0 if count else 1
 
 
@@ -135,7 +135,7 @@ class LocalChunks:
         elif count:
             print_line(f"{count:,} of {counted(len(chain), 'chunk')} {done} on {node}")
         else:
-            print_note(f"no chunk of {len(chain):,} {done} on {node}: it has none of them to change")
+            print_note(f"no chunk of {len(chain):,} {done} on {node}: none is cached there, or none needed the change")
         return 0 if count else 1
 
 
@@ -144,24 +144,24 @@ def pin(
     chunks: LocalChunks,
     keep: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Only for this time, such as 10m or 24h.", show_default="until unpinned"),
+        typer.Option(metavar="TIME", help="Retain only for this time, such as 10m or 24h.", show_default="until unpinned"),
     ] = None,
     label: Label = "",
 ) -> int:
-    """Keep chunks of the local node from eviction.
+    """Protect chunks on the local node from eviction.
 
-    What is kept for a time may take half of the memory (the agent's --keep-share). Beyond it, those whose last use is
-    the longest ago may be evicted again.
+    With --keep, retention is limited to a fraction of the cache (the agent's --keep-share, half by default). Beyond
+    that, the least recently used chunks become evictable again.
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
     return chunks.change("pin", "pinned", keep_s=keep_s, label=label)
 
 
 def unpin(chunks: LocalChunks) -> int:
-    """Let chunks of the local node be evicted again."""
+    """Make pinned chunks on the local node evictable again."""
     return chunks.change("unpin", "unpinned")
 
 
 def evict(chunks: LocalChunks) -> int:
-    """Delete the local node's copies of chunks. Other nodes keep theirs."""
+    """Delete chunks from the local node. Other nodes keep theirs."""
     return chunks.change("delete", "evicted")

@@ -37,16 +37,16 @@ NAMESPACE_DIGITS = 12
 
 def nodes(
     *,
-    watch: Annotated[bool, typer.Option("--watch", help="Follow the nodes until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")] = False,
     cluster: ClusterFlags,
 ) -> int:
-    """Show the nodes: their state, address, and what they hold.
+    """List the nodes with their state, address and cache usage.
 
-    All is as the process that answers sees it: "head" is how long ago it heard of a change in what a node holds, "rtt"
-    the round trip to it, "by" and "rate" how it last read chunks from it, and how fast.
+    All values are as seen by the queried node. "updated" is the time since it learned of a change in a node's cache,
+    "rtt" the round-trip time, and "transport" and "bandwidth" describe its latest reads from that node.
     """
     if watch and cluster.as_json:
-        raise SettingsError("--watch and --json exclude each other: --json prints one document; repeat the command")
+        raise SettingsError("--watch and --json exclude each other: --json prints once; run it in a loop instead")
     if watch:
         return _watch_nodes(cluster)
     document = _nodes(cluster)
@@ -72,8 +72,8 @@ def _conflicts(document: Document) -> list[str]:
     """A sentence for each name that two processes use."""
     return [
         printable(
-            f"two processes were called {conflict['name']}: at {conflict['address']} and at "
-            f"{conflict['other_address']}; give one another --name"
+            f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
+            f"{conflict['other_address']}; change the --name of one"
         )
         for conflict in document.get("conflicts", ())
     ]
@@ -88,10 +88,10 @@ NODE_COLUMNS = (
     Column("up", lambda node: human_age(node.get("up_s")), number=True, wide=True),
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
-    Column("head", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
+    Column("updated", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
     Column("rtt", lambda node: human_duration(node["rtt_s"]), number=True),
-    Column("by", lambda node: node.get("backend") or NOTHING, wide=True),
-    Column("rate", lambda node: _rate(node.get("bytes_per_s")), number=True, wide=True),
+    Column("transport", lambda node: node.get("backend") or NOTHING, wide=True),
+    Column("bandwidth", lambda node: _rate(node.get("bytes_per_s")), number=True, wide=True),
     Column("host", lambda node: _host(node.get("meta") or {}), name=True, wide=True),
 )
 
@@ -108,7 +108,7 @@ def _host(meta: Mapping[str, str]) -> str:
         counted(int(cpus), "cpu") if cpus.isdecimal() else "",
         human_bytes(int(memory)) if memory.isdecimal() else "",
         "INSECURE" if meta.get("insecure") else "",
-        "bulk in the clear" if meta.get("bulk") == "clear" else "",
+        "chunks unencrypted" if meta.get("bulk") == "clear" else "",
     ]
     return ", ".join(part for part in parts if part) or NOTHING
 
@@ -126,7 +126,7 @@ def _watch_nodes(cluster: ClusterFlags) -> int:
 
 
 def map_(cluster: ClusterFlags) -> int:
-    """Show the cache map: what is held, by namespace and by node."""
+    """Show the cluster index: cached chunks by namespace and node."""
     with cluster.open() as client:
         document = client.map()
     if cluster.as_json:
@@ -139,9 +139,9 @@ def map_(cluster: ClusterFlags) -> int:
 def _print_map(document: Document) -> None:
     state = "complete" if document["complete"] else "not complete yet"
     if missing := document.get("missing"):  # an agent of an earlier release does not have this field
-        state = f"full, and lacks about {missing:,} more: ask a controller, or give --map-entries"
+        state = f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
     nodes, spaces = document["nodes"], document["namespaces"]
-    print_line(f"{counted(document['entries'], 'chunk')} on {counted(len(nodes), 'node')}; the map is {state}")
+    print_line(f"{counted(document['entries'], 'chunk')} on {counted(len(nodes), 'node')}; the index is {state}")
     if spaces:
         print_line("")
         print_table(SPACE_COLUMNS, spaces)
@@ -172,7 +172,7 @@ SPACE_COLUMNS = (
 LABEL_COLUMNS = (
     Column("label", lambda one: one["label"], name=True),
     Column("chunks", lambda one: human_count(one["chunks"]), number=True),
-    Column("in this node's memory", lambda one: human_count(one["held"]), number=True),
+    Column("in local memory", lambda one: human_count(one["held"]), number=True),
 )
 
 
@@ -194,9 +194,9 @@ def locate(
     key: Keys = None,
     cluster: ClusterFlags,
 ) -> int:
-    """Show which nodes hold a prompt's front, the longest run first.
+    """Show which nodes cache a prompt's prefix, longest match first.
 
-    vLLM tells its agent what it stores. For another engine, add --space.
+    vLLM reports its namespace to the agent. For other engines, pass --space.
     """
     named = read_chunks(tokens, space, key, model)
     with cluster.open() as client:
@@ -225,15 +225,15 @@ def route(
     model: ModelName = None,
     cluster: ClusterFlags,
 ) -> int:
-    """Show which node would give a prompt's first token soonest.
+    """Show which node has the lowest expected TTFT for a prompt.
 
-    The time is that of waiting for the node's engines, of fetching what others hold, and of computing the rest. What no
-    engine or node has measured yet is assumed, and marked with "~".
+    The estimate is the queue time at the node's engines, plus fetching the cached prefix, plus prefill of the rest.
+    "~" marks values that are assumed because nothing has been measured yet.
 
-    vLLM tells its agent what it stores. For another engine, add --space.
+    vLLM reports its namespace to the agent. For other engines, pass --space.
     """
     if tokens is None:
-        raise SettingsError("name the prompt: --tokens T.json")
+        raise SettingsError("no prompt given: pass --tokens T.json")
     namespace, token_ids = None if space is None else read_space(space), read_tokens(tokens)
     if not token_ids:
         raise SettingsError(f"--tokens {tokens} has no tokens")

@@ -40,7 +40,7 @@ SPECIAL_TYPES: Types = {
     "max_wait": (float, int),
 }
 """The types that do not follow from the flag."""
-WORDS = {str: "text", bool: "true or false", int: "a whole number", float: "a number", list: "a list of texts"}
+WORDS = {str: "a string", bool: "true or false", int: "an integer", float: "a number", list: "a list of strings"}
 
 
 def load(context: typer.Context, path: Path | None) -> Path | None:

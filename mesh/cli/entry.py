@@ -94,7 +94,7 @@ def _fail_unexpectedly(error: Exception) -> int:
         traceback.print_exception(error)
         return ERROR
     return _fail(
-        f"unexpected {type(error).__name__}: {error}. This is a bug in kvmesh; KVMESH_DEBUG=1 shows where it happened."
+        f"internal error: {type(error).__name__}: {error}. This is a bug in kvmesh; KVMESH_DEBUG=1 shows the traceback."
     )
 
 

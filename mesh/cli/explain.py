@@ -52,51 +52,51 @@ def explain(
     ] = None,
     tokenizer: Annotated[
         str | None,
-        typer.Option(metavar="MODEL", help="With --text: the model's folder or its name. Default: that of --model."),
+        typer.Option(metavar="MODEL", help="Tokenizer for --text: a model directory or name.", show_default="--model"),
     ] = None,
     model: ModelName = None,
     space: SpaceFile = None,
     last: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Show the last N requests of the node's engines instead.")
+        int | None, typer.Option(metavar="N", min=1, help="Show the node's last N requests instead of a prompt.")
     ] = None,
     deadline: Annotated[
-        float, typer.Option(metavar="SECONDS", min=0, help="How long the get would wait.")
+        float, typer.Option(metavar="SECONDS", min=0, help="How long the simulated get may wait for peers.")
     ] = GET_DEADLINE_DEFAULT_S,
     prefill_rate: Annotated[
         float | None,
-        typer.Option(metavar="TOKENS/S", help="How fast the engine computes. Default: what the node's engines tell."),
+        typer.Option(metavar="TOKENS/S", help="Prefill throughput.", show_default="as the node's engines report"),
     ] = None,
     cluster: ClusterFlags,
 ) -> int:
-    """Show what a get of a prompt would give now, and why no more.
+    """Explain the cache hits and misses of a prompt.
 
-    vLLM tells its agent what it stores. For another engine, add --space.
+    vLLM reports its namespace to the agent. For other engines, pass --space.
 
-    "fetching" and "computing" are the times that these take; what was not measured yet is assumed, and marked with "~".
+    "fetch" and "prefill" are estimated times. "~" marks values that are assumed because nothing has been measured yet.
 
     \b
-    Why a chunk is not there:
-      absent                 no node has stored it, as far as is known
-      evicted                the last node that had it needed the room
-      other_namespace        nodes have it in another dtype, revision, ...
-      holder_gone            the node that had it failed, left or is silent
-      slower_than_computing  fetching it would take longer than computing it
+    Miss reasons:
+      absent                 no node is known to have stored the chunk
+      evicted                the last node that had it evicted it
+      other_namespace        cached only with another dtype, revision, ...
+      holder_gone            the peer that had it failed, left or timed out
+      slower_than_computing  fetching would take longer than prefill
       deadline               it did not arrive in time
-      no_room                this node's memory is full of chunks in use
-      damaged                its bytes did not match its checksum
+      no_room                the local cache is full of chunks in use
+      damaged                corrupt: its checksum did not match
       late                   it was stored after the engine's last lookup
     """
     if last is not None:
         if tokens or space or model or text is not None:
-            raise SettingsError("--last shows gets that were made: it takes no prompt")
+            raise SettingsError("--last shows past requests: it takes no prompt")
         with cluster.open() as client:
             return _show_gets(client.last_gets(last), as_json=cluster.as_json)
     if tokens is not None and text is not None:
-        raise SettingsError("--tokens and --text exclude each other: give the one that is the prompt")
+        raise SettingsError("--tokens and --text exclude each other: pass only one")
     if tokens is None and text is None:
-        raise SettingsError("name a prompt with --tokens T.json or --text TEXT, or see the last gets with --last 20")
+        raise SettingsError("pass a prompt with --tokens T.json or --text TEXT, or see recent requests with --last 20")
     if prefill_rate is not None and not 0 < prefill_rate < float("inf"):
-        raise SettingsError(f"--prefill-rate {prefill_rate:g}: give tokens a second, more than 0")
+        raise SettingsError(f"--prefill-rate {prefill_rate:g}: use a number of tokens/s above 0")
     token_ids = read_tokens(tokens) if tokens is not None else []
     namespace = read_space(space) if space is not None else None
     with cluster.open() as client:
@@ -118,7 +118,7 @@ def explain(
 def _encoded(text: str, tokenizer: str | None) -> list[int]:
     """The tokens of a text, as in an engine that serves the model."""
     if tokenizer is None:
-        raise SettingsError("--text with --space needs --tokenizer: the folder or the name of the model")
+        raise SettingsError("--text with --space needs --tokenizer: the model's directory or name")
     if text == str(STDIN):
         text = sys.stdin.read()
     try:
@@ -130,7 +130,7 @@ def _encoded(text: str, tokenizer: str | None) -> list[int]:
     except (OSError, ValueError) as error:
         reason = str(error).partition("\n")[0].rstrip(": .")
         raise SettingsError(
-            f"{tokenizer!r} has no tokenizer that can be loaded ({reason}): give --tokenizer the model's folder or name"
+            f"cannot load the tokenizer of {tokenizer!r} ({reason}): pass the model's directory or name as --tokenizer"
         ) from None
     return token_ids
 
@@ -141,14 +141,14 @@ def inspect(
     space: SpaceFile = None,
     model: ModelName = None,
     key: Keys = None,
-    label: Annotated[str, typer.Option(metavar="TEXT", help="The chunks with this label, instead of a prompt.")] = "",
+    label: Annotated[str, typer.Option(metavar="TEXT", help="Select chunks by label instead of by prompt.")] = "",
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
-    """Show what the local node knows of each chunk of a prompt.
+    """Show per-chunk details of a prompt on the local node.
 
-    "made by" is a process of this host, or the node from which the chunk came. "saved" is the time that engines did not
-    compute because of it.
+    "origin" is the local process that stored the chunk, or the peer that it was fetched from. "saved" is the prefill
+    time that the chunk has saved.
     """
     named = None if label else read_chunks(tokens, space, key, model)
     with open_mesh(agent) as mesh:
@@ -172,21 +172,21 @@ INSPECT_COLUMNS = (
     Column("chunk", lambda row: str(row[0]), number=True),
     Column("label", lambda row: row[1]["label"] or NOTHING, name=True, wide=True),
     Column("bytes", lambda row: human_bytes(row[1].get("bytes")), number=True),
-    Column("made", lambda row: human_age(row[1].get("age_s")), number=True),
-    Column("made by", lambda row: row[1].get("maker") or NOTHING, name=True),
+    Column("age", lambda row: human_age(row[1].get("age_s")), number=True),
+    Column("origin", lambda row: row[1].get("maker") or NOTHING, name=True),
     Column("reads", lambda row: human_count(row[1].get("reads")), number=True),
     Column("saved", lambda row: human_duration(row[1].get("saved_s")), number=True),
-    Column("state", lambda row: _state(row[1]) if row[1]["tier"] else "not here", name=True),
+    Column("state", lambda row: _state(row[1]) if row[1]["tier"] else "not cached", name=True),
 )
 
 
 COLUMNS = (
     Column("chunks"),
-    Column("a get would"),
-    Column("held by", name=True),
-    Column("fetching", number=True),
-    Column("computing", number=True),
-    Column("why not", name=True),
+    Column("action"),
+    Column("cached on", name=True),
+    Column("fetch", number=True),
+    Column("prefill", number=True),
+    Column("miss reason", name=True),
 )
 
 
@@ -198,7 +198,7 @@ def _print(document: Document) -> None:
         chunks = list(group)
         end = first + len(chunks)
         span = str(first) if len(chunks) == 1 else f"{first}-{end - 1}"
-        rows.append([span, f"{does} it", holders, _sum(chunks, "fetch"), _sum(chunks, "prefill"), why])
+        rows.append([span, does, holders, _sum(chunks, "fetch"), _sum(chunks, "prefill"), why])
         first = end
     print_table(COLUMNS, rows)
     print_line("")
@@ -207,12 +207,12 @@ def _print(document: Document) -> None:
     if label := document.get("label"):
         found += f" of {label!r}"
     if local is None:
-        print_line(printable(f"as {node} sees it, a node that has none of it could fetch {found}"))
+        print_line(printable(f"according to {node}, a node with an empty cache could fetch {found}"))
     else:
-        here = f", {human_count(local)} of them from its own memory" if local else ""
-        print_line(printable(f"a get at {node} would give {found} now{here}"))
+        here = f", {human_count(local)} of them from its local cache" if local else ""
+        print_line(printable(f"a get at {node} would return {found} now{here}"))
     if not document["map_complete"]:
-        print_note("its map is not complete: what it does not know of may be there")
+        print_note("the node's cluster index is incomplete: more chunks may be cached")
 
 
 def _cells(chunk: Document) -> tuple[str, str, str]:
@@ -242,7 +242,7 @@ def _show_gets(document: Document, *, as_json: bool) -> int:
         are_requests = all(get.get("prompt_tokens") for get in document["gets"])
         print_table(REQUEST_COLUMNS if are_requests else GET_COLUMNS, document["gets"])
     else:
-        print_note(f"no engine of {document['node']} has asked for anything yet")
+        print_note(f"no engine of {document['node']} has made a request yet")
     return 0 if document["gets"] else 1
 
 
@@ -255,7 +255,7 @@ GET_COLUMNS = (
     Column("found", lambda get: human_count(get["found"]), number=True),
     Column("fetched", lambda get: human_count(get["fetched"]), number=True),
     Column("took", lambda get: human_duration(get["took_s"]), number=True),
-    Column("why no more", lambda get: _why_no_more(get), name=True),
+    Column("miss reason", lambda get: _why_no_more(get), name=True),
 )
 
 

@@ -71,7 +71,7 @@ def read_tokens(path: Path) -> list[int]:
         raise SettingsError(f"{source} must be a JSON list of token ids, for example [1, 2, 3]")
     for index, token in enumerate(document):
         if type(token) is not int:  # true and false are 1 and 0 for Python
-            raise SettingsError(f"{source}: {json.dumps(token)} in place {index} is no token id: write whole numbers")
+            raise SettingsError(f"{source}: {json.dumps(token)} at position {index} is not a token id: use integers")
     return document
 
 
@@ -98,11 +98,11 @@ def chain_of_tokens(namespace: Namespace, token_ids: Sequence[int], source: str)
 def read_chain(tokens: Path | None, space: Path | None, keys: Sequence[str] | None) -> list[bytes]:
     """The keys from a command's flags: those of a prompt in a namespace, or those given by ``--key``."""
     if keys and (tokens or space):
-        raise SettingsError("--key excludes --tokens and --space: name the chunks in one of the two ways")
+        raise SettingsError("--key excludes --tokens and --space: select the chunks in one way only")
     if keys:
         return [parse_key(key) for key in keys]
     if tokens is None or space is None:
-        raise SettingsError("name the chunks: --tokens T.json with --space SPACE.json, or --key HEX")
+        raise SettingsError("select the chunks: --tokens T.json with --space SPACE.json, or --key HEX")
     return read_space_and_chain(tokens, space)[1]
 
 
@@ -113,7 +113,7 @@ def parse_key(text: str) -> bytes:
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:
-        raise SettingsError(f"--key {text!r} is not a key: write {2 * KEY_BYTES} hex digits")
+        raise SettingsError(f"--key {text!r} is not a chunk key: write {2 * KEY_BYTES} hex digits")
     return key
 
 
@@ -144,7 +144,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _no_number(word: str) -> Any:
-    raise ValueError(f"{word} is no number")
+    raise ValueError(f"{word} is not a number")
 
 
 def _fields(names: Sequence[str]) -> str:

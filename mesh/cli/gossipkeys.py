@@ -29,26 +29,24 @@ NODES_NAMED_MAX = 20
 
 
 def keygen(
-    file: Annotated[
-        Path | None, typer.Argument(metavar="FILE", help="A new file for it, which only you can read.")
-    ] = None,
+    file: Annotated[Path | None, typer.Argument(metavar="FILE", help="The file to create, with mode 0600.")] = None,
     reader: Annotated[
         Path | None,
-        typer.Option(metavar="CLUSTER.key", help="Make a reader's key of this cluster instead: it may only look."),
+        typer.Option(metavar="CLUSTER.key", help="Derive a read-only key from this cluster key file instead."),
     ] = None,
     token: Annotated[
         Path | None,
-        typer.Option(metavar="CLUSTER.key", help="Give the token that opens this cluster's HTTP ports instead."),
+        typer.Option(metavar="CLUSTER.key", help="Derive the HTTP bearer token from this cluster key file instead."),
     ] = None,
     as_json: AsJson = False,
 ) -> int:
-    """Make a cluster's key. It is printed, or written to a key file. Copy the file to each host."""
+    """Generate a cluster key. Without FILE, it is printed. Copy the key file to every host."""
     if reader is not None and token is not None:
-        raise SettingsError("--reader and --token make two things: give one of them at a time")
+        raise SettingsError("--reader and --token exclude each other: pass one at a time")
     if reader is not None:
         from kvmesh.transport.access import ReadOnlyKey
 
-        return _derived(reader, file, "a reader's key", lambda key: ReadOnlyKey.of(key).to_text(), as_json=as_json)
+        return _derived(reader, file, "a read-only key", lambda key: ReadOnlyKey.of(key).to_text(), as_json=as_json)
     if token is not None:
         from kvmesh.web import guard
 
@@ -62,7 +60,7 @@ def keygen(
     if as_json:
         print_json(shown | {"fingerprint": key_fingerprint(key)})
     else:
-        print_line(f"{file} has the new key {key_fingerprint(key)}" if file is not None else shown["key"])
+        print_line(f"wrote cluster key {key_fingerprint(key)} to {file}" if file is not None else shown["key"])
     return 0
 
 
@@ -76,7 +74,7 @@ def _derived(cluster: Path, file: Path | None, what: str, derive: Callable[[byte
     if as_json:
         print_json({"file": str(file)} if file is not None else {what.split()[-1]: text})
     else:
-        print_line(f"{file} has {what}" if file is not None else text)
+        print_line(f"wrote {what} to {file}" if file is not None else text)
     return 0
 
 
@@ -85,7 +83,7 @@ def _write_new(path: Path, text: str) -> None:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
     except FileExistsError:
-        raise SettingsError(f"{path} is there already, and a key is never overwritten: give another FILE") from None
+        raise SettingsError(f"{path} already exists, and a key is never overwritten: give another FILE") from None
     except OSError as error:
         raise SettingsError(f"cannot write {path}: {error.strerror or error}") from None
     try:
@@ -101,19 +99,17 @@ def _write_new(path: Path, text: str) -> None:
 
 def keys(
     *,
-    operation: Annotated[str, typer.Argument(metavar="list|use|install|remove", help="What to do.")] = "list",
+    operation: Annotated[str, typer.Argument(metavar="list|use|install|remove", help="The operation.")] = "list",
     key: Annotated[
         str | None,
-        typer.Argument(
-            metavar="KEY", help="The key in base64; not for list. '-' reads it from stdin.", show_default=False
-        ),
+        typer.Argument(metavar="KEY", help="The cluster key in base64; not for list. '-' reads it from stdin."),
     ] = None,
     cluster: ClusterFlags,
 ) -> int:
-    """List or change the gossip keys of all nodes.
+    """List or rotate the cluster keys on all nodes.
 
-    To rotate: install the new key, use it, remove the old one. Each is done on all nodes that are alive; use and
-    remove change nothing when a node would be cut off. A list has fingerprints, never keys.
+    To rotate: install the new key, use it, then remove the old one. Each step runs on all live nodes; use and remove
+    change nothing if a node would be cut off. list shows fingerprints, never the keys.
     """
     wanted = _operation(operation)
     given = _key(wanted, key)
@@ -135,8 +131,8 @@ def keys(
     if failed:
         print_note(
             printable(
-                f"not asked, since they do not answer: {_named(failed)}. A node that misses a change of keys needs the "
-                "key file of another one before it starts again"
+                f"skipped unreachable nodes: {_named(failed)}. A node that misses a key rotation needs the "
+                "key file of another node before it restarts"
             )
         )
     return 0 if document["done"] else 1
@@ -193,8 +189,8 @@ def _note_failures(document: Mapping[str, Any]) -> None:
     for node in failures[:NODES_NAMED_MAX]:
         print_note(printable(f"{node['name']}: {node['error']}"))
     if len(failures) > NODES_NAMED_MAX:
-        print_note(f"and {counted(len(failures) - NODES_NAMED_MAX, 'more node')}: --json names them all")
+        print_note(f"and {counted(len(failures) - NODES_NAMED_MAX, 'more node')}: --json lists them all")
     if document["error"]:
         print_note(document["error"])
     elif failures:
-        print_note("repeat the command once these nodes can do it; for the others it changes nothing")
+        print_note("fix these nodes and repeat the command; it changes nothing on the others")

@@ -25,7 +25,7 @@ def follow(draw: Callable[[int], RenderableType], *, flag: str) -> int:
 
     screen = console()
     if not screen.is_terminal:
-        raise SettingsError(f"{flag} draws on a terminal: into a pipe, repeat the command instead")
+        raise SettingsError(f"{flag} needs a terminal: with a pipe, repeat the command instead")
     latest = shown = draw(screen.width)
     with Live(shown, console=screen, auto_refresh=False) as live, suppress(KeyboardInterrupt):
         while True:

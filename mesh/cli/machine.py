@@ -33,11 +33,9 @@ if TYPE_CHECKING:
 
 Peer = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Check the way to the node with this gossip address, not this machine."),
+    typer.Option(metavar="HOST:PORT", help="Check connectivity to the peer at this gossip address instead."),
 ]
-Gpu = Annotated[
-    bool, typer.Option("--gpu", help="Check the bytes and the bandwidth of copies to and from each GPU instead.")
-]
+Gpu = Annotated[bool, typer.Option("--gpu", help="Check the correctness and bandwidth of GPU copies instead.")]
 
 
 def doctor(
@@ -52,9 +50,9 @@ def doctor(
     gpu: Gpu = False,
     as_json: AsJson = False,
 ) -> int:
-    """Say what is wrong on this machine, and what to do.
+    """Check this host's setup and suggest fixes.
 
-    The flags are the agent's: what is checked is whether an agent that is given the same would work.
+    Pass the flags that you would pass to the agent: doctor checks whether an agent would work with them.
     """
     if gpu and peer is not None:
         raise SettingsError("--gpu and --peer are separate checks: give one of them")
@@ -115,7 +113,7 @@ def _speed(peer: str, agent: Path | None) -> list[Finding]:
 
 
 def _print_findings(findings: list[Finding]) -> None:
-    columns = (Column("check"), Column("status"), Column("what was found", name=True))
+    columns = (Column("check"), Column("status"), Column("finding", name=True))
     print_table(columns, [[one.name, one.status, one.what] for one in findings])
     advice = [[one.name, one.advice] for one in findings if one.advice]
     if advice:
@@ -127,11 +125,11 @@ def _print_findings(findings: list[Finding]) -> None:
 def demo(
     model: Annotated[
         str | None,
-        typer.Option(metavar="PATH", help="A transformers model folder.", show_default="SmolLM2-135M-Instruct"),
+        typer.Option(metavar="PATH", help="A transformers model directory.", show_default="SmolLM2-135M-Instruct"),
     ] = None,
     as_json: AsJson = False,
 ) -> int:
-    """Show the whole idea on this machine. It starts a controller, three agents and two engines."""
+    """Run a demo of KV cache sharing on this host. It starts a controller, three agents and two engines."""
     from kvmesh.demo import run
 
     return run(json=as_json, model=model)

@@ -43,30 +43,27 @@ def flag(name: str, **more: Any) -> Any:
     return typer.Option(name, envvar=f"KVMESH_{name[2:].replace('-', '_').upper()}", **more)
 
 
-MeshPort = Annotated[str, flag("--mesh-port", metavar="N", help="The port for other nodes; 0 takes any free one.")]
-GossipPort = Annotated[
-    str, flag("--gossip-port", metavar="N", help="The port for gossip, UDP and TCP; 0 takes any free one.")
-]
+MeshPort = Annotated[str, flag("--mesh-port", metavar="N", help="TCP port for peers and chunks; 0 picks a free one.")]
+GossipPort = Annotated[str, flag("--gossip-port", metavar="N", help="UDP and TCP port for gossip; 0 picks a free one.")]
 Label = Annotated[
     str,
-    flag("--label", metavar="TEXT", show_default="none", help="The mesh's label: gossip with another one is refused."),
+    flag("--label", metavar="TEXT", show_default="none", help="Cluster label; gossip with another label is rejected."),
 ]
 KeyFile = Annotated[
     Path | None,
     flag(
         "--key-file",
         metavar="FILE",
-        show_default="none: for one host",
-        help="The cluster's keys, one a line, the primary first; 'kvmesh keygen FILE' makes one.",
+        show_default="none, for a single host",
+        help="The cluster key file: one key per line, the primary first. 'kvmesh keygen FILE' creates one.",
     ),
 ]
 MapEntries = Annotated[
-    int,
-    flag("--map-entries", metavar="N", help="Chunks of other nodes to keep track of; each takes 44 to 130 bytes."),
+    int, flag("--map-entries", metavar="N", help="Capacity of the cluster index, in chunks; each takes 44 to 130 bytes.")
 ]
 Config = Annotated[
     Path | None,
-    flag("--config", metavar="FILE", is_eager=True, callback=load, help="A TOML file with these settings."),
+    flag("--config", metavar="FILE", is_eager=True, callback=load, help="A TOML file of settings, named as the flags."),
 ]
 
 
@@ -75,7 +72,7 @@ class NodeFlags:
     """The settings of every node."""
 
     name: Annotated[
-        str | None, flag("--name", metavar="NAME", show_default="the host's", help="The node's name in the mesh.")
+        str | None, flag("--name", metavar="NAME", show_default="from the hostname", help="Unique name of this node.")
     ] = None
     bind: Annotated[
         str,
@@ -89,7 +86,7 @@ class NodeFlags:
             "--http-port",
             metavar="N",
             show_default=f"{HTTP_PORT_DEFAULT}, if it is free",
-            help="The port for HTTP; 0 takes any free one, off none.",
+            help="HTTP port for the web UI, metrics and API; 0 picks a free one, 'off' disables it.",
         ),
     ] = None
     join: Annotated[
@@ -97,8 +94,8 @@ class NodeFlags:
         flag(
             "--join",
             metavar="HOST:PORT",
-            help="A peer's gossip address; repeat it for more. A DNS name stands for all its addresses. "
-            "In the variable, separate them with spaces or commas.",
+            help="A peer's gossip address. Repeatable. A DNS name expands to all its addresses. "
+            "In the environment variable, separate addresses with spaces or commas.",
         ),
     ] = None
     membership: Annotated[
@@ -106,7 +103,7 @@ class NodeFlags:
         flag(
             "--membership",
             metavar="KIND",
-            help=f"How peers are found: {', '.join(MEMBERSHIPS)}. Static: --join lists mesh addresses.",
+            help=f"Peer discovery: {' or '.join(MEMBERSHIPS)}. With static, --join lists the peers' mesh ports.",
         ),
     ] = MEMBERSHIPS[0]
     advertise: Annotated[
@@ -114,9 +111,8 @@ class NodeFlags:
         flag(
             "--advertise",
             metavar="IP[:PORT]",
-            show_default="what is listened on",
-            help="The address that others are told, where they cannot use the one listened on. The port is that of "
-            "gossip.",
+            show_default="the listening address",
+            help="The IP address and gossip port to advertise to peers, for example behind NAT.",
         ),
     ] = ""
     advertise_mesh_port: Annotated[
@@ -125,23 +121,23 @@ class NodeFlags:
             "--advertise-mesh-port",
             metavar="N",
             show_default=OWN_PORT,
-            help="The mesh port that others are told, where a container maps it to another one.",
+            help="The mesh port to advertise to peers, for example with container port mapping.",
         ),
     ] = "0"
-    profile: Annotated[str, flag("--profile", metavar="NAME", help=f"The network's kind: {', '.join(PROFILES)}.")] = (
-        PROFILES[0]
-    )
+    profile: Annotated[
+        str, flag("--profile", metavar="NAME", help=f"Gossip timing profile: {', '.join(PROFILES)}.")
+    ] = PROFILES[0]
     label: Label = ""
     key_file: KeyFile = None
     insecure: Annotated[
-        bool, flag("--insecure", help="Listen beyond this host without a key: anybody may use the node.")
+        bool, flag("--insecure", help="Allow a non-loopback --bind without a cluster key: no authentication.")
     ] = False
     bulk: Annotated[
         str,
         flag(
             "--bulk",
-            metavar="HOW",
-            help="How chunks travel between nodes with a key: sealed, or clear for closed networks and RDMA.",
+            metavar="MODE",
+            help="Data plane with a cluster key: sealed (encrypted), or clear (unencrypted; trusted networks, RDMA).",
         ),
     ] = BULK[0]
     state_dir: Annotated[
@@ -149,8 +145,8 @@ class NodeFlags:
         flag(
             "--state-dir",
             metavar="DIR",
-            show_default="of this user",
-            help="Where the last known members are kept, to rejoin after a crash.",
+            show_default="$XDG_STATE_HOME/kvmesh or ~/.local/state/kvmesh",
+            help="Directory for the last known peers, used to rejoin after a crash.",
         ),
     ] = None
     map_entries: MapEntries = CONTROLLER_MAP_ENTRIES
@@ -179,7 +175,7 @@ class AgentNodeFlags(NodeFlags):
 class OutputFlags:
     """What a process writes to stderr and stdout."""
 
-    log_level: Annotated[str, flag("--log-level", metavar="LEVEL", help=f"What to log: {', '.join(LOG_LEVELS)}.")] = (
+    log_level: Annotated[str, flag("--log-level", metavar="LEVEL", help=f"Log level: {', '.join(LOG_LEVELS)}.")] = (
         "info"
     )
     as_json: AsJson = False

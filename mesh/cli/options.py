@@ -33,7 +33,7 @@ SPACE = typer.Option(
     "--space", metavar="SPACE.json", help="The namespace: a JSON object with the fields of kvmesh.Namespace."
 )
 
-AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of text for people.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of text.")]
 
 AgentSocket = Annotated[
     Path | None,
@@ -41,21 +41,19 @@ AgentSocket = Annotated[
         "--agent",
         metavar="SOCKET",
         readable=False,
-        help="The agent's socket. Default: KVMESH_SOCKET, or where the agent listens.",
+        help="The local agent's Unix socket. Default: $KVMESH_SOCKET, or else the agent's default socket.",
     ),
 ]
 TokensFile = Annotated[Path | None, TOKENS]
 SpaceFile = Annotated[Path | None, SPACE]
-MODEL_IGNORED = "--space says which chunks are meant, so --model does not count"
+MODEL_IGNORED = "--model is ignored, because --space selects the namespace"
 ModelName = Annotated[
     str | None,
-    typer.Option("--model", metavar="NAME", help="The model, as the node's engine serves it. Default: its only one."),
+    typer.Option("--model", metavar="NAME", help="The served model name. Default: the node's only model."),
 ]
 Keys = Annotated[
     list[str] | None,
-    typer.Option(
-        "--key", metavar="HEX", help="A chunk's key, 64 hex digits; repeat it for a chain. Instead of --tokens."
-    ),
+    typer.Option("--key", metavar="HEX", help="A chunk key (64 hex digits) instead of --tokens. Repeatable, in order."),
 ]
 
 
@@ -66,7 +64,7 @@ class ClusterFlags:
     agent: AgentSocket = None
     controller: Annotated[
         str | None,
-        typer.Option("--controller", metavar="HOST:PORT", help="Ask this controller instead of the local agent."),
+        typer.Option("--controller", metavar="HOST:PORT", help="Query this controller (mesh port), not the agent."),
     ] = None
     key_file: Annotated[
         Path | None,
@@ -74,7 +72,7 @@ class ClusterFlags:
             "--key-file",
             metavar="FILE",
             envvar="KVMESH_KEY_FILE",
-            help="With --controller: the cluster's key file, or a reader's.",
+            help="The cluster key file or a read-only key file, for querying a controller.",
             show_default=False,
         ),
     ] = None
@@ -109,7 +107,7 @@ def with_flag_groups(command: Command) -> Command:
 def open_cluster_client(agent: Path | None, controller: str | None, key_file: Path | None = None) -> ClusterClient:
     """Connect to the given agent or controller. Without one, to the agent or else the controller of this host."""
     if agent is not None and controller is not None:
-        raise SettingsError("--agent and --controller exclude each other: give the one that shall answer")
+        raise SettingsError("--agent and --controller exclude each other: pass only one")
     if controller is not None:
         parse_address(controller, flag="--controller")
     from kvmesh.client import controller_client
@@ -127,7 +125,7 @@ def open_mesh(agent: Path | None) -> Mesh:
 def served(models: Mapping[str, Namespace], wanted: str | None) -> tuple[str, Namespace]:
     """The name and the namespace of the model `wanted`, or of the only one."""
     if not models:
-        raise SettingsError("no engine of the node tells what it stores, as vLLM does: give --space SPACE.json")
+        raise SettingsError("no engine on the node reports its namespace, as vLLM does: pass --space SPACE.json")
     if wanted is None and len(models) == 1:
         return next(iter(models.items()))
     if wanted is None or wanted not in models:
@@ -152,8 +150,8 @@ def read_chunks(
         _, namespace = served(client.models(), model)
         if changes and (namespace.shard[1] > 1 or _has_others(namespace, client.map()["namespaces"])):
             raise SettingsError(
-                "each worker of the engine and each kind of its layers has chunks of its own, and the engine tells one "
-                "namespace alone: give --space for each of them, or let a request say keep_s"
+                "the engine has a namespace per worker and layer type (tensor parallelism, hybrid models), but reports "
+                "only one: pass --space for each, or set keep_s in a request"
             )
         return chain_of_tokens(namespace, token_ids, f"--tokens {tokens}")
 

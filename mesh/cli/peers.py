@@ -22,7 +22,7 @@ def find_peer(peer: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
         return found[0]
     known = ", ".join(f"{node['name']} ({node['address']})" for node in found or others)
     if found:
-        raise SettingsError(f"--peer {peer}: several agents are there; give the name of one: {known}")
+        raise SettingsError(f"--peer {peer}: several agents match; pass the name of one: {known}")
     raise SettingsError(f"--peer {peer}: this agent knows {known or 'no other agent'}")
 
 

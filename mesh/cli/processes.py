@@ -25,9 +25,9 @@ from kvmesh.transport.nixl.settings import NIXL_PLUGINS, NixlSettings
 
 MEMORY_DEFAULT = f"{ARENA_BYTES_DEFAULT // GIB}GiB"
 
-Memory = Annotated[str, flag("--memory", metavar="SIZE", help="The size of the arena, for example 64GiB.")]
+Memory = Annotated[str, flag("--memory", metavar="SIZE", help="Size of the host (CPU) memory cache, such as 64GiB.")]
 HugePages = Annotated[
-    bool, flag("--huge-pages", help="Allocate the arena from the host's reserved huge pages (vm.nr_hugepages).")
+    bool, flag("--huge-pages", help="Allocate the host memory cache from reserved huge pages (vm.nr_hugepages).")
 ]
 
 
@@ -43,8 +43,8 @@ def agent(
             "--socket",
             metavar="PATH",
             readable=False,
-            show_default="in a directory of this user's",
-            help="Where engines and commands on this host reach the agent.",
+            show_default="$XDG_RUNTIME_DIR/kvmesh/agent.sock or /tmp/kvmesh-UID/agent.sock",
+            help="The Unix socket on which local engines and commands reach the agent.",
         ),
     ] = None,
     socket_group: Annotated[
@@ -53,7 +53,7 @@ def agent(
             "--socket-group",
             metavar="GROUP",
             show_default="only the agent's own user",
-            help="Let the members of this group use the agent, too.",
+            help="A Unix group whose members may also use the agent.",
         ),
     ] = "",
     transports: Annotated[
@@ -62,11 +62,11 @@ def agent(
             "--transports",
             metavar="NAMES",
             show_default="shm,zmq; with RDMA shm,nixl,zmq",
-            help=f"What may move chunks to and from peers, the best first; {TRANSPORTS[-1]} always may.",
+            help=f"Data plane transports in order of preference; {TRANSPORTS[-1]} (TCP) is always the fallback.",
         ),
     ] = "",
     nixl_plugin: Annotated[
-        str, flag("--nixl-plugin", metavar="NAME", help="NIXL's plug-in between hosts: ucx, or libfabric for AWS EFA.")
+        str, flag("--nixl-plugin", metavar="NAME", help="NIXL backend between hosts: ucx, or libfabric for AWS EFA.")
     ] = NIXL_PLUGINS[0],
     nixl_devices: Annotated[
         str,
@@ -74,19 +74,19 @@ def agent(
             "--nixl-devices",
             metavar="NAMES",
             show_default="all",
-            help="The RDMA cards that UCX may use between hosts, for example mlx5_0:1,mlx5_1:1.",
+            help="The RDMA NICs that UCX may use between hosts, for example mlx5_0:1,mlx5_1:1.",
         ),
     ] = "",
     nixl_rails: Annotated[
-        int, flag("--nixl-rails", metavar="N", show_default="2", help="How many RDMA cards UCX may use for one read.")
+        int, flag("--nixl-rails", metavar="N", show_default="2", help="How many RDMA NICs UCX may use for one read.")
     ] = 0,
     engine_events: Annotated[
         list[str] | None,
         flag(
             "--engine-events",
             metavar="URL",
-            help="Where an engine publishes its cache events: the map then shows what its GPU holds. URL,URL also "
-            "names its replay endpoint. Repeat the flag for more engines; in the variable, separate them with spaces.",
+            help="An engine's KV events endpoint, to index its GPU prefix cache. URL,URL adds its replay endpoint. "
+            "Repeatable; in the environment variable, separate engines with spaces.",
         ),
     ] = None,
     engine_space: Annotated[
@@ -94,20 +94,20 @@ def agent(
         flag(
             "--engine-space",
             metavar="FILE",
-            show_default="told by kvmesh's connector",
-            help="The namespace of the engines that publish events.",
+            show_default="reported by the connector",
+            help="A JSON file with the namespace of the --engine-events engines.",
         ),
     ] = None,
     engine: Annotated[
         list[str] | None,
-        flag("--engine", metavar="URL", help="Where routers reach an engine that uses this agent; repeat it for more."),
+        flag("--engine", metavar="URL", help="URL of an engine that uses this agent, advertised to routers. Repeatable."),
     ] = None,
     keep_share: Annotated[
         float,
         flag(
             "--keep-share",
             metavar="SHARE",
-            help="How much of the memory may be kept for those who said that they will come back.",
+            help="Largest fraction of the cache that retention hints (keep_s) may protect from eviction.",
         ),
     ] = 0.5,
     disk: Annotated[
@@ -115,8 +115,8 @@ def agent(
         flag(
             "--disk",
             metavar="PATH:SIZE",
-            help="A folder on a fast disk for chunks that memory has no room for, such as /mnt/nvme:800GiB; repeat it "
-            "for each device.",
+            help="Offload KV cache to a directory on a fast disk, such as /mnt/nvme:800GiB. Chunks are written ahead "
+            "of eviction (see --disk-write); those evicted first are lost. Repeatable, once per device.",
         ),
     ] = None,
     disk_write: Annotated[
@@ -124,20 +124,16 @@ def agent(
         flag(
             "--disk-write",
             metavar="asked|all",
-            help="What goes there: chunks that two requests have asked for, or all. All wears a busy drive out.",
+            help="Which chunks to write to --disk: asked (requested twice), or all (more hits, more drive wear).",
         ),
     ] = "asked",
     shutdown_s: Annotated[
         float,
-        flag(
-            "--shutdown-s",
-            metavar="SECONDS",
-            help="How long an agent that is stopped may save its memory to disk.",
-        ),
+        flag("--shutdown-s", metavar="SECONDS", help="Time limit for flushing the cache to --disk at shutdown."),
     ] = 20.0,
     output: OutputFlags,
 ) -> int:
-    """Run this host's node. It keeps chunks in shared memory, and shares them with its peers."""
+    """Run this host's cache node. It keeps KV cache in host memory and shares it peer-to-peer."""
     settings = AgentSettings(
         **node.settings(),
         log_level=output.log_level,
@@ -161,7 +157,7 @@ def agent(
 
 
 def controller(*, config: Config = None, node: NodeFlags, output: OutputFlags) -> int:
-    """Run a controller. It follows every node, answers where chunks are, and shows the map."""
+    """Run a controller, which indexes the whole cluster's cache. It answers lookups and serves the web UI."""
     settings = ControllerSettings(**node.settings("-controller"), log_level=output.log_level)
     from kvmesh.node.controller import run
 
@@ -172,15 +168,14 @@ def router(
     *,
     config: Config = None,
     port: Annotated[
-        str, flag("--port", metavar="N", help="The port for requests to engines; 0 takes any free one.")
+        str, flag("--port", metavar="N", help="Port of the OpenAI-compatible API; 0 picks a free one.")
     ] = str(ROUTER_PORT_DEFAULT),
     backend: Annotated[
         list[str] | None,
         flag(
             "--backend",
             metavar="NAME=URL",
-            help="An engine, and the node whose agent it uses; repeat it for more. Those that agents know by --engine "
-            "need none.",
+            help="An engine's node name and URL. Repeatable. Not needed for engines that agents advertise (--engine).",
         ),
     ] = None,
     max_wait: Annotated[
@@ -188,8 +183,8 @@ def router(
         flag(
             "--max-wait",
             metavar="SECONDS",
-            show_default="it waits",
-            help="Refuse a request with status 429 if it would wait longer for every engine.",
+            show_default="no limit",
+            help="Reject a request with status 429 if it would queue longer than this at every engine.",
         ),
     ] = None,
     gateway_port: Annotated[
@@ -198,19 +193,18 @@ def router(
             "--gateway-port",
             metavar="N",
             show_default="none",
-            help="The port where gateways ask for the best engine, as Kubernetes' inference extension has it; 0 takes "
-            "any free one.",
+            help="Port of the endpoint picker for the Kubernetes Gateway API Inference Extension; 0 picks a free one.",
         ),
     ] = None,
-    gateway_tls: Annotated[bool, flag("--gateway-tls", help="Speak TLS there, as some gateways want it.")] = False,
+    gateway_tls: Annotated[bool, flag("--gateway-tls", help="Use TLS on --gateway-port.")] = False,
     shutdown_s: Annotated[
         float,
-        flag("--shutdown-s", metavar="SECONDS", help="How long answers may go on when the router is stopped."),
+        flag("--shutdown-s", metavar="SECONDS", help="Time limit for draining in-flight responses at shutdown."),
     ] = 20.0,
     node: NodeFlags,
     output: OutputFlags,
 ) -> int:
-    """Run a proxy for OpenAI's API. It sends each request to the engine that answers soonest."""
+    """Run a KV-aware, OpenAI-compatible router. It sends each request to the engine with the lowest expected TTFT."""
     settings = RouterSettings(
         **node.settings("-router"),
         log_level=output.log_level,

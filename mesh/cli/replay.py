@@ -39,39 +39,35 @@ def replay(
             metavar="TRACE", help="JSON lines with timestamp (ms), input_length, output_length and hash_ids."
         ),
     ],
-    nodes: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Nodes of the cluster.")] = 4,
-    capacity_chunks: Annotated[
-        int, typer.Option(min=1, metavar="C", help="Chunks that each node has memory for.")
-    ] = 8_000,
+    nodes: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Number of nodes.")] = 4,
+    capacity_chunks: Annotated[int, typer.Option(min=1, metavar="C", help="Memory cache per node, in chunks.")] = 8_000,
     policy: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="kvmesh, round-robin, least-loaded, longest-prefix, or the formula of dynamo or sglang.",
+            help="Routing policy: kvmesh, round-robin, least-loaded, longest-prefix, or the formula of dynamo or sglang.",
         ),
     ] = "kvmesh",
     load: Annotated[
         float | None,
         typer.Option(
             metavar="SHARE",
-            help="Send requests so fast that nodes compute for this share of the time, if no hit is missed.",
-            show_default="as fast as they came",
+            help="Scale the request rate to this prefill utilization (0 to 1), assuming an ideal hit rate.",
+            show_default="the trace's own rate",
         ),
     ] = None,
-    model: Annotated[str, typer.Option(metavar="NAME", help=f"{', '.join(MODELS)}.")] = MODEL,
+    model: Annotated[str, typer.Option(metavar="NAME", help=f"Model, for the KV size: {', '.join(MODELS)}.")] = MODEL,
     prefill: Annotated[
-        float, typer.Option(metavar="TOKENS", help="Tokens of prompts that a node computes in a second.")
+        float, typer.Option(metavar="TOKENS/S", help="Prefill throughput per node.")
     ] = PREFILL_TOKENS_PER_S,
     output_token_ms: Annotated[
-        float, typer.Option(min=0, metavar="MS", help="The time between two tokens of an answer.")
+        float, typer.Option(min=0, metavar="MS", help="Time per output token (TPOT).")
     ] = OUTPUT_TOKEN_MS,
-    link: Annotated[float, typer.Option(metavar="GBIT", help="The speed of each node's network.")] = LINK_GBIT,
-    disk: Annotated[int, typer.Option(min=0, metavar="CHUNKS", help="Chunks that each node has room for on disk.")] = 0,
-    disk_rate: Annotated[
-        float, typer.Option(metavar="GB/S", help="How fast a node reads from its disk.")
-    ] = DISK_GB_PER_S,
+    link: Annotated[float, typer.Option(metavar="GBIT", help="Network bandwidth per node, in Gbit/s.")] = LINK_GBIT,
+    disk: Annotated[int, typer.Option(min=0, metavar="CHUNKS", help="Disk cache per node, in chunks.")] = 0,
+    disk_rate: Annotated[float, typer.Option(metavar="GB/S", help="Disk read bandwidth per node.")] = DISK_GB_PER_S,
     disk_write: Annotated[
-        str, typer.Option(metavar="asked|all", help="What is written there, as with an agent's --disk-write.")
+        str, typer.Option(metavar="asked|all", help="Which chunks to write to disk: asked (requested twice), or all.")
     ] = "asked",
     keep: Annotated[
         float,
@@ -79,19 +75,19 @@ def replay(
             min=0,
             max=1,
             metavar="SHARE",
-            help="Of the requests that another turn follows, how many say so (keep_s). A tenth of the hints is wrong.",
+            help="Fraction of requests with a later turn that send a retention hint (keep_s). 10% of hints are wrong.",
         ),
     ] = 0.0,
     chunk_tokens: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Tokens that one id stands for.")
+        int, typer.Option(min=1, metavar="N", help="Tokens per hash id in the trace.")
     ] = TRACE_CHUNK_TOKENS,
-    seed: Annotated[int, typer.Option(metavar="N", help="Another number gives other random choices.")] = 1,
+    seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
     as_json: AsJson = False,
 ) -> int:
-    """Simulate a cluster with a trace of requests, to size it.
+    """Simulate a cluster on a request trace, for capacity planning.
 
-    The store, the map and the choice of a node are those of kvmesh. Engines and network are simulated by their speed.
-    The defaults are a 70B model on two H100 a node, with a link of 100 Gbit/s.
+    It runs kvmesh's own cache, index and routing code. Engines and network are modeled by their throughput.
+    The defaults are a 70B model on two H100s per node, with 100 Gbit/s links.
     """
     from random import Random
 
@@ -145,7 +141,7 @@ def replay(
     if as_json:
         print_json(document)
     else:
-        print_table((Column("figure"), Column("value", number=True)), _rows(document))
+        print_table((Column("metric"), Column("value", number=True)), _rows(document))
     return 0
 
 
@@ -179,14 +175,14 @@ def _rows(document: dict[str, Any]) -> list[list[str]]:
     ttft_s, load = document["ttft_s"], document["load"]
     return [
         ["requests", human_count(document["requests"])],
-        ["memory of each node", human_bytes(document["capacity_bytes"])],
-        ["hits", f"{document['hit_rate']:.2%}"],
-        ["hits on the node itself", f"{document['local_hit_rate']:.2%}"],
-        *([["hits on its disk", f"{document['disk_hit_rate']:.2%}"]] if document["disk_bytes"] else []),
-        ["hits of one unbounded cache", f"{document['unbounded_hit_rate']:.2%}"],
+        ["memory per node", human_bytes(document["capacity_bytes"])],
+        ["hit rate", f"{document['hit_rate']:.2%}"],
+        ["local hit rate", f"{document['local_hit_rate']:.2%}"],
+        *([["disk hit rate", f"{document['disk_hit_rate']:.2%}"]] if document["disk_bytes"] else []),
+        ["ideal hit rate (unbounded cache)", f"{document['unbounded_hit_rate']:.2%}"],
         *([["written to disks", human_bytes(document["disk_bytes_written"])]] if document["disk_bytes"] else []),
-        ["moved between nodes", human_bytes(document["bytes_moved"])],
-        *([f"first token, {name}", human_duration(ttft_s[name])] for name in ("mean", "p50", "p90", "p99")),
-        ["time that nodes compute", f"{load['mean']:.0%}"],
-        ["that of the busiest node", f"{load['busiest']:.0%}"],
+        ["transferred between nodes", human_bytes(document["bytes_moved"])],
+        *([f"TTFT, {name}", human_duration(ttft_s[name])] for name in ("mean", "p50", "p90", "p99")),
+        ["prefill utilization, mean", f"{load['mean']:.0%}"],
+        ["prefill utilization, busiest node", f"{load['busiest']:.0%}"],
     ]

@@ -49,19 +49,19 @@ def top(
     by: Annotated[
         By,
         typer.Option(
-            help="A row for each node, for its prompt tokens by source, for each of the prefixes that save most, for "
-            "the disks of each node, or for each label for which chunks are kept for a time."
+            help="The view: node (totals), source (prompt tokens by source), saved (prefixes that save the most prefill "
+            "time), disk (offloading), or kept (retention by label)."
         ),
     ] = By.NODE,
-    once: Annotated[bool, typer.Option("--once", help="Print the table once, as into a pipe.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print the table once and exit.")] = False,
     cluster: ClusterFlags,
 ) -> int:
-    """Follow what the mesh saves its engines, until Ctrl-C.
+    """Show live hit rates, traffic and saved prefill time.
 
-    "cached" is the hit rate that clients see: the share of prompt tokens that came from the engine's own cache, from
-    memory, a disk or a peer. "loaded" and "misses" are chunks, "in" and "out" the bytes of chunks that moved between
-    nodes; on a terminal, these two are by second. "saved" is the prefill time that loads saved. Of disks, "to write"
-    are the chunks that only memory has so far, and "a day" says how often a disk is written full.
+    "hit rate" is the fraction of prompt tokens that came from the engine's own prefix cache, host memory, disk or a
+    peer. "loaded" and "misses" count chunks. "in" and "out" are bytes transferred between nodes, per second in the live
+    view. "saved" is the prefill time that loads saved. With --by disk, "pending" counts chunks not yet written, and
+    "writes/day" is full drive writes per day (DWPD).
     """
 
     def read() -> Document:
@@ -77,7 +77,7 @@ def top(
     elif rows:
         print_table(columns, rows)
     elif not document["nodes"]:
-        print_note("no agent is there")
+        print_note("no agents found")
     else:
         print_note(NO_ROWS[by])
     return 0 if rows else 1
@@ -99,7 +99,7 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
 
 NODE_COLUMNS = (
     Column("node", name=True),
-    Column("cached", number=True),
+    Column("hit rate", number=True),
     Column("loaded", number=True),
     Column("misses", name=True),
     Column("in", number=True),
@@ -108,11 +108,11 @@ NODE_COLUMNS = (
     Column("saved", number=True),
 )
 NO_ROWS = {
-    By.NODE: "no agent is there",
+    By.NODE: "no agents found",
     By.SOURCE: "no engine has reported a request yet",
-    By.SAVED: "no get has found anything yet",
+    By.SAVED: "no cache hits yet",
     By.DISK: "no agent has a disk: kvmesh agent --disk",
-    By.KEPT: "nothing is kept for a time: kvmesh pin --keep",
+    By.KEPT: "no chunks are under retention: kvmesh pin --keep",
 }
 
 
@@ -123,7 +123,7 @@ def _tokens(source: str, node: Document) -> str:
 SOURCE_COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
     Column("requests", lambda node: human_count(node["requests"]), number=True),
-    Column("cached", lambda node: _cached(node), number=True),
+    Column("hit rate", lambda node: _cached(node), number=True),
     *(Column(source, functools.partial(_tokens, source), number=True) for source in SOURCES),
 )
 DISK_COLUMNS = (
@@ -132,14 +132,14 @@ DISK_COLUMNS = (
     Column("used", lambda node: _share(node["disk"]["chunk_bytes"], node["disk"]["size_bytes"]), number=True),
     Column("written", lambda node: human_count(node["disk"]["written"]), number=True),
     Column("read", lambda node: human_count(node["disk"]["read"]), number=True),
-    Column("to write", lambda node: human_count(node["disk"]["unwritten_chunks"]), number=True),
-    Column("a day", lambda node: f"{max(disk['writes_a_day'] for disk in node['disk']['disks']):.2g}x", number=True),
+    Column("pending", lambda node: human_count(node["disk"]["unwritten_chunks"]), number=True),
+    Column("writes/day", lambda node: f"{max(one['writes_a_day'] for one in node['disk']['disks']):.2g}x", number=True),
 )
 KEPT_COLUMNS = (
     Column("node", lambda kept: kept[0]["name"], name=True),
-    Column("kept for", lambda kept: kept[1] or NOTHING, name=True),
+    Column("label", lambda kept: kept[1] or NOTHING, name=True),
     Column("bytes", lambda kept: human_bytes(kept[2]), number=True),
-    Column("of its memory", lambda kept: f"{100 * kept[2] / kept[0]['memory_bytes']:.0f}%", number=True),
+    Column("of cache", lambda kept: f"{100 * kept[2] / kept[0]['memory_bytes']:.0f}%", number=True),
 )
 PREFIX_COLUMNS = (
     Column("prefix", lambda prefix: prefix.get("label") or prefix["key"][:KEY_DIGITS], name=True),
@@ -171,7 +171,7 @@ def _table(
 
 def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: float) -> list[str]:
     if not node["answers"]:
-        return [node["name"], NOTHING, NOTHING, "does not answer", *[NOTHING] * 4]
+        return [node["name"], NOTHING, NOTHING, "not responding", *[NOTHING] * 4]
     missed = sorted(node["missed_chunks"].items(), key=lambda item: -item[1])
 
     def moved(name: str) -> str:

@@ -29,32 +29,31 @@ API_KEY = "KVMESH_ENGINE_API_KEY"
 
 def warm(
     files: Annotated[
-        list[Path],
-        typer.Argument(metavar="FILE", help="Texts, or requests as JSON lines (.jsonl), such as a log has them."),
+        list[Path], typer.Argument(metavar="FILE", help="Text documents, or requests as JSON lines (.jsonl).")
     ],
-    engine: Annotated[str, typer.Option(metavar="URL", help="The engine, such as http://127.0.0.1:8000.")],
+    engine: Annotated[str, typer.Option(metavar="URL", help="The engine's URL, such as http://127.0.0.1:8000.")],
     system: Annotated[
-        Path | None, typer.Option(metavar="SYSTEM.txt", help="The system prompt that people's requests have.")
+        Path | None, typer.Option(metavar="SYSTEM.txt", help="A file with the system prompt that real requests use.")
     ] = None,
     keep: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Keep the documents for so long, such as 24h.", show_default="as all others"),
+        typer.Option(metavar="TIME", help="Retention time of the documents, such as 24h.", show_default="none"),
     ] = None,
     model: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The model in requests.", show_default="the engine's first one")
+        str | None, typer.Option(metavar="NAME", help="The served model name.", show_default="the engine's first model")
     ] = None,
     label: Annotated[
-        str, typer.Option(metavar="TEXT", help="A name for people.", show_default="that of each file")
+        str, typer.Option(metavar="TEXT", help="A label for the cached chunks.", show_default="each file's name")
     ] = "",
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
-    """Have an engine compute documents before people ask about them.
+    """Warm the cache by having an engine prefill documents.
 
-    A text is sent as a message of the user, after the system prompt. Requests that begin with both find it then. What
-    the mesh has already is skipped; so if this is stopped, start it again to go on. Requests of others come first.
+    Each document is sent as a user message after the system prompt, so later requests with that prefix hit the cache.
+    Cached documents are skipped: run the command again to resume. Other requests take priority.
 
-    If the engine wants an API key, put it into KVMESH_ENGINE_API_KEY.
+    If the engine needs an API key, set the environment variable KVMESH_ENGINE_API_KEY.
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
     before = "" if system is None else read_text(system, "--system").strip()
@@ -72,14 +71,14 @@ def warm(
                 on_change=progress.show,
             )
         except UnreachableError as error:
-            raise UnreachableError(f"{error}; start this again to go on") from None
+            raise UnreachableError(f"{error}; run the command again to resume") from None
     if as_json:
         print_json({"documents": len(documents), **asdict(done)})
     else:
         size = f", {human_bytes(done.size_bytes)}" if done.size_bytes else ""
         print_line(
-            f"{counted(done.computed, 'document')} computed: {done.tokens:,} tokens in {human_duration(done.seconds)}"
-            f"{size}; {done.skipped:,} were there"
+            f"{counted(done.computed, 'document')} prefilled: {done.tokens:,} tokens in {human_duration(done.seconds)}"
+            f"{size}; {done.skipped:,} already cached"
         )
         for name, why in list(done.failed.items())[:FAILURES_SHOWN_MAX]:
             print_note(f"{name}: {why}")
@@ -114,7 +113,7 @@ def _request(line: str, where: str) -> Mapping[str, Any]:
     try:
         request = json.loads(line)
     except ValueError as error:
-        raise SettingsError(f"{where}: it is no JSON: {error}") from None
+        raise SettingsError(f"{where}: invalid JSON: {error}") from None
     body = request.get("body", request) if isinstance(request, dict) else None
     if not isinstance(body, dict):
         raise SettingsError(f'{where}: a request is an object such as {{"messages": […]}}')

@@ -82,7 +82,7 @@ class Narrator:
     def answer(self, answer: Mapping[str, Any], facts: str) -> None:
         """Print the model's answer, its time to first token, and `facts`."""
         self.console.print(_hanging("A", Text(answer["text"])))
-        first = f"first token after {seconds(answer['ttft_s'])}"
+        first = f"TTFT {seconds(answer['ttft_s'])}"
         self.console.print(_hanging("", Text.assemble((f"{first}; ", "bold cyan"), (facts, "cyan"))))
 
     def times(self, rows: Sequence[tuple[str, float]]) -> None:
@@ -93,7 +93,7 @@ class Narrator:
         room = max(10, min(BAR_CELLS, self.console.width - INDENT - max(len(name) for name, _ in rows) - 30))
         for name, time in rows:
             cells = max(1, round(room * time / longest))
-            compared = f"{base / time:.1f} x sooner" if time is not base else ""
+            compared = f"{base / time:.1f} x faster" if time is not base else ""
             table.add_row(name, Text("█" * cells, "cyan"), Text(seconds(time), "bold"), Text(compared, "green"))
         self.console.print(Padding(table, (0, 0, 0, INDENT)))
 

@@ -82,7 +82,7 @@ class Child:
         """The next document. Raises `DemoError` if it takes longer than `timeout_s`."""
         document = self.receive(timeout_s)
         if document is None:
-            raise DemoError(f"{self.name} did not answer within {timeout_s:g} s{self._log_end()}")
+            raise DemoError(f"{self.name} did not respond within {timeout_s:g} s{self._log_end()}")
         return document
 
     def kill(self) -> None:
@@ -120,7 +120,7 @@ class Child:
 
     def _ended(self) -> DemoError:
         code = self._process.wait()
-        return DemoError(f"{self.name} ended unasked with {code}{self._log_end()}")
+        return DemoError(f"{self.name} exited unexpectedly with code {code}{self._log_end()}")
 
     def _log_end(self) -> str:
         lines = self._log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]

@@ -41,7 +41,7 @@ def run(*, json: bool, model: str | None) -> int:
         with handle_signals((signal.SIGTERM, signal.SIGHUP), _stop), Children() as children:
             figures = _show(children, account, given)
     except KeyboardInterrupt:
-        account.sentence("stopped; all processes are ended", "yellow")
+        account.sentence("interrupted; all processes have exited", "yellow")
         return 128 + signal.SIGINT
     except Stopped as stopped:
         return stopped.exit_code
@@ -63,17 +63,13 @@ def _show(children: Children, account: Narrator, given: Path | None) -> dict[str
         f"{name} runs on nodes A and B; agents on A, B and C; one controller. All are processes on this machine."
     )
     if given is None:
-        account.sentence(
-            "So small a model writes fluently and errs often. What counts is that both nodes say the same."
-        )
+        account.sentence("A model this small is often wrong. What matters is that both nodes give the same output.")
     with open_cluster_client(controller=cluster.controller_address, key_file=cluster.key_file) as client:
         story = Story(cluster, client, account, name)
         story.run()
     figures = {field: story.figures[field] for field in FIELDS} | story.figures
     times = figures["ttft_cold_s"] / figures["ttft_mesh_s"]
-    account.chapter(
-        f"Done in {seconds(figures['total_s'])}: with the mesh, node B's first token came {times:.1f} times as soon"
-    )
+    account.chapter(f"Done in {seconds(figures['total_s'])}: with kvmesh, node B's TTFT was {times:.1f} times faster")
     return figures
 
 

@@ -38,7 +38,7 @@ def given_model(folder: str) -> Path:
     """The folder of a model that the user gave. Raises `SettingsError` if it has no model."""
     path = Path(folder)
     if not (path / "config.json").is_file():
-        raise SettingsError(f"--model {folder}: there is no config.json; give the folder of a transformers model")
+        raise SettingsError(f"--model {folder}: there is no config.json; give the directory of a transformers model")
     return path.absolute()
 
 
@@ -62,7 +62,7 @@ def download_model() -> Path:
     except (OSError, ValueError) as error:  # the hub's own errors, and those of the disk
         reason = str(error).strip().partition("\n")[0]
         raise SettingsError(
-            f"{REPOSITORY} cannot be downloaded from Hugging Face: {reason}. Try again, or give the folder of a "
+            f"{REPOSITORY} cannot be downloaded from Hugging Face: {reason}. Try again, or give the directory of a "
             "transformers model with --model"
         ) from None
     finally:

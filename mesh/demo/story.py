@@ -46,23 +46,23 @@ class Story:
     def _share(self) -> None:
         """A computes the prompt. B fetches the chunks from A, and then has them in its own memory."""
         account = self._account
-        account.chapter("1  Node A reads the document and answers: nobody has computed it yet")
+        account.chapter("1  Node A prefills the document and responds: nothing is cached yet")
         first = self._ask("A", texts.DOCUMENT, texts.QUESTION_FIRST)
-        account.chapter("2  Node B, another question, without the mesh: what it would cost")
+        account.chapter("2  Node B, another question, without kvmesh: the baseline, a full prefill")
         cold = self._ask("B", texts.DOCUMENT, texts.QUESTION_OTHER_NODE, mesh=False)
-        account.chapter("3  Node B, the same question, with the mesh: the cache comes from node A")
+        account.chapter("3  Node B, the same question, with kvmesh: it fetches the KV cache from A")
         fetched = self._ask("B", texts.DOCUMENT, texts.QUESTION_OTHER_NODE)
         self._tokens = fetched["tokens"]
         equal = self._tokens == cold["tokens"]
-        account.verdict(equal, f"the same answer as without the mesh, token for token ({len(cold['tokens'])} tokens)")
-        account.chapter("4  Node B, a third question: the cache is in its own memory now")
+        account.verdict(equal, f"the same output as without kvmesh, token for token ({len(cold['tokens'])} tokens)")
+        account.chapter("4  Node B, a third question: the prefix is in its local cache now")
         local = self._ask("B", texts.DOCUMENT, texts.QUESTION_AGAIN)
-        account.chapter("Time to first token")
+        account.chapter("Time to first token (TTFT)")
         account.times(
             [
-                ("B without the mesh", cold["ttft_s"]),
+                ("B without kvmesh", cold["ttft_s"]),
                 ("B, fetched from A", fetched["ttft_s"]),
-                ("B, in its own memory", local["ttft_s"]),
+                ("B, local cache hit", local["ttft_s"]),
             ]
         )
         self.figures |= {
@@ -82,7 +82,7 @@ class Story:
     def _spread(self) -> list[int]:
         """A reads a second text, and C, a node without an engine, gets a copy. Returns the tokens of A's answer."""
         account = self._account
-        account.chapter("5  Node A reads a notice; node C, which has no engine, keeps a copy of its cache")
+        account.chapter("5  Node A prefills a notice; node C, which has no engine, copies its KV cache")
         answer = self._ask("A", texts.NOTICE, texts.QUESTION_NOTICE)
         copied = self._cluster.prefetch("C", texts.NOTICE, texts.QUESTION_NOTICE, by="A")
         seen = wait_for(lambda: self._held_by("C") >= copied > 0, SEEN_S)
@@ -91,7 +91,7 @@ class Story:
         return tokens
 
     def _show_map(self) -> None:
-        self._account.chapter("The cache map, as the controller sees it")
+        self._account.chapter("The cluster index, as the controller sees it")
         document = self._client.map()
         self._account.map(self._client.nodes()["nodes"], {node["name"]: node for node in document["nodes"]})
         self.figures["map"] = document
@@ -99,19 +99,19 @@ class Story:
     def _kill(self, notice_of_a: Sequence[int]) -> None:
         """A is killed. B answers from its own memory, and then with the copy of C."""
         account = self._account
-        account.chapter("6  Node A is killed (kill -9, agent and engine). Node B goes on")
+        account.chapter("6  Node A is killed (kill -9, agent and engine). Node B keeps serving")
         self._cluster.kill("A")
         own = self._ask("B", texts.DOCUMENT, texts.QUESTION_AFTER)
         noticed = wait_for(lambda: self._state_of("A") != "alive", SEEN_S)
         account.note(
             f"the controller sees that A is {self._state_of('A')}"
             if noticed is not None
-            else "A is still believed alive"
+            else "A is still listed as alive"
         )
-        account.chapter("7  Node B is asked about the notice, which only A had computed: C has the copy")
+        account.chapter("7  Node B is asked about the notice, which only A had prefilled: C has a copy")
         notice = self._ask("B", texts.NOTICE, texts.QUESTION_NOTICE)
         same = notice["tokens"] == list(notice_of_a)
-        account.verdict(same, "the same answer as A gave before it died, token for token")
+        account.verdict(same, "the same output as A gave before it died, token for token")
         self.figures["survived_kill"] = bool(own["tokens"]) and same
         self.figures["after_kill"] = {
             "ttft_local_s": own["ttft_s"],
@@ -122,11 +122,11 @@ class Story:
     def _restart(self) -> None:
         """The agent of B is killed, and has its chunks on disk when it starts again."""
         account = self._account
-        account.chapter("8  The agent of node B is killed, too, and starts again: the cache comes from its disk")
+        account.chapter("8  Node B's agent is killed and restarted: the KV cache is loaded from disk")
         self._cluster.restart_agent("B")
         answer = self._ask("B", texts.DOCUMENT, texts.QUESTION_OTHER_NODE)
         same = answer["tokens"] == self._tokens
-        account.verdict(same, "the same answer as before, token for token")
+        account.verdict(same, "the same output as before, token for token")
         self.figures["after_restart"] = {
             "ttft_disk_s": answer["ttft_s"],
             "tokens_reused": answer["tokens_reused"],
@@ -139,7 +139,7 @@ class Story:
             answer = self._cluster.ask(node, document, question, mesh=mesh, new_tokens=NEW_TOKENS, under_way=under_way)
         self._account.answer(answer, facts_of(answer))
         if answer["mesh_error"]:
-            self._account.note(f"node {node} had to do without the mesh: {answer['mesh_error']}", "yellow")
+            self._account.note(f"node {node} fell back to a full prefill: {answer['mesh_error']}", "yellow")
             self.figures["mesh_errors"].append(answer["mesh_error"])
         return answer
 
@@ -154,8 +154,8 @@ def facts_of(answer: dict[str, Any]) -> str:
     """The reused tokens and the moved bytes of an answer, in one line."""
     reused, prompt, moved = answer["tokens_reused"], answer["prompt_tokens"], answer["bytes_moved"]
     if not reused:
-        return f"computed all {prompt:,} tokens"
+        return f"prefilled all {prompt:,} tokens"
     facts = f"reused {reused:,} of {prompt:,} tokens"
     if moved:
-        facts += f", moved {size_of(moved)} in {seconds(answer['load_s'])} ({size_of(moved / answer['load_s'])}/s)"
+        facts += f", fetched {size_of(moved)} in {seconds(answer['load_s'])} ({size_of(moved / answer['load_s'])}/s)"
     return facts

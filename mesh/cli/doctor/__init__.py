@@ -1,1 +1,1 @@
-"""Checks what `kvmesh doctor` asks of a host: ports, memory, peers, keys."""
+"""The checks of `kvmesh doctor`: ports, memory, GPUs, peer connectivity and cluster keys."""

@@ -129,7 +129,7 @@ def check_python(running: Sequence[int]) -> Finding:
     """Whether Python is new enough."""
     text = ".".join(map(str, running))
     if tuple(running) < (3, 11):
-        return Finding("python", "problem", f"{text} runs", "use Python 3.11 or later")
+        return Finding("python", "problem", f"{text} is too old", "use Python 3.11 or later")
     return Finding("python", "ok", text)
 
 
@@ -150,10 +150,10 @@ def check_compiled(there: bool, *, wanted: bool) -> Finding:
     """Whether the module in C is in use."""
     if there:
         return Finding("compiled part", "ok", "in use")
-    advice = "install a C compiler and the headers of this Python, and then kvmesh once more"
+    advice = "install a C compiler and the Python headers, then reinstall kvmesh"
     if not wanted:
         advice = "unset KVMESH_PLAIN"
-    return Finding("compiled part", "warning", "not in use: bytes cost more of the processor", advice)
+    return Finding("compiled part", "warning", "C extension not in use: transfers need more CPU", advice)
 
 
 def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) -> Finding:
@@ -161,13 +161,13 @@ def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) ->
     may allow other users on purpose."""
     name = "socket directory"
     if agent_runs:
-        return Finding(name, "ok", f"{path}, where the agent is")
+        return Finding(name, "ok", f"{path}, in use by the agent")
     try:
         found = path.lstat()
     except FileNotFoundError:
-        return Finding(name, "ok", f"{path} is not there yet; the agent makes it")
+        return Finding(name, "ok", f"{path} does not exist yet; the agent creates it")
     except OSError as error:
-        return Finding(name, "problem", f"{path}: {error.strerror}", "use --socket with a path that you can enter")
+        return Finding(name, "problem", f"{path}: {error.strerror}", "use --socket with a path that you can access")
     if not stat.S_ISDIR(found.st_mode):
         return Finding(name, "problem", f"{path} is not a directory", "use --socket with a path in a directory")
     shared = bool(found.st_mode & stat.S_ISVTX)  # like /tmp, which the agent also uses
@@ -178,7 +178,7 @@ def check_socket_directory(path: Path, uid: int, *, agent_runs: bool = False) ->
     if found.st_mode & 0o077:
         # Do not advise `chmod`: others may need the directory, for example / or /run.
         mode = stat.S_IMODE(found.st_mode)
-        advice = "use --socket in a directory that only you can enter"
+        advice = "use --socket in a directory that only you can access"
         return Finding(name, "warning", f"{path} is open to other users (mode {mode:04o})", advice)
     return Finding(name, "ok", f"{path}, only for this user")
 
@@ -198,32 +198,32 @@ def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]
     try:
         found = path.lstat()
     except PermissionError:
-        return Finding("agent", "problem", f"user {uid} may not look at {path}", not_ours), None
+        return Finding("agent", "problem", f"user {uid} cannot access {path}", not_ours), None
     except OSError:
-        return Finding("agent", "warning", f"none runs: nothing is at {path}", "start it: kvmesh agent"), None
+        return Finding("agent", "warning", f"not running: no socket at {path}", "start it: kvmesh agent"), None
     if not stat.S_ISSOCK(found.st_mode):
         advice = "name the agent's socket with --agent, or start the agent with another --socket"
         return Finding("agent", "problem", f"{path} is not a socket", advice), None
     if not listens(path):
-        what = f"none runs: {path} was left behind by one that is gone"
-        return Finding("agent", "warning", what, "start it again: kvmesh agent"), None
+        what = f"not running: {path} is a stale socket"
+        return Finding("agent", "warning", what, "restart it: kvmesh agent"), None
     try:
         mesh = connect(path)
     except VersionMismatchError as error:
         return Finding("agent", "problem", str(error), "use one version of kvmesh for the agent and its clients"), None
     except AgentUnavailableError as error:
         if found.st_uid != uid:
-            what = f"{path} belongs to user {found.st_uid}, who does not let user {uid} in"
+            what = f"{path} belongs to user {found.st_uid}; user {uid} is denied access"
             return Finding("agent", "problem", what, not_ours), None
-        return Finding("agent", "problem", str(error), "stop that agent and start it again"), None
+        return Finding("agent", "problem", str(error), "restart that agent"), None
     try:
         own = next((node for node in mesh.nodes()["nodes"] if node["name"] == mesh.node), None)
     except KVMeshError as error:
-        return Finding("agent", "problem", f"{mesh.node}: {error}", "stop that agent and start it again"), None
+        return Finding("agent", "problem", f"{mesh.node}: {error}", "restart that agent"), None
     finally:
         mesh.close()
     addresses = Addresses(str(own["address"]), own.get("gossip_address")) if own else None
-    return Finding("agent", "ok", f"{mesh.node} answers at {path}"), addresses
+    return Finding("agent", "ok", f"{mesh.node} responds at {path}"), addresses
 
 
 def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> list[Finding]:
@@ -242,29 +242,25 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
 
 def _check_fallback(fallback: dict[str, Any]) -> Finding:
     what = f"process {fallback['pid']} uses pageable copies, which are slower: {fallback['error']}"
-    return Finding("gpu copies", "warning", what, "run kvmesh doctor --gpu; the engine tries again at its next start")
+    return Finding("gpu copies", "warning", what, "run kvmesh doctor --gpu; the engine retries when it restarts")
 
 
 def _check_disk(disk: dict[str, Any]) -> Finding:
-    what = f"{disk['path']}: {disk['chunks']} chunks; written {disk['writes_a_day']:.2g} times its size a day"
+    what = f"{disk['path']}: {disk['chunks']} chunks; {disk['writes_a_day']:.2g} drive writes per day"
     if disk["state"] == "out of use":
-        advice = "the agent's log says why; look into the disk's own log, too (smartctl -a), and start the agent again"
-        return Finding("disk", "problem", f"{disk['path']}: it failed or gave wrong chunks, and is not used", advice)
+        advice = "check the agent's log and the drive's health (smartctl -a), then restart the agent"
+        return Finding("disk", "problem", f"{disk['path']}: disabled after I/O errors or corrupt chunks", advice)
     if disk["state"] == "hangs":
-        advice = "the kernel's log may say why (dmesg); it is used again when it answers"
-        return Finding("disk", "problem", f"{disk['path']}: it does not answer", advice)
+        advice = "check the kernel log (dmesg); the disk is used again once it responds"
+        return Finding("disk", "problem", f"{disk['path']}: not responding", advice)
     if disk["state"] == "waits":
-        advice = (
-            "give each agent a folder of its own; after a restart, this one has it as soon as the old one has ended"
-        )
+        advice = "give each agent its own directory; after a restart, this one takes over once the old one has exited"
         return Finding("disk", "warning", f"{disk['path']}: another agent uses it", advice)
     if disk["state"] == "read only":
-        return Finding(
-            "disk", "warning", f"{disk['path']}: it takes no chunks after an error", "the agent's log says why"
-        )
+        return Finding("disk", "warning", f"{disk['path']}: read-only after an error", "check the agent's log")
     if disk["writes_a_day"] > DISK_WRITES_A_DAY_MAX:
         return Finding(
-            "disk", "warning", what, "most drives are made for once a day: use --disk-write asked, or more of SIZE"
+            "disk", "warning", what, "most drives are rated for 1 per day: use --disk-write asked, or a larger SIZE"
         )
     return Finding("disk", "ok", what)
 
@@ -273,11 +269,11 @@ def check_mesh_port(host: str, port: int, agent: Addresses | None) -> Finding:
     """Whether the port is free. If there is an agent, its port is fine: a second one could not have the same socket."""
     name = "mesh port"
     if agent is not None:
-        return Finding(name, "ok", f"{agent.mesh} is the agent's")
+        return Finding(name, "ok", f"{agent.mesh} is in use by the agent")
     if (why := _taken(host, port, socket.SOCK_STREAM)) is not None:
         what = f"{host}:{port} cannot be used: {why}"
-        return Finding(name, "warning", what, "start the agent with --mesh-port 0, which takes any free port")
-    return Finding(name, "ok", f"{host}:{port} is free" if port else "any free one")
+        return Finding(name, "warning", what, "start the agent with --mesh-port 0, which picks a free port")
+    return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
 
 
 def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
@@ -286,12 +282,12 @@ def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
     if agent is not None:
         if agent.gossip is None:
             return Finding(name, "ok", "none: the agent's membership is static")
-        return Finding(name, "ok", f"{agent.gossip} is the agent's")
+        return Finding(name, "ok", f"{agent.gossip} is in use by the agent")
     for kind, called in ((socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")):
         if (why := _taken(host, port, kind)) is not None:
             what = f"{host}:{port} cannot be used for {called}: {why}"
-            return Finding(name, "warning", what, "start the agent with --gossip-port 0, which takes any free port")
-    return Finding(name, "ok", f"{host}:{port} is free" if port else "any free one")
+            return Finding(name, "warning", what, "start the agent with --gossip-port 0, which picks a free port")
+    return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
 
 
 def check_other_hosts(agent: Addresses | None) -> Finding:
@@ -299,7 +295,7 @@ def check_other_hosts(agent: Addresses | None) -> Finding:
     name = "other machines"
     if agent is not None and not is_loopback(agent.mesh.rpartition(":")[0].strip("[]")):
         return Finding(name, "ok", f"they reach the agent at {agent.mesh}")
-    what = "none reaches an agent without --bind, which listens on loopback only"
+    what = "no access: without --bind, an agent listens on loopback only"
     return Finding(name, "note", what, "to share between hosts, give --bind and --key-file on each of them")
 
 
@@ -334,8 +330,8 @@ def check_memory(available_bytes: int, arena_bytes: int, *, agent_runs: bool) ->
     """Whether there is enough free memory for the arena. A running agent already has its arena."""
     what = f"{_gib(available_bytes)} available"
     if agent_runs:
-        return Finding("memory", "ok", f"{what} beside the agent")
-    what = f"{what}, and the arena takes {_gib(arena_bytes)}"
+        return Finding("memory", "ok", f"{what} with the agent running")
+    what = f"{what}, and the cache needs {_gib(arena_bytes)}"
     if available_bytes < arena_bytes:
         half = max(1, available_bytes // 2 // MIB)
         return Finding("memory", "warning", what, f"start the agent with --memory {half}MiB")
@@ -348,9 +344,9 @@ def check_huge_pages(pages: HugePages, arena_bytes: int, *, agent_runs: bool) ->
         return Finding("memory", "problem", "this kernel has no huge pages", "leave out --huge-pages")
     what = f"{pages.available} huge pages of {_gib(pages.page_bytes)} available"
     if agent_runs:
-        return Finding("memory", "ok", f"{what} beside the agent")
+        return Finding("memory", "ok", f"{what} with the agent running")
     needed = -(-arena_bytes // pages.page_bytes)
-    what = f"{what}, and the arena takes {needed}"
+    what = f"{what}, and the cache needs {needed}"
     if pages.available < needed:
         return Finding("memory", "problem", what, f"sysctl vm.nr_hugepages={pages.pool + needed - pages.available}")
     return Finding("memory", "ok", what)
@@ -359,9 +355,9 @@ def check_huge_pages(pages: HugePages, arena_bytes: int, *, agent_runs: bool) ->
 def check_dev_shm(total_bytes: int | None) -> Finding:
     """Whether /dev/shm is large enough for the processes of an engine. The arena does not need it."""
     if total_bytes is None:
-        return Finding(DEV_SHM, "note", "not there: the arena does not need it, but most engines do")
+        return Finding(DEV_SHM, "note", "missing: kvmesh does not need it, but most engines do")
     if total_bytes < DEV_SHM_WANTED_BYTES:
-        what = f"{_gib(total_bytes)}: the arena does not need it, but engines of several processes do"
+        what = f"{_gib(total_bytes)}: kvmesh does not need it, but multi-process engines do"
         return Finding(DEV_SHM, "note", what, "in Docker: --shm-size=1g or --ipc=host")
     return Finding(DEV_SHM, "ok", f"{_gib(total_bytes)}")
 
@@ -372,24 +368,24 @@ def check_memlock(limit_bytes: int, arena_bytes: int) -> Finding:
         return Finding("locked memory", "ok", "unlimited")
     if limit_bytes >= arena_bytes:
         return Finding("locked memory", "ok", f"{_gib(limit_bytes)} may be locked")
-    what = f"{_gib(limit_bytes)} may be locked: enough for TCP, too little for RDMA on the arena"
+    what = f"{_gib(limit_bytes)} may be locked: enough for TCP, too little to register the cache for RDMA"
     return Finding("locked memory", "note", what, "for RDMA: ulimit -l unlimited (systemd: LimitMEMLOCK=infinity)")
 
 
 def check_descriptors(most: int) -> Finding:
     """Whether enough files may be open: each client and each peer takes some. A process raises its limit to `most`."""
     if most == resource.RLIM_INFINITY or most >= DESCRIPTORS_WANTED:
-        return Finding("open files", "ok", "unlimited" if most == resource.RLIM_INFINITY else f"{most} at once")
+        return Finding("open files", "ok", "unlimited" if most == resource.RLIM_INFINITY else f"limit {most}")
     advice = "raise LimitNOFILE (systemd) or nofile (limits.conf)"
-    return Finding("open files", "warning", f"only {most} at once: a large mesh needs more", advice)
+    return Finding("open files", "warning", f"limit {most}: a large cluster needs more", advice)
 
 
 def check_gpus(facts: HostFacts, torch_version: str | None) -> Finding:
     """Whether there are GPUs with a driver, and torch can use them."""
     if not facts.driver:
-        return Finding("gpus", "note", "no NVIDIA driver: engines compute on the CPU here")
+        return Finding("gpus", "note", "no NVIDIA driver: engines run on the CPU here")
     if not facts.gpus:
-        return Finding("gpus", "warning", f"driver {facts.driver}, but no GPU", "see what nvidia-smi says")
+        return Finding("gpus", "warning", f"driver {facts.driver}, but no GPU", "check nvidia-smi")
     what = f"{facts.gpu_summary}, driver {facts.driver}"
     if torch_version and torch_version.endswith("+cpu"):
         advice = "install torch for CUDA: https://pytorch.org/get-started/locally"
@@ -402,14 +398,14 @@ def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
     be used."""
     if not cards:
         there = "not installed" if missing else "installed"
-        return Finding("nixl", "note", f"{there}, and not needed: without RDMA bytes move by shared memory and TCP")
+        return Finding("nixl", "note", f"{there}, and not needed: without RDMA, transfers use shared memory and TCP")
     usable = [name for name, fault in cards.items() if not fault]
     faults = "".join(f"; {name}: {fault}" for name, fault in cards.items() if fault)
     if not usable:
-        advice = "see what ibv_devinfo says; a container needs /dev/infiniband and the capability IPC_LOCK"
-        return Finding("nixl", "warning", f"no RDMA card is usable, so bytes move by TCP{faults}", advice)
+        advice = "check ibv_devinfo; a container needs /dev/infiniband and the capability IPC_LOCK"
+        return Finding("nixl", "warning", f"no usable RDMA NIC, so transfers use TCP{faults}", advice)
     if missing:
-        return Finding("nixl", "warning", f"this host has RDMA, and {missing}", f"install it: {NIXL_INSTALL}")
+        return Finding("nixl", "warning", f"this host has RDMA, but {missing}", f"install it: {NIXL_INSTALL}")
     return Finding("nixl", "ok", f"installed, and this host has RDMA: {', '.join(usable)}{faults}")
 
 

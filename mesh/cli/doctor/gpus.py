@@ -32,7 +32,7 @@ def examine_gpus() -> list[Finding]:
     """For each GPU: whether its bytes are right, and its bandwidth up and down."""
     if not torch.cuda.is_available():
         why = "is built without CUDA" if torch.version.cuda is None and torch.version.hip is None else "sees no GPU"
-        advice = "run it in the engine's environment, and see what nvidia-smi and CUDA_VISIBLE_DEVICES say"
+        advice = "run it in the engine's environment, and check nvidia-smi and CUDA_VISIBLE_DEVICES"
         return [Finding("gpus", "problem", f"torch {torch.__version__} {why}", advice)]
     with Children() as children, connect(start_agent(children, "gpu-check")[0]) as mesh:
         return [finding for index in range(torch.cuda.device_count()) for finding in _examine(mesh, index)]
@@ -43,7 +43,7 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
     try:
         torch.cuda.set_device(index)
         if wrong := sum(wrong_bytes(mesh, SHAPE, order, dtype) for order, dtype in FORMS):
-            return [Finding(name, "problem", f"{wrong:,} wrong bytes", f"do not use kvmesh on this GPU; {_REPORT}")]
+            return [Finding(name, "problem", f"{wrong:,} corrupt bytes", f"do not use kvmesh on this GPU; {_REPORT}")]
         path = cuda.default_path(torch.device("cuda", index))
         mesh.start_pinning(path, wait=True)
         rates = [Finding(f"{name} {way}", "note", what) for way, what in _bandwidth(mesh).items()]
@@ -51,7 +51,7 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
         return [Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 1 GiB there")]
     except (RuntimeError, KVMeshError) as error:
         return [Finding(name, "problem", str(error).partition("\n")[0], _REPORT)]
-    what = f"{torch.cuda.get_device_name(index)}: bytes are right"
+    what = f"{torch.cuda.get_device_name(index)}: data verified"
     if not path.has_passed():
         what = f"{what}, but copies are pageable: {path.error or 'the self-test could not run'}"
         return [Finding(name, "warning", what, f"sharing works, but slower; {_REPORT}"), *rates]

@@ -36,13 +36,13 @@ NODES_ASKED_MAX: Final = 64
 PINGS_IN_A_FULL_PACKET: Final = 70
 """About 1,350 bytes, the largest packet of gossip."""
 CLOCKS_APART_S: Final = 60.0
-OPEN: Final = "open the port in the firewall of that host, and on the way"
-START: Final = "start the agent there, or mend the port"
-COPY: Final = "copy the key file of that host"
-NO_KEY_THERE: Final = "that mesh has no key, and one was given here"
+OPEN: Final = "open the port in that host's firewall and any in between"
+START: Final = "start the agent there, or correct the port"
+COPY: Final = "copy the cluster key file from that host"
+NO_KEY_THERE: Final = "the peer has no cluster key, but one was given here"
 GIVE_OR_LEAVE: Final = "leave out --key-file here, or start all nodes there with it"
-ROUTE: Final = "look at the route to that host"
-KEY_OR_LABEL: Final = "another key, or another label"
+ROUTE: Final = "check the route to that host"
+KEY_OR_LABEL: Final = "cluster key or label mismatch"
 NOTHING_KNOWN: Final = PushPull(False, ())
 ZMTP: Final = b"\xff"
 """The first byte from a mesh port."""
@@ -53,8 +53,8 @@ def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> lis
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
-        what = f"{host} is not known: {getattr(error, 'strerror', None) or error}"
-        return [Finding("name", "problem", what, "use the peer's address, or mend DNS")]
+        what = f"cannot resolve {host}: {getattr(error, 'strerror', None) or error}"
+        return [Finding("name", "problem", what, "use the peer's IP address, or fix DNS")]
     family, _, _, _, address = found[0]
     stream, peer = _stream(family, address, keyring, label)
     findings = [stream, _packets(family, address, keyring, label, has_answered=peer is not None)]
@@ -63,7 +63,7 @@ def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> lis
     mesh = (address[0], peer.mesh_port if peer is not None else MESH_PORT_DEFAULT)
     port_finding = _mesh_port(mesh, keyring)
     if port_finding.status == "ok" and stream.what == KEY_OR_LABEL:
-        findings[0] = Finding(stream.name, "problem", "another label, and the same key", "give both the same --label")
+        findings[0] = Finding(stream.name, "problem", "label mismatch; the cluster key matches", "use the same --label")
     return [*findings, port_finding]
 
 
@@ -77,11 +77,9 @@ def _stream(
     try:
         answer = _ask(family, address, codec)
     except ConnectionRefusedError:
-        return Finding(name, "problem", f"{target} refuses: nothing listens there", START), None
+        return Finding(name, "problem", f"{target}: connection refused", START), None
     except TimeoutError:
-        return Finding(
-            name, "problem", f"{target} does not answer: the way is filtered, or the host is off", OPEN
-        ), None
+        return Finding(name, "problem", f"{target} timed out: a firewall blocks it, or the host is down", OPEN), None
     except OSError as error:
         return Finding(name, "problem", f"{target}: {error.strerror or error}", ROUTE), None
     except WireError as error:
@@ -92,7 +90,7 @@ def _stream(
         return _refused(name, answer.text, keyring), None
     if not isinstance(answer, PushPull):
         return Finding(name, "problem", f"{target} is a mesh port", "give the gossip port: 7951 by default"), None
-    knows = f"answers, and knows {len(answer.nodes)} nodes"
+    knows = f"responds and knows {len(answer.nodes)} nodes"
     # All nodes may have this port. The one with this address comes first, but it may tell others another address.
     asked = ip_address(str(address[0]).partition("%")[0]).packed
     nodes = sorted(answer.nodes, key=lambda node: (node.ip != asked, node.port != address[1]))
@@ -105,7 +103,7 @@ def _stream(
             told = Endpoint(node.ip, node.port)
             if node.ip == asked or _is_at(*_place(told), codec, node.name):
                 return Finding(name, "ok", f"{meta.role} {node.name} {knows}"), meta
-            what = f"{node.name} answers here, but tells others that it is at {format_endpoint(told)}, and is not there"
+            what = f"{node.name} responds here, but advertises {format_endpoint(told)}, where it is unreachable"
             return Finding(name, "problem", what, f"start it with --advertise {target}"), meta
     return Finding(name, "ok", f"{target} {knows}"), None
 
@@ -137,17 +135,17 @@ def _ask(
                 return None
             if (answer := reader.feed(data)) is not None:
                 return answer
-    raise ConnectionResetError("the stream was closed without an answer")
+    raise ConnectionResetError("connection closed without a response")
 
 
 def _refused(name: str, reason: str, keyring: Keyring | None) -> Finding:
     if "label" in reason:
-        return Finding(name, "problem", f"another label: {reason}", "give both the same --label")
+        return Finding(name, "problem", f"label mismatch: {reason}", "use the same --label")
     if keyring is None and "encrypted" in reason:
-        return Finding(name, "problem", "that mesh has a key, and none was given here", "give --key-file")
+        return Finding(name, "problem", "the peer has a cluster key, but none was given here", "give --key-file")
     if "opens" in reason or "encrypted" in reason:
         return Finding(name, "problem", KEY_OR_LABEL, f"{COPY}, and compare --label")
-    return Finding(name, "problem", f"it refused: {reason}", "compare the versions of kvmesh")
+    return Finding(name, "problem", f"refused: {reason}", "compare the versions of kvmesh")
 
 
 def _packets(
@@ -158,18 +156,16 @@ def _packets(
     try:
         if not _echoed(family, address, codec, 1):
             if has_answered:
-                return Finding(
-                    name, "problem", "packets get lost, though TCP works: UDP is filtered", f"{OPEN}, for UDP"
-                )
-            return Finding(name, "problem", "no answer: filtered, or refused for another key", "see gossip, TCP")
+                return Finding(name, "problem", "TCP works, but UDP is filtered", f"{OPEN}, for UDP")
+            return Finding(name, "problem", "no response: filtered, or cluster key mismatch", "see gossip, TCP")
         if not _echoed(family, address, codec, PINGS_IN_A_FULL_PACKET):
             advice = "lower the MTU of the tunnel's interface on both hosts, or let ICMP through"
-            return Finding(name, "problem", "small packets arrive, and full ones of 1,400 bytes get lost", advice)
+            return Finding(name, "problem", "small packets arrive, but 1,400-byte packets are lost", advice)
     except ConnectionRefusedError:
-        return Finding(name, "problem", "refused: nothing listens there", START)
+        return Finding(name, "problem", "connection refused", START)
     except OSError as error:
         return Finding(name, "problem", f"{error.strerror or error}", ROUTE)
-    return Finding(name, "ok", "small and full packets are answered")
+    return Finding(name, "ok", "small and full-size packets get through")
 
 
 def _echoed(family: int, address: tuple[object, ...], codec: PacketCodec, pings: int) -> bool:
@@ -191,9 +187,7 @@ def _clock(started_s: float, now_s: float) -> Finding:
     if ahead_s < CLOCKS_APART_S:
         return Finding("clock", "ok", "that host's clock is not ahead of this one")
     what = f"that host's clock is {ahead_s:.0f} s ahead of this one"
-    return Finding(
-        "clock", "warning", what, "let both hosts set their clocks by NTP: a restart could look like an old one"
-    )
+    return Finding("clock", "warning", what, "sync both clocks with NTP: a restarted node could be taken for stale")
 
 
 def _versions(peer: NodeMeta) -> Finding:
@@ -201,7 +195,7 @@ def _versions(peer: NodeMeta) -> Finding:
     if oldest <= MESH_PROTOCOL_VERSION <= newest:
         return Finding("version", "ok", f"both speak mesh protocol {MESH_PROTOCOL_VERSION}")
     what = f"that node speaks mesh protocol {newest}, and this kvmesh {MESH_PROTOCOL_VERSION}"
-    return Finding("version", "problem", what, f"upgrade kvmesh where it is {min(newest, MESH_PROTOCOL_VERSION)}")
+    return Finding("version", "problem", what, f"upgrade the side that speaks {min(newest, MESH_PROTOCOL_VERSION)}")
 
 
 # --- the mesh port ---------------------------------------------------------------------------------------------------
@@ -226,14 +220,14 @@ def _mesh_port(address: tuple[object, int], keyring: Keyring | None) -> Finding:
                 connection.received(count)
                 connection.next()
     except ConnectionRefusedError:
-        return Finding(name, "problem", f"{target} refuses: nothing listens there", START)
+        return Finding(name, "problem", f"{target}: connection refused", START)
     except TimeoutError:
-        return Finding(name, "problem", f"{target} does not answer: the way is filtered", OPEN)
+        return Finding(name, "problem", f"{target} timed out: a firewall blocks it", OPEN)
     except ZmtpError as error:
         if "--bulk" in str(error):
-            return Finding(name, "warning", f"{target} answers; {error}", "give all nodes the same --bulk")
+            return Finding(name, "warning", f"{target} responds; {error}", "give all nodes the same --bulk")
         lacks_key = isinstance(error, RefusedError) and error.counter == "no_key" and keyring is not None
         return Finding(name, "problem", f"{target}: {error}", GIVE_OR_LEAVE if lacks_key else COPY)
     except OSError as error:
         return Finding(name, "problem", f"{target}: {error.strerror or error}", ROUTE)
-    return Finding(name, "ok", f"{target} answers{', with the same key' if keyring is not None else ''}")
+    return Finding(name, "ok", f"{target} responds{', with the same cluster key' if keyring is not None else ''}")
