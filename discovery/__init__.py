@@ -1,4 +1,4 @@
-"""Finds the nodes of the mesh, and the chunks that they hold.
+"""Peer discovery and the cluster index: which nodes are alive, and which chunks they cache.
 
 A process makes one `Discovery` over its transport's `call`, and passes it the calls that begin with `CALL_PREFIX`. A
 node also has a `Journal`, in which it records each chunk that it admits or evicts. Each process follows the journals of

@@ -319,9 +319,9 @@ class Discovery:
     async def keys(self, operation: Operation, key: bytes = b"") -> KeysResult:
         """List the gossip keys of all nodes, or change them on all. Ends after some seconds at the latest."""
         if self._gossip is None:
-            return KeysResult(operation, "", (), "this node has no gossip keys: its membership is static")
+            return KeysResult(operation, "", (), "key rotation needs gossip: this node's membership is static")
         if not self._running or self._leaving:
-            return KeysResult(operation, "", (), "this node is not running: ask another one")
+            return KeysResult(operation, "", (), "this node is not running: query another one")
         result: KeysResult = await self._answer_to(lambda token: KeyOperationRequested(token, operation, key))
         return result
 
@@ -354,8 +354,8 @@ class Discovery:
         if self.map.room <= 0 and not self._warned_of_full_map and self.map.is_full:
             self._warned_of_full_map = True
             _log.warning(
-                "the map is full with %d chunks of other nodes: of the others a controller is asked, if there is one; "
-                "--map-entries gives more room",
+                "the cluster index is full at %d chunks: other lookups go to a controller, if there is one; "
+                "raise --map-entries",
                 self._map_entries,
             )
         for seen, watcher in self._watchers:
@@ -374,7 +374,7 @@ class Discovery:
             self._dispatch(event)
         except Exception:  # noqa: BLE001 - see the docstring
             self._unexpected_errors += 1
-            _log.exception("discovery failed unexpectedly at %s; it goes on", type(event).__name__)
+            _log.exception("internal error in discovery at %s; continuing", type(event).__name__)
 
     def _perform(self, action: Action) -> None:
         match action:
@@ -396,7 +396,7 @@ class Discovery:
             case GossipAction() if self._network is not None:
                 self._network.perform(action)
             case _:
-                raise AssertionError(f"nobody performs {action}")
+                raise AssertionError(f"unhandled action {action}")
 
     async def _make_call(self, call: SendCall) -> None:
         event: Event = CallFailed(call.tag)
@@ -407,14 +407,14 @@ class Discovery:
             self._failed_joins.pop(call.address, None)
         except ProtocolError as error:
             self._protocol_errors += 1
-            _log.debug("%s refused or sent what cannot be read: %r", call.address, error)
+            _log.debug("%s refused a call or sent a malformed response: %r", call.address, error)
             self._count_failed_join(call.address, error)
         except PeerError as error:
             self._calls_failed += 1
             self._count_failed_join(call.address, error)
         except Exception:  # noqa: BLE001 - any error of a transport is a failed call; discovery goes on
             self._unexpected_errors += 1
-            _log.exception("a call to %s failed unexpectedly", call.address)
+            _log.exception("internal error in a call to %s", call.address)
         self._attempt(event)
 
     def _count_failed_join(self, address: str, why: PeerError) -> None:
@@ -422,7 +422,7 @@ class Discovery:
         if address in self._failed_joins:
             self._failed_joins[address] += 1
             if self._failed_joins[address] == JOIN_CALLS_UNTIL_WARNED:
-                _log.warning("no node answers at %s, which is to be joined: %s; trying on", address, why)
+                _log.warning("cannot join %s: %s; retrying", address, why)
 
     def _journal_changed(self) -> None:
         """Many chunks arrive at once: all changes in one turn of the loop are one event."""

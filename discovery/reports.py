@@ -68,22 +68,18 @@ def log_event(event: object) -> None:
             if theirs != ours:
                 versions = theirs, ours, min(theirs, ours)
                 _log.warning(
-                    "%s speaks mesh protocol %d and this node %d: upgrade where it is %d", member.name, *versions
+                    "%s speaks mesh protocol %d and this node %d: upgrade the side with %d", member.name, *versions
                 )
         case MemberFailed(member):
             _log.warning(
-                "%s %s at %s does not answer: its chunks are forgotten", member.role, member.name, member.address
+                "%s %s at %s is unreachable: its chunks leave the index", member.role, member.name, member.address
             )
         case MemberLeft(member):
             _log.info("%s %s left", member.role, member.name)
         case Conflict(name, address, other_address):
-            _log.warning(
-                "two processes are called %s: %s and %s; give one another --name", name, address, other_address
-            )
+            _log.warning("duplicate node name %s: %s and %s; change the --name of one", name, address, other_address)
         case JoinFailed(reasons, retry_in_s):
-            _log.warning(
-                "no node answers that is to be joined; trying again in %.0f s: %s", retry_in_s, "; ".join(reasons)
-            )
+            _log.warning("cannot reach any --join address; retrying in %.0f s: %s", retry_in_s, "; ".join(reasons))
         case HeadReceived():
             pass
         case _:

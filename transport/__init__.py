@@ -1,4 +1,4 @@
-"""Moves bytes between two processes.
+"""The data plane: transfers chunks between nodes over TCP, shared memory or RDMA.
 
 It imports nothing of ours; `discovery` and `mesh` import it. Names are loaded on first use: everything imports
 `kvmesh.transport.errors` and `limits`, also ``kvmesh --help``, which needs neither zmq nor numpy nor asyncio.

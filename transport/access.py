@@ -107,7 +107,7 @@ class ReadOnlyKey(Access):
         except ValueError:
             data = b""
         if not text.strip().startswith(READER_PREFIX) or len(data) != 2 * KEY_BYTES:
-            raise SettingsError("this is no reader's key; `kvmesh keygen --reader CLUSTER.key READER.key` makes one")
+            raise SettingsError("not a read-only key; `kvmesh keygen --reader CLUSTER.key READER.key` creates one")
         return cls(Credentials(data[:KEY_BYTES], _pair(data[KEY_BYTES:])))
 
 

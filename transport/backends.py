@@ -104,7 +104,7 @@ async def open_transport(
         if access is None or access.clear_bulk or is_loopback(host):
             await transport.open_nixl(host, nixl)
         elif "nixl" in transports:
-            log.warning("NIXL is left out: it cannot seal chunks; on a closed network, --bulk clear allows it")
+            log.warning("NIXL is disabled: it cannot encrypt chunks; on a trusted network, --bulk clear allows it")
     except BaseException:
         await transport.close()
         raise
@@ -265,7 +265,7 @@ class MeshRead:
             elif self._left:
                 self._counters.peers_lost += 1
         except Exception:
-            log.exception("a read of %s failed", self._address)
+            log.exception("a read from %s failed", self._address)
 
     async def _read_over_links(self) -> None:
         """Read over links. A backend that fails is not used again, unless the holder has restarted meanwhile."""
@@ -280,7 +280,7 @@ class MeshRead:
                     link, one_sided_wants(self._left.items()), self._ends_s, partial(self._report, link.backend)
                 )
             except PeerError as error:
-                log.info("reading from %s by %s failed: %s", self._address, link.backend, error)
+                log.info("reading from %s over %s failed: %s", self._address, link.backend, error)
                 self._counters.fallbacks += 1
                 self._routes.failed(self._address, link)
             else:

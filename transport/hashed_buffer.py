@@ -73,7 +73,7 @@ class PlainHashedBuffer(HashedBuffer):
 
     def digest(self) -> int:
         if self._filled < len(self._view):
-            raise ValueError("not all of it is there")
+            raise ValueError("the buffer is not completely written")
         return self._hasher.intdigest()
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class PlainHashedBuffer(HashedBuffer):
 
     def _next(self, size_bytes: int) -> memoryview:
         if not 0 <= size_bytes <= len(self._view) - self._filled:
-            raise ValueError("more than there is room for")
+            raise ValueError("write past the end of the buffer")
         return self._view[self._filled : self._filled + size_bytes]
 
 

@@ -35,7 +35,7 @@ def lend(source: ChunkSource | None, key: bytes) -> Loan | None:
     try:
         return source.lend(key)
     except Exception:
-        log.exception("the source of chunks failed")
+        log.exception("internal error in the chunk source")
         return None
 
 
@@ -47,7 +47,7 @@ def bring(source: ChunkSource | None, keys: Sequence[bytes]) -> asyncio.Future[A
     try:
         return cast(BringingSource, source).bring(keys)
     except Exception:
-        log.exception("the source of chunks failed")
+        log.exception("internal error in the chunk source")
         return None
 
 
@@ -57,7 +57,7 @@ def suspect(source: ChunkSource | None, key: bytes) -> None:
         try:
             source.suspect(key)
         except Exception:
-            log.exception("the source of chunks failed")
+            log.exception("internal error in the chunk source")
 
 
 class LoansOut:

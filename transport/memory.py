@@ -159,7 +159,7 @@ class MemoryTransport(Transport):
             async with asyncio.timeout(timeout_s):
                 return await self._call(address, bytes(request))
         except TimeoutError:
-            raise UnreachableError(f"{address} did not answer within {timeout_s:g} s") from None
+            raise UnreachableError(f"{address} did not respond within {timeout_s:g} s") from None
 
     async def _call(self, address: str, request: bytes) -> bytes:
         peer = await self._network.reach(self, address)
@@ -194,11 +194,11 @@ class MemoryTransport(Transport):
         except KVMeshError as error:
             return ProtocolError(f"{self.address} refused: {error}")
         except Exception:
-            log.exception("the handler of calls failed")
+            log.exception("internal error in the RPC handler")
         else:
             if len(answer) <= MESSAGE_BYTES_MAX:
                 return answer
-            log.error("an answer of %d bytes is longer than %d", len(answer), MESSAGE_BYTES_MAX)
+            log.error("a response of %d bytes exceeds the limit of %d", len(answer), MESSAGE_BYTES_MAX)
         return ProtocolError(f"{self.address} refused: internal error")
 
     # --- reads: each is one task, which copies from the holder's loans ---------------------------------------------
@@ -235,7 +235,7 @@ class MemoryTransport(Transport):
 
     async def _go_on(self, peer: MemoryTransport) -> None:
         if await self._network.reach(self, peer.address) is not peer:
-            raise UnreachableError(f"{peer.address} has started again")
+            raise UnreachableError(f"{peer.address} has restarted")
 
     def serve(self) -> bool:
         """Whether this node serves one more read: that of the current task. The reader calls this."""

@@ -26,7 +26,7 @@ def check_wants(wants: Sequence[Want]) -> None:
         raise CallerError(f"{len(wants)} chunks in one read: at most {CHAIN_CHUNKS_MAX}")
     for want in wants:
         if len(want.key) != KEY_BYTES:
-            raise CallerError(f"a key has {KEY_BYTES} bytes, not {len(want.key)}")
+            raise CallerError(f"a chunk key has {KEY_BYTES} bytes, not {len(want.key)}")
         if want.into.readonly or not want.into.c_contiguous or not 0 < want.into.nbytes <= CHUNK_BYTES_MAX:
             raise CallerError(f"a chunk is read into a writable, contiguous buffer of 1 to {CHUNK_BYTES_MAX} bytes")
     parts = set()
@@ -46,7 +46,7 @@ def _check_part(part: Slice, chunk_bytes: int) -> None:
     if not runs or (part.count > 1 and part.stride_bytes < part.run_bytes):
         raise CallerError(f"a slice has 1 to {SLICE_RUNS_MAX} runs of at least a byte that do not overlap, not {part}")
     if part.offset_bytes < 0 or not 0 <= part.stride_bytes <= CHUNK_BYTES_MAX:
-        raise CallerError(f"a slice lies in its chunk, not {part}")
+        raise CallerError(f"a slice must lie within its chunk, not {part}")
     if part.end > chunk_bytes or chunk_bytes > CHUNK_BYTES_MAX:
         raise CallerError(f"{part} ends beyond its chunk of {chunk_bytes} bytes")
 

@@ -1,1 +1,1 @@
-"""Finds the members of the mesh by gossip, as memberlist does."""
+"""Cluster membership by gossip, compatible with HashiCorp's memberlist."""

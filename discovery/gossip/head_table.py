@@ -67,5 +67,5 @@ def pack_heads(heads: Iterable[Head]) -> bytes:
 def unpack_heads(data: bytes) -> list[Head]:
     """The heads in `data`. Raises `ProtocolError` when it ends within one."""
     if len(data) % HEAD_BYTES:
-        raise ProtocolError(f"heads have {HEAD_BYTES} bytes each: {len(data)} bytes end within one")
+        raise ProtocolError(f"truncated journal digests: {len(data)} bytes, at {HEAD_BYTES} bytes each")
     return [Head.from_bytes(data[start : start + HEAD_BYTES]) for start in range(0, len(data), HEAD_BYTES)]

@@ -172,7 +172,7 @@ class KeyManager:
     ) -> list[Action]:
         """Do it here and on `members`: all that are alive and ours. Ends in one `KeyOperationFinished` with `token`."""
         if self._round is not None:
-            error = "another change of keys is under way: wait some seconds and try again"
+            error = "another key rotation is in progress: try again in a few seconds"
         elif self._keyring is None:
             error = f"{self._name}: {NO_KEYRING}"
         else:
@@ -200,7 +200,7 @@ class KeyManager:
         if current is None or now < current.ends:
             return []
         for name in current.waiting:
-            current.answers[name] = NodeKeys(name, "silent", f"it did not answer within {KEYS_ROUND_S:g} s")
+            current.answers[name] = NodeKeys(name, "silent", f"it did not respond within {KEYS_ROUND_S:g} s")
         current.waiting.clear()
         return self._next(current, now)
 

@@ -287,7 +287,7 @@ class GossipMembership:
             self._events.append(conflict)
 
     def on_user(self, payload: bytes, now: float) -> None:
-        """A head, a word of a Serf agent, or something of which nothing is known here."""
+        """A journal digest, a message from a Serf agent, or an unknown payload."""
         try:
             if payload.startswith(HEAD_PREFIX):
                 self._on_head(Head.from_bytes(payload[len(HEAD_PREFIX) :]), now, pass_on=True)

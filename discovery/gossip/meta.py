@@ -100,7 +100,7 @@ class Foreign:
 def decode_meta(data: bytes) -> NodeMeta | Foreign:
     """What the meta of a member says. Raises `ProtocolError` when it claims to be ours and breaks the table above."""
     if len(data) > NODE_META_BYTES_MAX:
-        raise ProtocolError(f"a node's meta of {len(data)} bytes: {NODE_META_BYTES_MAX} are allowed")
+        raise ProtocolError(f"node metadata of {len(data)} bytes: the limit is {NODE_META_BYTES_MAX}")
     if not data.startswith(bytes([_TAGS])):
         # Serf before its protocol 3, and whatever others put there: the role as plain text, or nothing.
         return Foreign({"role": data.decode(errors="replace")} if data else {})
@@ -111,7 +111,7 @@ def decode_meta(data: bytes) -> NodeMeta | Foreign:
     if "kvmesh" not in tags:
         return Foreign(tags)
     if len(tags) != len(pairs):
-        raise ProtocolError("a node's meta names a tag twice")
+        raise ProtocolError("node metadata names a tag twice")
     return _checked(tags)
 
 
@@ -123,14 +123,14 @@ def public_key_text(key: bytes) -> str:
 def _checked(tags: Mapping[str, str]) -> NodeMeta:
     role = next((one for one in ROLES if one == tags.get("role")), None)
     if role is None:
-        raise ProtocolError(f"a node's meta: role {tags.get('role', '')!r} is none of {', '.join(ROLES)}")
+        raise ProtocolError(f"node metadata: role {tags.get('role', '')!r} is not one of {', '.join(ROLES)}")
     oldest, _, newest = tags["kvmesh"].partition("-")
     versions = _number("kvmesh", oldest, 1, _VERSION_MAX), _number("kvmesh", newest, 1, _VERSION_MAX)
     if versions[0] > versions[1]:
-        raise ProtocolError(f"a node's meta: versions {tags['kvmesh']} end before they begin")
+        raise ProtocolError(f"node metadata: versions {tags['kvmesh']} end before they begin")
     facts = {name: value for name, value in tags.items() if name not in _OWN}
     if len(tags) > META_ITEMS_MAX or any(len(value) > META_CHARS_MAX for value in facts.values()):
-        raise ProtocolError(f"a node's meta has {len(tags)} tags: {META_ITEMS_MAX} are allowed")
+        raise ProtocolError(f"node metadata has {len(tags)} tags: the limit is {META_ITEMS_MAX}")
     return NodeMeta(
         role=role,
         mesh_port=_number("mesh_port", tags.get("mesh_port", ""), 1, 65535),
@@ -144,7 +144,7 @@ def _checked(tags: Mapping[str, str]) -> NodeMeta:
 
 def _number(name: str, text: str, least: int, most: int) -> int:
     if not _NUMBER.fullmatch(text) or not least <= int(text) <= most:
-        raise ProtocolError(f"a node's meta: {name} {text[:32]!r} is no number from {least} to {most}")
+        raise ProtocolError(f"node metadata: {name} {text[:32]!r} is not a number from {least} to {most}")
     return int(text)
 
 
@@ -154,7 +154,7 @@ def _public_key(text: str) -> bytes:
     except (binascii.Error, ValueError):
         key = b""
     if len(key) != PUBLIC_KEY_BYTES or public_key_text(key) != text:  # one key has one text
-        raise ProtocolError(f"a node's meta: its key is not {PUBLIC_KEY_BYTES} bytes in base64url")
+        raise ProtocolError(f"node metadata: its public key is not {PUBLIC_KEY_BYTES} bytes in base64url")
     return key
 
 

@@ -151,7 +151,7 @@ def decode_intent(payload: bytes) -> Intent | None:
     if not payload or payload[0] not in (LEAVE, JOIN):
         return None
     if len(payload) > _INTENT_BYTES_MAX:
-        raise ProtocolError(f"an intent of {len(payload)} bytes: {_INTENT_BYTES_MAX} are allowed")
+        raise ProtocolError(f"an intent of {len(payload)} bytes: the limit is {_INTENT_BYTES_MAX}")
     fields = _unpack(payload[1:])
     node = _text(fields.get(b"Node"))
     if not node:
@@ -178,13 +178,13 @@ def decode_state(data: bytes) -> State:
     if not data:
         return State(0, (), b"")
     if len(data) > SERF_STATE_BYTES_MAX:
-        raise ProtocolError(f"a state of {len(data)} bytes: {SERF_STATE_BYTES_MAX} are allowed")
+        raise ProtocolError(f"a state of {len(data)} bytes: the limit is {SERF_STATE_BYTES_MAX}")
     if data[0] != PUSH_PULL:
         raise ProtocolError(f"a state of type {data[0]} is not Serf's: another application's gossip")
     fields = _unpack(data[1:])
     own = fields.get(_OWN_FIELD.encode(), b"")
     if not isinstance(own, bytes):
-        raise ProtocolError("a state's part of ours is not bytes")
+        raise ProtocolError("the kvmesh part of a Serf state is not bytes")
     left = fields.get(b"LeftMembers")
     names = left if isinstance(left, list) else []
     return State(_lamport(fields), tuple(filter(None, map(_text, names))), own)
@@ -193,7 +193,7 @@ def decode_state(data: bytes) -> State:
 def _lamport(fields: dict[Any, Any]) -> int:
     lamport = fields.get(b"LTime")
     if type(lamport) is not int or not 0 <= lamport <= LAMPORT_TIME_MAX:
-        raise ProtocolError("a message of Serf has no usable logical time")
+        raise ProtocolError("a Serf message has no valid Lamport time")
     return lamport
 
 
@@ -211,7 +211,7 @@ def _unpack(data: bytes) -> dict[Any, Any]:
     try:
         fields = msgpack.unpackb(data, raw=True, strict_map_key=True)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:  # its errors have no common root
-        raise ProtocolError(f"a message of Serf cannot be read: {error}") from None
+        raise ProtocolError(f"malformed Serf message: {error}") from None
     if not isinstance(fields, dict):
-        raise ProtocolError("a message of Serf is no map")
+        raise ProtocolError("a Serf message is not a map")
     return fields

@@ -1,1 +1,1 @@
-"""Records what a node holds, and follows the records of other nodes."""
+"""Logs changes to a node's cache in a journal, and replicates the journals of its peers."""

@@ -310,13 +310,13 @@ class Follower:
             case Mode.FETCH, SnapshotPage():
                 return self._take_page(answer, head, now)
             case _:
-                raise ProtocolError(f"{type(answer).__name__} does not answer the request")
+                raise ProtocolError(f"{type(answer).__name__} is not a valid response to the request")
 
     def _take_entries(self, answer: Entries, head: Head, now: float) -> list[Action]:
         headers, index, keys = unpack(answer.packed, _ENTRY_KINDS)
         seq = self._replica.seq
         if keys and (answer.first_seq != seq + 1 or seq + len(keys) > head.seq):
-            raise ProtocolError("entries that were not asked for")
+            raise ProtocolError("entries that were not requested")
         if sum(headers[number].kind == DESCRIBE for number in index) != len(answer.descriptions):
             raise ProtocolError("more or fewer descriptions than entries that take one")
         self._apply([headers[number] for number in index], keys, iter(answer.descriptions))

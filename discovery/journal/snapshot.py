@@ -71,7 +71,7 @@ def unpack_descriptions(page: Descriptions, after: bytes) -> list[tuple[bytes, b
     blob = page.namespace_ids
     ids = [blob[start : start + NAMESPACE_ID_BYTES] for start in range(0, len(blob), NAMESPACE_ID_BYTES)]
     if len(blob) % NAMESPACE_ID_BYTES or len(ids) != len(page.texts):
-        raise ProtocolError("a page of descriptions is not whole")
+        raise ProtocolError("a page of descriptions is incomplete")
     if page.resume_after and (not ids or page.resume_after != ids[-1]):
         raise ProtocolError("a page does not end with its last description")
     _check_ascending(after, ids)

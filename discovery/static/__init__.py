@@ -1,1 +1,1 @@
-"""Finds the members of the mesh by a fixed list of addresses."""
+"""Static cluster membership, from a fixed list of peer addresses."""

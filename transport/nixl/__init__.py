@@ -1,1 +1,1 @@
-"""Copies chunks through NIXL, for example over RDMA."""
+"""Transfers chunks with NIXL, for example over RDMA."""

@@ -93,12 +93,12 @@ async def open_nixl(region: Region, host: str, settings: NixlSettings = NIXL_DEF
     NIXL's processes listen on loopback if `host`, the node's address, is loopback."""
     reason = nixl_missing_reason()
     if reason is not None:
-        log.warning("nixl is not offered: %s", reason)
+        log.warning("NIXL is unavailable: %s", reason)
         return None
     backend = NixlBackend(region, host, settings)
     if not await backend.open():
         await backend.close()
-        log.warning("NIXL is installed and does not start: reads go by other backends")
+        log.warning("NIXL is installed but failed to start: falling back to other transports")
         return None
     backend.reading.start()  # it takes minutes to register a large arena, which no read waits for
     return backend
@@ -147,15 +147,15 @@ class NixlBackend(OneSidedBackend):
             async with asyncio.timeout(NIXL_CONNECT_S):
                 await peer.known.wait()
         except TimeoutError:
-            self._lose(peer, f"it does not answer within {NIXL_CONNECT_S} s")
+            self._lose(peer, f"no response within {NIXL_CONNECT_S} s")
         if peer.lost is not None:
-            raise UnreachableError(f"{peer_address} cannot be read from through NIXL: {peer.lost}")
+            raise UnreachableError(f"cannot read from {peer_address} over NIXL: {peer.lost}")
         return NixlRemoteArena(self, peer, peer_address)
 
     async def close(self) -> None:
         self._offer = b""
         for peer in list(self._peers.values()):
-            self._lose(peer, "this node closes")
+            self._lose(peer, "this node is shutting down")
         await self.reading.close()
         await self.serving.close()
 
@@ -192,15 +192,15 @@ class NixlBackend(OneSidedBackend):
             async with asyncio.timeout(NIXL_START_S):
                 await self._up.wait()
         except TimeoutError:
-            raise UnreachableError("no NIXL process is there to read") from None
+            raise UnreachableError("the NIXL reader process is not running") from None
 
     def _peer(self, offer: NixlOffer) -> NixlPeer:
         """The peer of this offer. A new one is connected."""
         if (peer := self._peers.get(offer)) is None:
             if any(other.offer.agent == offer.agent for other in self._peers.values()):
-                raise UnreachableError("another peer with the same agent is read from through NIXL")
+                raise UnreachableError("another connected peer has the same NIXL agent name")
             if self._connections >= NIXL_CONNECTIONS_MAX:
-                raise UnreachableError(f"{NIXL_CONNECTIONS_MAX} peers are read from through NIXL already")
+                raise UnreachableError(f"too many NIXL connections: the limit is {NIXL_CONNECTIONS_MAX}")
             peer = self._peers[offer] = NixlPeer(next(self._numbers), offer)
         self._connect(peer)
         return peer
@@ -243,7 +243,7 @@ class NixlBackend(OneSidedBackend):
 
     def _check_stopped(self, transfer: NixlTransfer) -> None:
         if transfer.number in self._transfers:
-            log.info("a read from %s through NIXL cannot be stopped: the process ends", transfer.arena.address)
+            log.info("cannot cancel a NIXL read from %s: stopping the NIXL process", transfer.arena.address)
             self._lose(transfer.arena.peer, "it hangs")
             self.reading.kill()
 
@@ -274,7 +274,7 @@ class NixlBackend(OneSidedBackend):
                     peer.known.set()
             case TransferEnded(number, complete) if (transfer := self._transfers.get(number)) is not None:
                 if not complete:
-                    transfer.fail("it was stopped")
+                    transfer.fail("it was cancelled")
                 self._drop(transfer)
 
     def _reading_died(self) -> None:
@@ -283,13 +283,13 @@ class NixlBackend(OneSidedBackend):
         self._up.clear()
         for peer in list(self._peers.values()):
             if peer.connected and not peer.known.is_set():
-                self._lose(peer, "the process that met it ended")  # its metadata may be the cause
+                self._lose(peer, "the NIXL process exited while connecting")  # its metadata may be the cause
             elif peer.known.is_set() and not peer.arenas:
                 del self._peers[peer.offer]
             peer.connected = False
         for transfer in list(self._transfers.values()):
             if transfer.starts >= NIXL_TRANSFER_STARTS_MAX:
-                transfer.fail("the process that read from it ended, again")
+                transfer.fail("the NIXL reader process exited again")
             if transfer.failed or transfer.stopped:
                 self._drop(transfer)
 
@@ -329,7 +329,7 @@ class NixlRemoteArena(RemoteArena):
         """As `RemoteArena.start_transfer`. Raises `UnreachableError` if a run's destination is outside the arena, since
         only the arena is registered."""
         if self._closed or self.peer.lost is not None:
-            raise UnreachableError(f"{self.address} cannot be read from through NIXL: {self.peer.lost or 'closed'}")
+            raise UnreachableError(f"cannot read from {self.address} over NIXL: {self.peer.lost or 'closed'}")
         return self._backend.begin(self, [self._run(run) for run in runs if run.into.nbytes])
 
     async def close(self) -> None:
@@ -342,9 +342,9 @@ class NixlRemoteArena(RemoteArena):
         region, length = self._backend.region, run.into.nbytes
         here = np.frombuffer(run.into, np.uint8).ctypes.data - region.address
         if here < 0 or here + length > region.size_bytes:
-            raise UnreachableError("NIXL reads into the arena only")
+            raise UnreachableError("NIXL can only read into the host memory cache")
         if run.remote_offset < 0 or run.remote_offset + length > self.peer.offer.size_bytes:
-            raise UnreachableError(f"{self.address} offers {self.peer.offer.size_bytes} bytes: this is beyond them")
+            raise UnreachableError(f"{self.address} offers {self.peer.offer.size_bytes} bytes: read out of range")
         return run.remote_offset, here, length
 
 
@@ -369,7 +369,7 @@ class NixlTransfer(Transfer):
     async def wait(self) -> None:
         await self._outcome.wait()
         if self._error is not None:
-            raise UnreachableError(f"{self.arena.address} was not read from through NIXL: {self._error}")
+            raise UnreachableError(f"the NIXL read from {self.arena.address} failed: {self._error}")
 
     async def stop(self) -> None:
         if not self.stopped and not self._quiet.is_set():
@@ -386,6 +386,6 @@ class NixlTransfer(Transfer):
     def end(self) -> None:
         """Nothing of it can write any more."""
         if self.stopped:
-            self.fail("it was stopped")
+            self.fail("it was cancelled")
         self._outcome.set()
         self._quiet.set()

@@ -41,15 +41,15 @@ _offers = msgspec.msgpack.Decoder(NixlOffer)
 def parse_offer(data: bytes) -> NixlOffer:
     """Decode a peer's offer. Raises `ProtocolError` if it is none."""
     if len(data) > NIXL_OFFER_BYTES_MAX:
-        raise ProtocolError(f"an offer of NIXL with {len(data)} bytes; {NIXL_OFFER_BYTES_MAX} are allowed")
+        raise ProtocolError(f"a NIXL offer of {len(data)} bytes; the limit is {NIXL_OFFER_BYTES_MAX}")
     try:
         offer = _offers.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ProtocolError(f"an offer of NIXL that is malformed: {error}") from None
+        raise ProtocolError(f"malformed NIXL offer: {error}") from None
     if not offer.metadata.startswith(_beginning(offer.agent)):
-        raise ProtocolError("an offer of NIXL whose metadata is of another agent")  # it could disturb that agent
+        raise ProtocolError("a NIXL offer with another NIXL agent's metadata")  # it could disturb that agent
     if offer.base + offer.size_bytes > 1 << 64:
-        raise ProtocolError("an offer of NIXL with an arena that no address space has")
+        raise ProtocolError("a NIXL offer with an invalid address range")
     return offer
 
 

@@ -238,7 +238,7 @@ class ProcessSupervisor:
                 self._child = self._spawn(theirs)
                 stack.pop_all()
         except OSError as error:
-            log.warning("the NIXL process (%s) does not start: %s", self._role, error)
+            log.warning("the NIXL process (%s) failed to start: %s", self._role, error)
             return
         reader, writer = await asyncio.open_unix_connection(sock=ours)
         start_s = NIXL_START_S + NIXL_REGISTER_S_PER_GIB * self._region.size_bytes / GIB
@@ -253,11 +253,11 @@ class ProcessSupervisor:
                 self._on_message(await self._message(reader))
         except TimeoutError:
             log.warning(
-                "the NIXL process (%s) has not registered the arena in %.0f s: it starts again", self._role, start_s
+                "the NIXL process (%s) did not register the cache memory in %.0f s: restarting it", self._role, start_s
             )
         except (asyncio.IncompleteReadError, ConnectionError, msgspec.DecodeError, UnicodeDecodeError):
             if not self._closing.is_set():
-                log.info("the NIXL process (%s, %s) is gone", self._role, self.pid)
+                log.info("the NIXL process (%s, %s) has exited", self._role, self.pid)
         finally:
             self._writer = None
             writer.close()

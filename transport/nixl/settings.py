@@ -37,7 +37,7 @@ class NixlSettings:
         if self.rails < 0:
             raise SettingsError(f"--nixl-rails {self.rails}: use 1 or more, or 0 for NIXL's default")
         if self.plugin != "ucx" and (self.devices or self.rails):
-            raise SettingsError(f"--nixl-devices and --nixl-rails are for ucx: {self.plugin} chooses its cards itself")
+            raise SettingsError(f"--nixl-devices and --nixl-rails are for ucx: {self.plugin} selects its own NICs")
 
 
 NIXL_DEFAULTS: Final = NixlSettings()

@@ -145,7 +145,7 @@ class TransferScheduler:
         try:
             self._nixl.connect(message.agent, message.metadata)
         except Exception as error:  # noqa: BLE001  # whatever happens, the peer's metadata caused it
-            self._send(PeerUnreachable(message.peer, f"NIXL does not take its metadata: {error}"))
+            self._send(PeerUnreachable(message.peer, f"NIXL rejected its metadata: {error}"))
             return
         peer = self._peers[message.peer] = _Peer(message.agent, message.base)
         probe = min(NIXL_PROBE_BYTES, message.size_bytes)

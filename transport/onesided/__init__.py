@@ -1,1 +1,1 @@
-"""Lets a reader copy chunks itself, out of the memory of their holder."""
+"""One-sided reads: a node copies leased chunks directly from a peer's memory."""

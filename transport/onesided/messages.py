@@ -156,7 +156,7 @@ def decode_answer(kind: type[A], data: bytes) -> A:
     """The answer, which must be of type `kind`. Raises `ProtocolError`."""
     answer = _answers.decode(data)
     if not isinstance(answer, kind):
-        raise ProtocolError(f"{type(answer).__name__} does not answer a question about lending")
+        raise ProtocolError(f"{type(answer).__name__} is not a valid response to a lease request")
     return answer
 
 
@@ -187,11 +187,11 @@ def pack_items(items: Iterable[LeasedChunk]) -> bytes:
 def unpack_items(packed: bytes, wants: Sequence[Want], arena_bytes: int) -> list[LeasedChunk]:
     """The items of a `LeaseReply`, one for each of `wants`, all inside the arena. Raises `ProtocolError`."""
     if len(packed) != ITEM.size * len(wants):
-        raise ProtocolError(f"{len(packed)} bytes for {len(wants)} chunks that were lent")
+        raise ProtocolError(f"{len(packed)} bytes for {len(wants)} leased chunks")
     items = [LeasedChunk(*fields) for fields in ITEM.iter_unpack(packed)]
     for item, want in zip(items, wants, strict=True):
         if item.state >= len(OUTCOMES):
-            raise ProtocolError(f"a chunk in a state {item.state} that there is not")
+            raise ProtocolError(f"a chunk in the unknown state {item.state}")
         if item.state == HELD and item.offset > arena_bytes - want.whole_bytes:
-            raise ProtocolError("a chunk was lent that is not inside the arena")
+            raise ProtocolError("a leased chunk is outside the peer's cache memory")
     return items

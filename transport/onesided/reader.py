@@ -284,7 +284,7 @@ async def _wait_for_transfer(link: ArenaLink, batch: _Batch, transfer: Transfer)
                 link, Acknowledgement, RenewRequest(link.reader, batch.number, LEASE_S_MAX), CALL_TIMEOUT_S
             )
             if not answer.known:
-                raise UnreachableError("the lease ended while its chunks were moved") from None
+                raise UnreachableError("the lease expired during the transfer") from None
             batch.valid_until_s = batch.asked_s + LEASE_S_MAX - LEASE_MARGIN_S
 
 

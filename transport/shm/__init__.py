@@ -1,1 +1,1 @@
-"""Copies chunks between two agents of one host, through shared memory."""
+"""Transfers chunks between agents on the same host through shared memory."""

@@ -56,7 +56,7 @@ class ShmTransfer(Transfer):
     async def wait(self) -> None:
         await self._quiet.wait()
         if not self._complete:
-            raise UnreachableError("the copy was stopped, since its peer is gone")
+            raise UnreachableError("the copy was cancelled: the peer is gone")
 
     async def stop(self) -> None:
         """As `Transfer.stop`. Takes one step of each thread, and what else they are busy with."""

@@ -175,7 +175,7 @@ class ShmRemoteArena(RemoteArena):
         if not self._open:
             raise UnreachableError("the peer is gone")
         if any(run.remote_offset > len(self._arena) - run.into.nbytes for run in runs):
-            raise UnreachableError("what was lent is not inside the memory that the peer shares")
+            raise UnreachableError("the leased range is outside the peer's shared memory")
         self._transfers = {transfer for transfer in self._transfers if not transfer.done}
         transfer = ShmTransfer(self._arena, runs, self._threads)
         self._transfers.add(transfer)
@@ -278,12 +278,12 @@ def _map(fd: int, size_bytes: int) -> mmap.mmap:
         status = os.fstat(fd)
         can_shrink = syscalls.can_shrink(fd)
         if not stat.S_ISREG(status.st_mode) or not 0 < size_bytes == status.st_size:
-            raise ProtocolError(f"the peer shares {status.st_size} bytes and not the {size_bytes} that it names")
+            raise ProtocolError(f"the peer shares {status.st_size} bytes, but advertises {size_bytes}")
         if can_shrink:
-            raise ProtocolError("the peer shares memory that it could take away")
+            raise ProtocolError("the peer's shared memory is not protected against shrinking")
         return syscalls.map_arena(fd, size_bytes, writable=False)
     except (OSError, OverflowError, ValueError) as error:
-        raise ProtocolError(f"what the peer shares cannot be mapped: {error}") from None
+        raise ProtocolError(f"cannot map the peer's shared memory: {error}") from None
 
 
 def _same_user(connection: socket.socket) -> bool:

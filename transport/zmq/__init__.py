@@ -1,4 +1,4 @@
-"""Moves bytes over TCP, in the protocol of ZeroMQ.
+"""Transfers chunks and RPCs over TCP, in ZeroMQ's wire protocol (ZMTP).
 
 Plain sockets speak it (`kvmesh.transport.zmq.zmtp`), without libzmq. Any DEALER of libzmq can talk to a node's port.
 Measured over loopback, in chunks of 1 MiB:

@@ -68,11 +68,11 @@ class Assembly:
         landings: list[Landing] = []
         for item in items:
             if item.index >= len(self._wants) or self._told[item.index]:
-                raise FrameError("a chunk that is not wanted, or not any more")
+                raise FrameError("a chunk that was not requested, or is already finished")
             if item.state == HELD:
                 self._announce(item)
             elif item.bytes or item.offset or item.index in self._partial:
-                raise FrameError("a chunk that is not sent has no bytes")
+                raise FrameError("a payload for a chunk that is marked as not sent")
             else:
                 self._told[item.index] = True
                 self._left -= 1

@@ -108,7 +108,7 @@ class BulkThread:
                 with self._at_work:
                     self._turn(events)
         except Exception:
-            log.exception("the bulk thread failed: this node reads nothing from peers any more")
+            log.exception("the data plane thread failed: this node can no longer read from peers")
         finally:
             with self._at_work:
                 self._finish()

@@ -57,19 +57,19 @@ class Caller:
         connection = self._pool.connection_for(address)
         if len(connection.reads) >= CALLS_PER_PEER_MAX:
             self._counters.refused += 1
-            raise UnreachableError(f"{len(connection.reads)} calls to {address} wait already")
+            raise UnreachableError(f"{len(connection.reads)} calls to {address} are already pending")
         call_id = next(self._ids)
         answer: asyncio.Future[bytes] = self._loop.create_future()
         connection.reads[call_id] = answer
         try:
             if not self._send(connection, Call(MESH_PROTOCOL_VERSION, call_id), request):
-                raise UnreachableError(f"{address} does not take what is sent to it")
+                raise UnreachableError(f"{address} is not reading: the send queue is full")
             async with asyncio.timeout(timeout_s):
                 return await answer
         except TimeoutError:
             if not answer.cancelled():
                 return answer.result()  # it came in the same turn of the loop as the timeout
-            raise UnreachableError(f"{address} did not answer within {timeout_s:g} s") from None
+            raise UnreachableError(f"{address} did not respond within {timeout_s:g} s") from None
         finally:
             if connection.reads.pop(call_id, None) is not None:
                 self._send(connection, Cancel(MESH_PROTOCOL_VERSION, call_id))  # saves the peer the work

@@ -83,7 +83,7 @@ class AesGcmRecordCipher(RecordCipher):
             try:
                 cipher.decrypt_into(nonce, self._raw[at : self._low], length, direct)
             except InvalidTag:
-                raise ZmtpError("a record that does not open: it was changed, left out or repeated") from None
+                raise ZmtpError("a record failed authentication: modified, dropped or replayed") from None
             if size_bytes <= len(into):
                 return size_bytes
             self._plain = direct
@@ -169,15 +169,15 @@ class CurveFrameCipher(FrameCipher):
         short = body[8:16]
         nonce = int.from_bytes(short, "big")
         if flags & ~LONG or not body.startswith(MESSAGE) or nonce <= self._peer_nonce:
-            raise ZmtpError("a message out of its order, or in no box")
+            raise ZmtpError("a message is out of order, or not encrypted")
         try:
             plain = nacl.crypto_box_open_afternm(body[16:], self._theirs + short, self._shared)
         except CryptoError:
-            raise ZmtpError("a message that does not open") from None
+            raise ZmtpError("a message failed authentication") from None
         self._peer_nonce = nonce
         inner_flags = BOX_FLAGS.get(plain[:1])
         if inner_flags is None:
-            raise ZmtpError("a box without flags")
+            raise ZmtpError("an encrypted message without flags")
         return inner_flags, plain[1:]
 
     def encrypt(self, flags: int, body: Buffer) -> bytes:

@@ -175,7 +175,7 @@ class ConnectionPool(Generic[R]):
         if socket_address is not None:
             self._connect(connection, socket_address)
         elif not self._look_up(host, port, functools.partial(self.resolved, connection)):
-            raise UnreachableError("no further host name can be looked up now")
+            raise UnreachableError("too many DNS lookups are pending")
         self._by_address.setdefault(address, []).append(connection)
         self.due_s = min(self.due_s, connection.due_s)
         return connection

@@ -56,7 +56,7 @@ def split_address(address: str) -> tuple[str, int]:
     """Host (IPv6 without brackets) and port of ``HOST:PORT``. Raises `UnreachableError` for anything else."""
     match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.%]+)\]|([^\[\]:/;\s]+)):(\d{1,5})", address)
     if not match or not 0 < int(match[3]) < 1 << 16:
-        raise UnreachableError(f"{address!r} is not an address: HOST:PORT is")
+        raise UnreachableError(f"{address!r} is not an address: use HOST:PORT")
     return match[1] or match[2], int(match[3])
 
 

@@ -85,7 +85,7 @@ class LoopConnectionPool(ConnectionPool[R]):
         try:
             return self._receive(connection)
         except Exception:
-            log.exception("a connection is lost by an error of our own")
+            log.exception("internal error: closing a connection")
             self._lose(connection)
             return False
 

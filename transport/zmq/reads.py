@@ -236,7 +236,7 @@ class ReadReceiver:
             self.lose(connection)
         except ZmtpError as error:
             self._counters.malformed += 1
-            log.warning("the connection to %s is closed: %s", connection.address, error)
+            log.warning("closed the connection to %s: %s", connection.address, error)
             self.lose(connection)
         except OSError:
             self.lose(connection)
@@ -279,7 +279,7 @@ class ReadReceiver:
             if active is not None:
                 expected = active.assembly.expected
                 if event.size_bytes > expected or (event.size_bytes < expected and not event.more):
-                    self._malformed(active, "a payload that is not of the size that its items add up to")
+                    self._malformed(active, "the payload size does not match its items")
             return
         connection.receiving = None
         try:
@@ -298,7 +298,7 @@ class ReadReceiver:
             self._announce(active, message, event.more)
         elif isinstance(message, Refusal):
             self._counters.refused += 1
-            log.warning("%s ended a read: %s", connection.address, message.text)
+            log.warning("%s aborted a read: %s", connection.address, message.text)
             self.end(active.read)
 
     def _announce(self, active: ActiveRead, message: Bulk, more: bool) -> None:
@@ -334,7 +334,7 @@ class ReadReceiver:
 
     def _malformed(self, active: ActiveRead, why: str) -> None:
         self._counters.malformed += 1
-        log.warning("%s broke a read: %s", active.connection.address, why)
+        log.warning("%s sent a malformed response to a read: %s", active.connection.address, why)
         self.end(active.read, cancel=True)
 
     def _report_corrupt(self, active: ActiveRead, landings: list[Landing]) -> None:

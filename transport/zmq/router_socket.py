@@ -253,7 +253,7 @@ class RouterSocket:
         except ZmtpError as error:
             self._counters.malformed += 1
             # A port scan causes many of these: they are counted, but only logged for debugging.
-            log.debug("a connection to the mesh port from %s is closed: %s", peer.address, error)
+            log.debug("closed a mesh port connection from %s: %s", peer.address, error)
             self._floods(str(peer.address[0]), not peer.connection.ready)
             self._lose(peer)
         except OSError:
@@ -269,7 +269,7 @@ class RouterSocket:
             self._logged = {one: at for one, at in self._logged.items() if now - at < REFUSAL_LOG_INTERVAL_S}
             if len(self._logged) < REFUSAL_HOSTS_MAX:
                 self._logged[host] = now
-                log.warning("a connection to the mesh port from %s is refused: %s", host, error)
+                log.warning("refused a mesh port connection from %s: %s", host, error)
 
     def _receive_some(self, peer: _Client) -> None:
         """Receive with one system call."""
@@ -317,7 +317,7 @@ class RouterSocket:
             waiting = sum(len(one) for one, *_ in first if isinstance(one, (_Command, Plaintext)))
             is_full = len(first) >= SEND_QUEUE_BUFFERS
         if waiting + len(plain) + len(encrypted) > COMMAND_BYTES_MAX or is_full:
-            raise ZmtpError("the peer asks and does not read")
+            raise ZmtpError("the peer does not read its responses")
         if plain:
             peer.sender.send(peer.outbox, [_Command(plain) if self._keys is None else Plaintext(plain)])
         peer.outbox.record_cipher = peer.connection.record_cipher
@@ -341,7 +341,7 @@ def listen(host: str, port: int) -> tuple[socket.socket, str]:
         )
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            what = f"--mesh-port: port {port} on {host} is in use; take another one, or 0 for any that is free"
+            what = f"--mesh-port: port {port} on {host} is in use; choose another, or 0 for any free port"
         elif error.errno == errno.EADDRNOTAVAIL:
             what = f"--bind {host}: this host does not have that address"
         else:
@@ -355,7 +355,7 @@ def listen(host: str, port: int) -> tuple[socket.socket, str]:
 def check_loopback(host: str) -> None:
     """Raise `SettingsError` if other machines reach `host`."""
     if not is_loopback(str(_address(host))):
-        raise SettingsError(f"cannot listen on {host} without a key: whoever reaches it could read and change chunks")
+        raise SettingsError(f"cannot listen on {host} without a cluster key: anyone could read and change chunks")
 
 
 def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:

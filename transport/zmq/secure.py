@@ -84,12 +84,12 @@ class CurveServer(Mechanism):
             if name == b"INITIATE" and self._client:
                 return [self._ready(data)]
         except CryptoError:
-            raise RefusedError("the peer has another key", "wrong_key") from None
-        raise ZmtpError(f"the command {name!r} in this place of a CURVE handshake")
+            raise RefusedError("the peer has a different cluster key", "wrong_key") from None
+        raise ZmtpError(f"unexpected command {name!r} in a CURVE handshake")
 
     def _welcome(self, data: bytes) -> bytes:
         if len(data) != HELLO_BYTES or data[:2] != b"\1\0":
-            raise ZmtpError("a HELLO of another version")
+            raise ZmtpError("unsupported HELLO version")
         self._client, short = data[74:106], data[106:114]
         self._nonce = int.from_bytes(short, "big")
         for identity in self._keys.identities():
@@ -100,7 +100,7 @@ class CurveServer(Mechanism):
             self.identity = identity
             break
         else:
-            raise RefusedError("the peer has another key", "wrong_key")
+            raise RefusedError("the peer has a different cluster key", "wrong_key")
         self._public, self._secret = nacl.crypto_box_keypair()
         # INITIATE returns it. This server keeps its state, so the cookie must only be the same.
         self._cookie = secrets.token_bytes(96)
@@ -113,22 +113,22 @@ class CurveServer(Mechanism):
     def _ready(self, data: bytes) -> bytes:
         assert self.identity is not None
         if len(data) < INITIATE_BYTES_MIN or not hmac.compare_digest(data[:96], self._cookie):
-            raise ZmtpError("an INITIATE that follows no WELCOME of this connection")
+            raise ZmtpError("an INITIATE that does not match this connection's WELCOME")
         nonce = int.from_bytes(data[96:104], "big")
         if nonce <= self._nonce:
-            raise ZmtpError("a nonce that does not grow")
+            raise ZmtpError("the nonce did not increase")
         shared = nacl.crypto_box_beforenm(self._client, self._secret)
         plain = nacl.crypto_box_open_afternm(data[104:], b"CurveZMQINITIATE" + data[96:104], shared)
         client, vouch, metadata = plain[:32], plain[32:128], plain[128:]
         vouched = nacl.crypto_box_open(vouch[16:], b"VOUCH---" + vouch[:16], client, self._secret)
         if vouched != self._client + self.identity.server.public:
-            raise RefusedError("the peer has another key", "wrong_key")
+            raise RefusedError("the peer has a different cluster key", "wrong_key")
         self.is_read_only = hmac.compare_digest(client, self.identity.reader.public)
         if not self.is_read_only and not hmac.compare_digest(client, self.identity.member.public):
-            raise RefusedError("the peer has another key", "wrong_key")
+            raise RefusedError("the peer has a different cluster key", "wrong_key")
         properties = decode_properties(metadata)
         if properties.get(b"socket-type") != b"DEALER":
-            raise ZmtpError("the peer is no DEALER")
+            raise ZmtpError("the peer is not a DEALER socket")
         self.peer_node = properties.get(NODE.lower(), b"")
         bulk = properties.get(BULK.lower())
         ready = encode_socket(b"ROUTER", b"")
@@ -136,9 +136,9 @@ class CurveServer(Mechanism):
             self.frame_cipher = CurveFrameCipher(shared, as_server=True, peer_nonce=nonce)
         else:
             if self.is_read_only:
-                raise RefusedError("a reader's key opens no chunk", "reader_refused")
+                raise RefusedError("a read-only key cannot fetch chunks", "reader_refused")
             if bulk != self._bulk:
-                text = f"the peer has --bulk {bulk.decode(errors='replace')}, and this node has not"
+                text = f"the peer has --bulk {bulk.decode(errors='replace')}, but this node does not"
                 raise RefusedError(text, "other_bulk", b"--bulk is " + self._bulk + b" at the holder")
             if bulk == SEALED:
                 record_bytes = _record_bytes(properties)
@@ -180,12 +180,12 @@ class CurveClient(Mechanism):
                 self._finish(data)
                 return ()
         except CryptoError:
-            raise ZmtpError("the holder has another key") from None
-        raise ZmtpError(f"the command {name!r} in this place of a CURVE handshake")
+            raise ZmtpError("the peer has a different cluster key") from None
+        raise ZmtpError(f"unexpected command {name!r} in a CURVE handshake")
 
     def _initiate(self, data: bytes) -> bytes:
         if len(data) != WELCOME_BYTES:
-            raise ZmtpError("a WELCOME of another version")
+            raise ZmtpError("unsupported WELCOME version")
         server, own = self._credentials.server_public, self._credentials.own
         plain = nacl.crypto_box_open(data[16:], b"WELCOME-" + data[:16], server, self._secret)
         transient, cookie = plain[:32], plain[32:]
@@ -203,7 +203,7 @@ class CurveClient(Mechanism):
             nacl.crypto_box_open_afternm(data[8:], b"CurveZMQREADY---" + data[:8], self._shared)
         )
         if properties.get(b"socket-type") != b"ROUTER":
-            raise ZmtpError("the holder is no ROUTER")
+            raise ZmtpError("the peer is not a ROUTER socket")
         if not self._bulk:
             self.frame_cipher = CurveFrameCipher(
                 self._shared, as_server=False, peer_nonce=int.from_bytes(data[:8], "big")

@@ -253,7 +253,7 @@ class Sender:
             while not (self._stopping and not self._commands and not self._ready):
                 self._turn()
         except Exception:
-            log.exception("the sending thread failed: this node serves no large reads any more")
+            log.exception("the sender thread failed: this node can no longer serve large reads")
         finally:
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
                 self._loop.call_soon_threadsafe(self._ended.set_result, None)
@@ -273,7 +273,7 @@ class Sender:
             try:
                 more = self._push(outbox)
             except Exception:
-                log.exception("a connection is lost by an error of our own")
+                log.exception("internal error: closing a connection")
                 _fail(outbox)
             else:
                 if more:

@@ -162,11 +162,11 @@ class Server:
         except KVMeshError as error:
             self._refuse(peer, call_id, str(error))
         except Exception:
-            log.exception("the handler of calls failed")
+            log.exception("internal error in the RPC handler")
             self._refuse(peer, call_id, "internal error")
         else:
             if len(answer) > MESSAGE_BYTES_MAX:
-                log.error("an answer of %d bytes is longer than %d", len(answer), MESSAGE_BYTES_MAX)
+                log.error("a response of %d bytes exceeds the limit of %d", len(answer), MESSAGE_BYTES_MAX)
                 self._refuse(peer, call_id, "internal error")
             else:
                 self._send(peer, Answer(MESH_PROTOCOL_VERSION, call_id), answer)

@@ -156,7 +156,7 @@ class ZmqTransport(Transport):
             async with asyncio.timeout(LOANS_RETURN_S):
                 await self._server.scheduler.loans.all_back()
         except TimeoutError:
-            log.exception("closed while chunks were still on loan")
+            log.exception("closed while chunks were still leased")
 
 
 def _mechanism(access: Access | None, node: bytes, *, for_calls: bool = False) -> Callable[[], Mechanism]:

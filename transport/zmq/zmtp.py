@@ -168,10 +168,10 @@ class Null(Mechanism):
 
     def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
         if name != b"READY":
-            raise ZmtpError(f"the command {name!r} in a NULL handshake")
+            raise ZmtpError(f"unexpected command {name!r} in a NULL handshake")
         properties = decode_properties(data)
         if properties.get(b"socket-type") != self._theirs:
-            raise ZmtpError(f"the peer is no {self._theirs.decode()}")
+            raise ZmtpError(f"the peer is not a {self._theirs.decode()} socket")
         self.peer_node = properties.get(NODE.lower(), b"")
         self.ready = True
         return ()
@@ -293,7 +293,7 @@ class ZmtpConnection:
         name = greeting[12:32].rstrip(b"\0")
         if name != self._mechanism.name:
             here, there = ("no", "one") if name == b"CURVE" else ("a", "none")
-            raise RefusedError(f"this node has {here} key, and the peer has {there}", "no_key")
+            raise RefusedError(f"this node has {here} cluster key, and the peer has {there}", "no_key")
         self._low = GREETING_BYTES
         self._stage = _Stage.HANDSHAKE
         for command in self._mechanism.begin():
@@ -336,7 +336,7 @@ class ZmtpConnection:
         """Whether the message has more parts after this one."""
         self._parts = self._parts + 1 if self._more else 0
         if self._parts > self._parts_max:
-            raise ZmtpError(f"a message of more parts than {self._parts_max}")
+            raise ZmtpError(f"a message of more than {self._parts_max} parts")
         self._more = bool(flags & MORE)
         return self._more
 
@@ -346,7 +346,7 @@ class ZmtpConnection:
         if self._stage is _Stage.HANDSHAKE and not flags & COMMAND:
             raise ZmtpError("a message before the handshake is over")
         if size > most + (CIPHER_BYTES_MAX if self.frame_cipher is not None else 0):
-            raise ZmtpError(f"a frame of {size} bytes where {most} are the most")
+            raise ZmtpError(f"a frame of {size} bytes: the limit is {most}")
 
     def _handle_command(self, body: bytes) -> None:
         if not body or not 0 < body[0] < len(body):
@@ -354,7 +354,7 @@ class ZmtpConnection:
         name, data = body[1 : 1 + body[0]], body[1 + body[0] :]
         if name == b"ERROR":
             reason = data[1:].decode("ascii", "replace")
-            raise ZmtpError(f"the peer refused the connection: {'another key' if reason == '400' else reason}")
+            raise ZmtpError(f"the peer refused the connection: {'wrong cluster key' if reason == '400' else reason}")
         if self._stage is _Stage.HANDSHAKE:
             for answer in self._mechanism.receive(name, data):
                 self._send_command(answer)
@@ -403,7 +403,7 @@ class ZmtpConnection:
 
     def _send_command(self, body: bytes) -> None:
         if len(self.outgoing) > UNSENT_BYTES_MAX:
-            raise ZmtpError("the peer asks and does not read")
+            raise ZmtpError("the peer does not read its responses")
         cipher = self.frame_cipher
         self.outgoing += frame_header(COMMAND, len(body)) + body if cipher is None else cipher.encrypt(COMMAND, body)
 
@@ -423,9 +423,9 @@ class ZmtpConnection:
         """
         if self._stage is not _Stage.TRAFFIC:
             if now - self._began_s >= HANDSHAKE_TIMEOUT_S:
-                raise ZmtpError("the handshake takes too long")
+                raise ZmtpError("the handshake timed out")
         elif now - self.received_s >= HEARTBEAT_TIMEOUT_S:
-            raise ZmtpError(f"silent for {HEARTBEAT_TIMEOUT_S:g} s")
+            raise ZmtpError(f"no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s")
         elif now - self._pinged_s >= HEARTBEAT_INTERVAL_S:
             self._pinged_s = now
             self._send_command(_PING)
@@ -472,7 +472,7 @@ def decode_properties(data: bytes) -> dict[bytes, bytes]:
         value_at = at + 1 + data[at] + 4
         end = value_at + int.from_bytes(data[value_at - 4 : value_at], "big")
         if not data[at] or end > len(data):
-            raise ZmtpError("metadata that end in the middle")
+            raise ZmtpError("truncated metadata")
         found[data[at + 1 : value_at - 4].lower()] = data[value_at:end]
         at = end
     return found

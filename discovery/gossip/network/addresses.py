@@ -22,7 +22,7 @@ def sockaddr_of(endpoint: Endpoint, *, is_v6: bool) -> tuple[str, int]:
     if len(ip) == 4:
         return ("::ffff:" if is_v6 else "") + socket.inet_ntop(socket.AF_INET, ip), endpoint.port
     if not is_v6:
-        raise OSError(errno.ENETUNREACH, "an IPv6 address, and this node listens on IPv4 alone")
+        raise OSError(errno.ENETUNREACH, "an IPv6 address, and this node listens on IPv4 only")
     return socket.inet_ntop(socket.AF_INET6, ip), endpoint.port
 
 
@@ -43,7 +43,7 @@ def parse_endpoint(text: str) -> Endpoint:
     """From ``IP:PORT``, an IPv6 address in brackets. Raises `ValueError`."""
     host, _, port = text.rpartition(":")
     if host.startswith("[") != (":" in host):
-        raise ValueError(f"{text!r}: an IPv6 address, and no other, stands in brackets")
+        raise ValueError(f"{text!r}: use brackets for IPv6 addresses, and only for those")
     return Endpoint(parse_ip(host.removeprefix("[").removesuffix("]")), parse_port(port))
 
 

@@ -1,4 +1,4 @@
-"""What the network of gossip counts, and the few things of it that it says aloud."""
+"""The counters of gossip's network layer, and the few errors that it logs."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
 
 _log = logging.getLogger("kvmesh.discovery")
 _ADVICE: Final = {
-    Cause.UNDECRYPTABLE: "is sealed with a key that this node does not have: check --key-file and --label",
-    Cause.PLAINTEXT: "is not encrypted, and this node has a key: check --key-file of the other one",
-    Cause.ENCRYPTED: "is encrypted, and this node has no key: check --key-file",
-    Cause.WRONG_LABEL: "is of a mesh with another --label",
+    Cause.UNDECRYPTABLE: "is encrypted with an unknown cluster key: check --key-file and --label",
+    Cause.PLAINTEXT: "is not encrypted, but this node has a cluster key: check the peer's --key-file",
+    Cause.ENCRYPTED: "is encrypted, but this node has no cluster key: check --key-file",
+    Cause.WRONG_LABEL: "is from a cluster with a different --label",
 }
 _BUFFER_FULL: Final = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS, errno.ENOMEM})
 _NO_ROUTE: Final = frozenset({errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL})
@@ -108,4 +108,4 @@ class FaultLog:
         self.counters.unexpected_errors += 1
         if (what, type(error)) not in self._unexpected:
             self._unexpected.add((what, type(error)))
-            _log.error("%s failed unexpectedly; it goes on, and only counts this from now on", what, exc_info=error)
+            _log.error("internal error in %s; continuing, and only counting repeats", what, exc_info=error)

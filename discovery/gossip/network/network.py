@@ -121,7 +121,7 @@ class GossipNetwork:
             case SaveMembers():
                 self._remember(action)
             case _:
-                raise AssertionError(f"nobody performs {action}")
+                raise AssertionError(f"unhandled action {action}")
 
     async def close(self) -> None:
         """Stop, and end all streams. A second call does nothing."""
@@ -140,7 +140,7 @@ class GossipNetwork:
         try:
             self._on_event(event)
         except Exception as error:  # noqa: BLE001 - a reader that ends would make this node deaf
-            self._faults.unexpected(error, f"gossip's protocol, at {type(event).__name__},")
+            self._faults.unexpected(error, f"the gossip protocol at {type(event).__name__}")
             return False
         return True
 
@@ -167,7 +167,7 @@ class GossipNetwork:
         except WireError as error:
             self._faults.refuse(error, f"a packet from {printable_endpoint(source)}")
         except Exception as error:  # noqa: BLE001 - as in `_tell`
-            self._faults.unexpected(error, "opening a packet")
+            self._faults.unexpected(error, "decoding a packet")
         else:
             self._tell(PacketReceived(source, messages))
 
@@ -184,14 +184,14 @@ class GossipNetwork:
             found = tuple(dict.fromkeys(endpoints))[:SEED_ADDRESSES_MAX]
             error = "" if found else "it has no address that this node's --bind can reach"
         except TimeoutError:
-            error = f"the name service did not answer within {RESOLVE_TIMEOUT_S:g} s"
+            error = f"the DNS lookup timed out after {RESOLVE_TIMEOUT_S:g} s"
         except OSError as failure:
             error = failure.strerror or str(failure)
         except ValueError as failure:
             error = f"it is not HOST:PORT: {failure}"
         except Exception as failure:  # noqa: BLE001 - every lookup ends in an event
-            self._faults.unexpected(failure, "looking a name up")
-            error = "an unexpected error"
+            self._faults.unexpected(failure, "a DNS lookup")
+            error = "internal error"
         self._tell(SeedResolved(seed, found, error))
 
     # --- the last known members -----------------------------------------------------------------------------------
@@ -211,10 +211,10 @@ class GossipNetwork:
             except OSError as error:
                 self._faults.counters.file_errors += 1
                 if not self._file_failed:
-                    _log.warning("the known members cannot be kept in %s: %s; check --state-dir", path, error)
+                    _log.warning("cannot save the known peers to %s: %s; check --state-dir", path, error)
                 self._file_failed = True
             except Exception as error:  # noqa: BLE001 - the next change is written all the same
-                self._faults.unexpected(error, "keeping the members")
+                self._faults.unexpected(error, "saving the known peers")
             else:
                 self._file_failed = False
         self._writing = None

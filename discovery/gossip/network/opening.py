@@ -76,9 +76,9 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 def _cannot_bind(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE and port:
-        return f"--gossip-port: port {port} on {host} is in use; take another one, or 0 for any that is free"
+        return f"--gossip-port: port {port} on {host} is in use; choose another, or 0 for any free port"
     if error.errno == errno.EADDRINUSE:
-        return f"--gossip-port: no port on {host} was found that is free for both UDP and TCP; name one"
+        return f"--gossip-port: found no port on {host} that is free for both UDP and TCP; specify one"
     if error.errno == errno.EADDRNOTAVAIL:
         return f"--bind {host}: this host does not have that address"
     return f"--gossip-port: cannot listen on port {port} of {host}: {error.strerror}"
@@ -87,7 +87,7 @@ def _cannot_bind(host: str, port: int, error: OSError) -> str:
 def _advertised(advertise: str | None, bound: Endpoint) -> Endpoint:
     endpoint = _parse_advertise(advertise, bound.port) if advertise else bound
     if ip_address(endpoint.ip).is_unspecified:
-        raise SettingsError("others cannot be told a wildcard: give --advertise")
+        raise SettingsError("cannot advertise a wildcard address: give --advertise")
     return endpoint
 
 

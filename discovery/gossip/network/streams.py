@@ -122,7 +122,7 @@ class Streams:
         except (OSError, EOFError):
             self._faults.counters.streams_unread += 1
         except Exception as error:  # noqa: BLE001 - whatever a peer provokes, the node lives on
-            self._faults.unexpected(error, "a stream of a peer")
+            self._faults.unexpected(error, "an incoming stream")
 
     async def _take(self, stream: _Stream, source: Endpoint) -> Message | None:
         """The peer's message, and the answer to it."""
@@ -177,21 +177,21 @@ class Streams:
         except _RefusedError as refused:
             reason = str(refused)
         except TimeoutError:
-            reason = f"no answer within {action.timeout_s:g} s"
+            reason = f"no response within {action.timeout_s:g} s"
         except EOFError:
-            reason = "the stream was closed without an answer"
+            reason = "the stream was closed without a response"
         except WireError as error:
-            self._faults.refuse(error, f"the answer of {printable_endpoint(action.target)}")
-            reason = f"its answer could not be read: {error}"
+            self._faults.refuse(error, f"the response from {printable_endpoint(action.target)}")
+            reason = f"its response could not be decoded: {error}"
             if error.cause is Cause.UNKNOWN_KIND:
-                reason += "; what listens there does not gossip: give the gossip port, not the mesh port"
+                reason += "; that port does not speak gossip: give the gossip port, not the mesh port"
         except _NoRoomError:
-            reason = f"the streams under way hold more than {STREAM_BYTES_HELD_MAX} bytes"
+            reason = f"open streams hold more than {STREAM_BYTES_HELD_MAX} bytes"
         except OSError as error:
             reason = error.strerror or repr(error)
         except Exception as error:  # noqa: BLE001 - every action ends in an event
-            self._faults.unexpected(error, "a stream of this node")
-            reason = "an unexpected error"
+            self._faults.unexpected(error, "an outgoing stream")
+            reason = "internal error"
         if reason:
             self._fail(StreamFailed(action.number, f"{printable_endpoint(action.target)}: {reason}"))
         elif event is not None:
@@ -209,7 +209,7 @@ class Streams:
                     await stream.send(ping, answer=False)
                     if await stream.receive(answer=True) == Ack(ping.seq):
                         return StreamPingAnswered(number)
-                    raise _RefusedError("another answer than an ack to this ping")
+                    raise _RefusedError("the response is not an ack to this ping")
                 case StartPushPull(number, _, state):
                     await stream.send(state, answer=False)
                     answer = await stream.receive(answer=True)
@@ -217,7 +217,7 @@ class Streams:
                         return PushPullAnswered(number, answer)
                     if isinstance(answer, ErrorReply):
                         raise _RefusedError(f"it refused: {_printable(answer.text)}")
-                    raise _RefusedError("another answer than its state")
+                    raise _RefusedError("the response is not a push/pull state")
 
 
 class _NoRoomError(Exception):
@@ -300,5 +300,5 @@ class _Stream:
 
 
 def _printable(text: str) -> str:
-    """A peer's words, for the log: no line of their own."""
+    """A peer's text for the log, without line breaks."""
     return "".join(character if character.isprintable() else "?" for character in text)

@@ -1,1 +1,1 @@
-"""Detects failed members: SWIM with Lifeguard, without I/O."""
+"""Failure detection: SWIM with Lifeguard, as a sans-IO state machine."""

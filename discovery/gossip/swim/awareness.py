@@ -1,6 +1,6 @@
 """How well this node itself is: Lifeguard's local health.
 
-One number, 0 when all is well. A probe that fails without a word from those who were asked to help, or an accusation
+One number, 0 when all is well. A probe that fails without a nack from the indirect probers, or an accusation
 that has to be refuted, adds to it; a probe that succeeds takes from it. The invariant: 0 <= score < max.
 """
 

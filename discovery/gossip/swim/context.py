@@ -1,7 +1,7 @@
 """What the parts of the machine share: the own node, the table of the others, the rumours, the timers, and the actions
 that one event leads to. And sending, because every packet may carry rumours.
 
-Nothing is decided here. The parts (`beliefs`, `probing`, `exchanging`) import this; this imports none of them.
+Nothing is decided here. The parts (`state_merger`, `probes`, `push_pull`) import this; this imports none of them.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
 """The vocabulary between the membership protocol and whatever runs it: the asyncio driver, or the simulator.
 
-    event            comes from                        action         goes to
-    PacketReceived       a packet, opened and decoded      SendPacket     a packet
-    Pulled           a peer that opened a push/pull    AnswerPushPull     the same stream
-    Exchanged        the answer to an `StartPushPull`       Exchange       a push/pull of ours, over a stream
-    StreamPingAnswered     the end of a `SendStreamPing`         SendStreamPing     a ping over a stream
-    StreamFailed     a stream that did not work out    SendUserMessage       a user message over a stream
-    Resolved         the end of a `ResolveSeed`            Resolve        the name service
-    UserMessageReceived         a user message over a stream
-    Moved            this host
+    event                comes from                      action           goes to
+    PacketReceived       a packet, opened and decoded    SendPacket       a packet
+    PushPullReceived     a peer that opened a push/pull  AnswerPushPull   the same stream; or `RefusePushPull`
+    PushPullAnswered     the answer to `StartPushPull`   StartPushPull    a push/pull of ours, over a stream
+    StreamPingAnswered   the answer to `SendStreamPing`  SendStreamPing   a ping over a stream
+    UserMessageReceived  a user message over a stream    SendUserMessage  a user message over a stream
+    SeedResolved         the end of a `ResolveSeed`      ResolveSeed      DNS
+    StreamFailed         a stream that failed            SaveMembers      the members file
+    AddressChanged       this host                       LeaveFinished    the caller, which may now stop
 
 Streams are named by numbers that are used once. Every action with a number ends in exactly one event with that number
 (a simulator may break that rule, to prove that nothing depends on it), but for `SendUserMessage`, whose failure alone

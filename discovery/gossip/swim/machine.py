@@ -3,10 +3,10 @@
     events   Started, Stopping, Ticked, and those of `events` (packets, streams, names that were looked up)
     actions  those of `events`, `SetTimer` when the next `TimerFired` is due, `Notify` of what an operator should know
 
-    beliefs      what a message about a node changes
-    probing      who is asked whether it is there, and what silence means
-    exchanging   push/pull: join, repair, reconnect
-    base         the table, the rumours, the timers: what these three share
+    state_merger  what a message about a node changes
+    probes        the failure detector: which node is probed, and what a timeout means
+    push_pull     full state sync: join, repair, reconnect
+    context       the node table, the rumours, the timers: what these three share
 
 The layer above is an `Application`: it is told of each change at once, from within `handle`. A pause of this process
 (SIGSTOP, a frozen container) shows as a timer that is far too late: then nothing that went unanswered meanwhile counts
@@ -218,7 +218,7 @@ class Swim:
     # --- leaving --------------------------------------------------------------------------------------------------
 
     def leave_with(self, *words: bytes) -> None:
-        """User messages that go before this node's last word."""
+        """User messages that are sent before this node's leave message."""
         self._last_words = tuple(UserMessage(payload) for payload in words)
 
     def _leave(self, now: float) -> None:

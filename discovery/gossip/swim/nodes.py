@@ -1,5 +1,5 @@
 """What this node believes of each node, itself included, and the order in which it probes them. Bookkeeping only: what
-a message changes is decided in `beliefs`.
+a message changes is decided in `state_merger`.
 """
 
 from __future__ import annotations

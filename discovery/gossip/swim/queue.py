@@ -1,6 +1,6 @@
 """The rumours that this node still passes on: each a limited number of times, the freshest first.
 
-A rumour has a name, and a newer one of the same name replaces it: only the newest word about a node is worth a place in
+A rumour has a name, and a newer one of the same name replaces it: only the newest one about a node is worth a place in
 a packet. What fits into a packet is chosen by fewest transmits, then newest; the limit grows with the mesh's size.
 Bounded by `rumours_max`: when it is full, the rumour that was sent most often, and is oldest, goes.
 """

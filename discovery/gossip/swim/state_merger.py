@@ -131,7 +131,7 @@ class StateMerger:
             return
         if claim.incarnation == own.incarnation and (claim.meta, claim.versions) == (own.meta, own.versions):
             return
-        self._refute(claim.incarnation, now)  # words of an earlier start of this process
+        self._refute(claim.incarnation, now)  # messages from an earlier start of this process
 
     # --- suspect and dead -----------------------------------------------------------------------------------------
 

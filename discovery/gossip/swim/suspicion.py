@@ -1,7 +1,7 @@
 """One suspicion: who shares it, and when it becomes a verdict.
 
-The more nodes suspect the same one independently, the sooner it is over (`timing.suspicion_after_s`). A thin shell: it
-owns no timer; whoever holds it asks for `deadline` after each change.
+The more nodes suspect the same one independently, the sooner it is over (`formulas.suspicion_after_s`). A thin shell:
+it owns no timer; whoever holds it asks for `deadline` after each change.
 """
 
 from __future__ import annotations

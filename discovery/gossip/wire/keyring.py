@@ -52,11 +52,11 @@ def key_to_text(key: bytes) -> str:
 def key_from_text(text: str) -> bytes:
     """The key that `key_to_text` wrote. Raises `SettingsError` for anything else; the message does not repeat it."""
     if text.strip().startswith(READER_PREFIX):
-        raise SettingsError("this is a reader's key, which may only look: give the cluster's key")
+        raise SettingsError("this is a read-only key: give the cluster key")
     try:
         key = base64.b64decode(text.strip(), validate=True)
     except (binascii.Error, ValueError):
-        raise SettingsError("a gossip key must be base64; `kvmesh keygen` makes one") from None
+        raise SettingsError("a cluster key must be base64; `kvmesh keygen` makes one") from None
     _check(key)
     return key
 
@@ -68,7 +68,7 @@ def key_fingerprint(key: bytes) -> str:
 
 def _check(key: bytes) -> None:
     if len(key) not in KEY_SIZES:
-        raise SettingsError(f"a gossip key has 16, 24 or 32 bytes, not {len(key)}; `kvmesh keygen` makes one")
+        raise SettingsError(f"a cluster key has 16, 24 or 32 bytes, not {len(key)}; `kvmesh keygen` makes one")
 
 
 class Keyring:
@@ -140,7 +140,7 @@ class Keyring:
             except SettingsError as error:
                 raise SettingsError(f"{path}, line {number}: {error}") from None
         if not keys:
-            raise SettingsError(f"{path} holds no key; `kvmesh keygen` makes one")
+            raise SettingsError(f"{path} contains no cluster key; `kvmesh keygen` makes one")
         return cls(keys)
 
     def save(self, path: str | os.PathLike[str]) -> None:
@@ -167,8 +167,8 @@ def read_private(path: Path) -> str:
         why = error.strerror or error
         raise SettingsError(f"--key-file {path}: {why}; `kvmesh keygen {path}` makes one") from None
     if len(data) > KEY_FILE_BYTES_MAX:
-        raise SettingsError(f"{path} has more than {KEY_FILE_BYTES_MAX} bytes: that is no file of gossip keys")
+        raise SettingsError(f"{path} has more than {KEY_FILE_BYTES_MAX} bytes: it is not a cluster key file")
     try:
         return decode_text(data)
     except ValueError as error:
-        raise SettingsError(f"{path} is no file of gossip keys: {error}") from None
+        raise SettingsError(f"{path} is not a cluster key file: {error}") from None

@@ -23,7 +23,7 @@ def header(label: str) -> bytes:
         return b""
     raw = label.encode()
     if len(raw) > LABEL_BYTES_MAX:
-        raise SettingsError(f"the label has {len(raw)} bytes: at most {LABEL_BYTES_MAX} are possible")
+        raise SettingsError(f"the label has {len(raw)} bytes: the limit is {LABEL_BYTES_MAX}")
     return bytes([Kind.LABEL, len(raw)]) + raw
 
 
