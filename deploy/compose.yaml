@@ -1,6 +1,6 @@
-# Two engines on one host, each with a GPU of its own, share one cache and one address, http://localhost:8000/v1:
+# Two engines on one host, each with its own GPU, share one KV cache and one endpoint, http://localhost:8000/v1:
 #   docker compose --file deploy/compose.yaml up
-# All of them listen on the host's loopback alone, so they need no key.
+# All services listen on loopback only, so they need no cluster key.
 
 x-kvmesh: &kvmesh
   build: {context: .., dockerfile: deploy/Containerfile}

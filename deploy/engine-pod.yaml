@@ -17,7 +17,7 @@ spec:
           {"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm",
           "kv_connector_extra_config": {"engine_url": "http://$(POD_IP):8000"}}
       env:
-        - name: POD_IP # tells routers where this engine is: see router.yaml
+        - name: POD_IP # for engine_url, which is advertised to routers: see router.yaml
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
       ports: [{name: http, containerPort: 8000}]
       readinessProbe:
@@ -28,7 +28,7 @@ spec:
         - {name: socket, mountPath: /run/kvmesh}
         - {name: shm, mountPath: /dev/shm}
   volumes:
-    - name: socket # the folder, not the socket: an agent that starts again makes a new one
+    - name: socket # mount the directory, not the socket: a restarted agent creates a new one
       hostPath: {path: /run/kvmesh, type: Directory}
     - name: shm # for the engine's own processes
       emptyDir: {medium: Memory, sizeLimit: 8Gi}

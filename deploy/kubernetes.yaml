@@ -1,8 +1,8 @@
-# An agent on each node with GPUs, and two controllers.
-# Build the image (deploy/Containerfile), push it to where your nodes can pull it, and set its name at each `image:`.
+# An agent on each GPU node, and two controllers.
+# Build the image (deploy/Containerfile), push it to your registry, and set its name at each `image:`.
 #   (umask 077; docker run --rm kvmesh keygen > cluster.key)
 #   kubectl create secret generic kvmesh --from-file=cluster.key
-# Set the agents' KVMESH_MEMORY, with 4 GiB more in their resources. The namespace must allow hostPath volumes. Then:
+# Set the agents' KVMESH_MEMORY, and request 4 GiB more for the pod. The namespace must allow hostPath volumes. Then:
 #   kubectl apply --filename deploy/kubernetes.yaml
 
 apiVersion: v1
@@ -10,7 +10,7 @@ kind: Service
 metadata:
   name: kvmesh
 spec:
-  clusterIP: None # the name stands for all pods: whom a new one joins
+  clusterIP: None # headless: the name resolves to all pods, which a new pod joins
   publishNotReadyAddresses: true # pods find each other before they are ready
   selector: {app: kvmesh}
   ports:
@@ -35,10 +35,10 @@ spec:
       securityContext:
         runAsUser: 7950
         runAsGroup: 7950
-        fsGroup: 7950 # reads the key
+        fsGroup: 7950 # to read the cluster key
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        - name: socket-folder # is root's when Kubernetes has made it
+        - name: socket-folder # Kubernetes creates the directory owned by root
           image: kvmesh
           command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh]
           securityContext:
@@ -55,14 +55,14 @@ spec:
             - {name: KVMESH_KEY_FILE, value: /etc/kvmesh/cluster.key}
             - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - name: KVMESH_NAME # the same in the next pod on this node
+            - name: KVMESH_NAME # stable across pod restarts on this node
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           ports: [{name: http, containerPort: 7952}]
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe: # an upgrade goes on when the new pod has read what the others hold
+          readinessProbe: # a rolling upgrade continues once the new pod has synced the cluster index
             httpGet: {path: /readyz, port: http}
             timeoutSeconds: 5
           resources:

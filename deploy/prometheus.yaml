@@ -1,5 +1,5 @@
-# Scrapes all nodes of a mesh, and evaluates alerts.yaml beside this file. `kvmesh keygen --token cluster.key` prints
-# what the file kvmesh-token must hold.
+# Scrapes all kvmesh nodes, and evaluates alerts.yaml beside this file. `kvmesh keygen --token cluster.key` prints
+# the bearer token for the file kvmesh-token.
 rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: kvmesh

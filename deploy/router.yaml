@@ -1,5 +1,5 @@
-# A proxy for OpenAI's API. It sends each request to the engine that answers soonest. Apply kubernetes.yaml first.
-# Engines tell their agents where they are: see engine_url in engine-pod.yaml. Clients use http://kvmesh-router/v1.
+# A KV-aware, OpenAI-compatible router: it picks the engine with the lowest expected TTFT. Apply kubernetes.yaml first.
+# Engines report their URL to their agent: see engine_url in engine-pod.yaml. Clients use http://kvmesh-router/v1.
 #   kubectl apply --filename deploy/router.yaml
 
 apiVersion: v1
@@ -10,7 +10,7 @@ spec:
   selector: {app: kvmesh-router}
   ports:
     - {name: openai, port: 80, targetPort: openai}
-    - {name: gateway, port: 9002, targetPort: gateway} # where gateways ask: see docs/routing.md
+    - {name: gateway, port: 9002, targetPort: gateway} # the endpoint picker for gateways: see docs/routing.md
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -37,14 +37,14 @@ spec:
           env:
             - {name: KVMESH_JOIN, value: "kvmesh:7951"}
             - {name: KVMESH_KEY_FILE, value: /etc/kvmesh/cluster.key}
-            - {name: KVMESH_SHUTDOWN_S, value: "600"} # answers may end before the pod does
+            - {name: KVMESH_SHUTDOWN_S, value: "600"} # time to drain in-flight responses
             - name: KVMESH_BIND
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
           ports:
             - {name: openai, containerPort: 8000}
             - {name: gateway, containerPort: 9002}
             - {name: http, containerPort: 7952}
-          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}} # until clients and gateways know that it ends
+          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}} # until clients and gateways see it terminating
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
