@@ -78,7 +78,7 @@ class ChunkFile:
             )
         for index in range(max(found) + 1):
             if missing := expected.keys() - found.get(index, set()):
-                raise TensorError(f"{self._path} lacks chunk.{index}.{min(missing)}: chunks must be complete and start at 0")
+                raise TensorError(f"{self._path} lacks chunk.{index}.{min(missing)}: give whole chunks, starting at 0")
         return len(found)
 
     def _check_tensor(self, full_name: str, spec: TensorSpec) -> None:

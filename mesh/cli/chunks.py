@@ -144,7 +144,7 @@ def pin(
     chunks: LocalChunks,
     keep: Annotated[
         str | None,
-        typer.Option(metavar="TIME", help="Retain only for this time, such as 10m or 24h.", show_default="until unpinned"),
+        typer.Option(metavar="TIME", help="Retention time, such as 10m or 24h.", show_default="until unpinned"),
     ] = None,
     label: Label = "",
 ) -> int:

@@ -59,7 +59,7 @@ KeyFile = Annotated[
     ),
 ]
 MapEntries = Annotated[
-    int, flag("--map-entries", metavar="N", help="Capacity of the cluster index, in chunks; each takes 44 to 130 bytes.")
+    int, flag("--map-entries", metavar="N", help="Cluster index capacity in chunks; each takes 44 to 130 bytes.")
 ]
 Config = Annotated[
     Path | None,

@@ -100,7 +100,7 @@ def agent(
     ] = None,
     engine: Annotated[
         list[str] | None,
-        flag("--engine", metavar="URL", help="URL of an engine that uses this agent, advertised to routers. Repeatable."),
+        flag("--engine", metavar="URL", help="URL of an engine that uses this agent, for routers. Repeatable."),
     ] = None,
     keep_share: Annotated[
         float,

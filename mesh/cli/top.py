@@ -49,7 +49,7 @@ def top(
     by: Annotated[
         By,
         typer.Option(
-            help="The view: node (totals), source (prompt tokens by source), saved (prefixes that save the most prefill "
+            help="The view: node (totals), source (prompt tokens by source), saved (prefixes by saved prefill "
             "time), disk (offloading), or kept (retention by label)."
         ),
     ] = By.NODE,

@@ -71,7 +71,7 @@ class Cluster:
                 return event
             if event["event"] == "layer":
                 under_way.step(
-                    event["done"], event["of"], f"node {node} prefills the prompt: layer {event['done']} of {event['of']}"
+                    event["done"], event["of"], f"node {node} prefill: layer {event['done']} of {event['of']}"
                 )
             else:
                 under_way.text(event["text"])

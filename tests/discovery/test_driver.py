@@ -281,5 +281,5 @@ def test_an_address_to_join_that_never_answers_is_said_once(caplog: pytest.LogCa
 
     with caplog.at_level("WARNING", logger="kvmesh.discovery"):
         asyncio.run(run())
-    (said,) = [record.message for record in caplog.records if "to be joined" in record.message]
-    assert said.startswith("no node answers at nobody:1")
+    (said,) = [record.message for record in caplog.records if "cannot join" in record.message]
+    assert said.startswith("cannot join nobody:1")

@@ -125,7 +125,7 @@ def test_who_cannot_join_says_so_once_a_round_and_joins_when_the_seed_is_there(
 
         def said() -> list[str]:
             messages = [record.getMessage() for record in caplog.records]
-            return [message for message in messages if "no node answers that is to be joined" in message]
+            return [message for message in messages if "cannot reach any --join address" in message]
 
         await wait_until_async(lambda: len(said()) >= 3, WAIT_S, "it was said in three rounds")
         stats = b.discovery.stats().gossip
@@ -207,8 +207,8 @@ def test_a_wrong_key_is_refused_counted_and_said(kind: str, caplog: pytest.LogCa
 
     play(scene, kind)
     said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert any("sealed with a key that this node does not have: check --key-file" in message for message in said)
-    assert any("is not encrypted, and this node has a key" in message for message in said)
+    assert any("encrypted with an unknown cluster key: check --key-file" in message for message in said)
+    assert any("is not encrypted, but this node has a cluster key" in message for message in said)
 
 
 def test_a_process_that_was_stopped_for_a_while_holds_nobody_for_dead() -> None:
@@ -262,7 +262,7 @@ def test_two_processes_with_one_name_are_reported_with_both_addresses(caplog: py
         assert {conflict.address, conflict.other_address} == {first.network.address, second.network.address}
 
     play(scene)
-    said = [record.getMessage() for record in caplog.records if "two processes are called b" in record.getMessage()]
+    said = [record.getMessage() for record in caplog.records if "duplicate node name b" in record.getMessage()]
     assert said
     assert all("10.0.0.2:7951" in message and "10.0.0.3:7951" in message for message in said)
 

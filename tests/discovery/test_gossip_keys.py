@@ -170,7 +170,7 @@ def test_a_silent_node_ends_the_first_round_and_nothing_is_changed():
     assert nodes.tick(11.0) is None
     result = nodes.tick(12.0)
     assert result is not None
-    assert result.nodes[1] == NodeKeys("c", "silent", "it did not answer within 2 s")
+    assert result.nodes[1] == NodeKeys("c", "silent", "it did not respond within 2 s")
     assert nodes.keys() == ["on", "on", "on"]
 
 
@@ -237,7 +237,7 @@ def test_one_at_a_time():
     assert nodes.ask("list") is None
     result = nodes.ask("install", NEW)
     assert result is not None
-    assert "another change of keys is under way" in result.error
+    assert "another key rotation is in progress" in result.error
     assert nodes.tick(KEYS_ROUND_S) is not None
 
 

@@ -114,5 +114,5 @@ def test_heads_travel_one_after_the_other():
     assert unpack_heads(pack_heads(heads)) == heads
     assert unpack_heads(b"") == []
     for cut in (1, HEAD_BYTES - 1, HEAD_BYTES + 1, 2 * HEAD_BYTES - 1):
-        with pytest.raises(ProtocolError, match=f"{cut} bytes end within one"):
+        with pytest.raises(ProtocolError, match=f"truncated journal digests: {cut} bytes"):
             unpack_heads(pack_heads(heads)[:cut])

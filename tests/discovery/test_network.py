@@ -176,7 +176,7 @@ def test_a_ping_over_a_stream_is_answered_by_the_node_of_that_name_only(at: Call
         a.do(SendStreamPing(2, b.endpoint, Ping(22, "c"), WAIT_S))
         assert await a.hears(StreamPingAnswered) == [StreamPingAnswered(1)]
         (failed,) = await a.hears(StreamFailed)
-        assert failed == StreamFailed(2, f"{b.network.address}: the stream was closed without an answer")
+        assert failed == StreamFailed(2, f"{b.network.address}: the stream was closed without a response")
         assert b.events == []
         assert b.network.counters.refused == {}
 
@@ -229,7 +229,7 @@ def test_no_answer_within_the_time_of_the_action_is_a_failure(at: Callable[[Scen
         a, b = await here.open("a"), await here.open("b")
         b.on_pulled = lambda _: None
         a.do(StartPushPull(1, b.endpoint, a.state, 0.05))
-        assert await a.hears(StreamFailed) == [StreamFailed(1, f"{b.network.address}: no answer within 0.05 s")]
+        assert await a.hears(StreamFailed) == [StreamFailed(1, f"{b.network.address}: no response within 0.05 s")]
 
     at(scene)
 
@@ -239,7 +239,7 @@ def test_what_has_no_meaning_over_a_stream_is_refused(at: Callable[[Scene], None
         a, b = await here.open("a"), await here.open("b")
         a.do(SendStreamPing(1, b.endpoint, Ack(1), WAIT_S))  # type: ignore[arg-type]
         (failed,) = await a.hears(StreamFailed)
-        assert failed.reason == f"{b.network.address}: another answer than an ack to this ping"
+        assert failed.reason == f"{b.network.address}: the response is not an ack to this ping"
         assert b.network.counters.refused == {"unknown_kind": 1}
         assert b.events == []
 
@@ -272,8 +272,8 @@ def test_keys_and_labels_of_others_are_refused_counted_and_said_once(
 
     at(scene)
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    asked = [warning for warning in warnings if "the answer of" not in warning]  # the others complain of a's refusals
-    for advice in ("a key that this node does not have", "is not encrypted", "with another --label"):
+    asked = [warning for warning in warnings if "the response from" not in warning]  # the others complain of a's refusals
+    for advice in ("an unknown cluster key", "is not encrypted", "with a different --label"):
         assert sum(advice in warning for warning in asked) == 1
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
@@ -305,8 +305,8 @@ def test_an_error_of_the_protocol_ends_nothing_and_each_kind_is_said_once(
     at(scene)
     errors = [record for record in caplog.records if record.levelname == "ERROR"]
     assert sorted(record.getMessage().split(" failed")[0] for record in errors) == [
-        "gossip's protocol, at PacketReceived,",
-        "gossip's protocol, at PushPullReceived,",
+        "the gossip protocol at PacketReceived",
+        "the gossip protocol at PushPullReceived",
     ]
 
 

@@ -75,7 +75,7 @@ def test_a_port_that_is_free_for_one_of_both_only_is_passed_over(monkeypatch: py
         assert opened("127.0.0.1", 0).port > 0
     else:
         assert refusal("127.0.0.1", 0) == (
-            "--gossip-port: no port on 127.0.0.1 was found that is free for both UDP and TCP; name one"
+            "--gossip-port: found no port on 127.0.0.1 that is free for both UDP and TCP; specify one"
         )
 
 

@@ -258,7 +258,7 @@ def test_all_addresses_of_a_name_are_found_once_and_one_that_hangs_holds_up_noth
         monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
         a.do(ResolveSeed("slow:7"))
         (late,) = await a.hears(SeedResolved)
-        assert late.error == "the name service did not answer within 0.03 s"
+        assert late.error == "the DNS lookup timed out after 0.03 s"
         a.do(ResolveSeed("slow:7"))
         await a.hears(SeedResolved, 2)
         assert asked == ["slow"]  # nobody asks again while the first question hangs

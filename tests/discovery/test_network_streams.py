@@ -264,7 +264,7 @@ def test_an_unforeseen_error_is_counted_and_the_node_lives_on(
             answering = await world.accept(listener)
             await answering.send(b"x")
             (failed,) = await world.a.hears(StreamFailed)
-            assert failed.reason.endswith("an unexpected error")
+            assert failed.reason.endswith("internal error")
         assert world.a.network.counters.unexpected_errors == 3
         world.a.do(SendStreamPing(2, world.a.endpoint, Ping(2, "a"), WAIT_S))
         await world.a.hears(StreamPingAnswered)
@@ -311,7 +311,7 @@ def test_a_peer_that_is_half_open_costs_the_time_of_the_action(says: bytes) -> N
         peer = await world.accept(listener)
         await peer.send(says)
         (failed,) = await world.a.hears(StreamFailed)
-        assert failed.reason.endswith("no answer within 0.05 s")
+        assert failed.reason.endswith("no response within 0.05 s")
         while await peer.receive():
             pass  # and then the end: the socket is closed
 
@@ -332,13 +332,13 @@ def test_a_peer_that_never_reads_what_we_send_costs_the_time_of_the_action() -> 
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [
-        (CODEC.seal(UserMessage(b"x"), answer=True), "another answer than its state"),
+        (CODEC.seal(UserMessage(b"x"), answer=True), "the response is not a push/pull state"),
         (CODEC.seal(ErrorReply("not you"), answer=True), "it refused: not you"),
-        (b"", "the stream was closed without an answer"),
-        (CODEC.seal(state_of("b"), answer=True)[:-1], "the stream was closed without an answer"),
+        (b"", "the stream was closed without a response"),
+        (CODEC.seal(state_of("b"), answer=True)[:-1], "the stream was closed without a response"),
         (
             b"\x63",
-            "its answer could not be read: a message of kind 99 over a stream; what listens there does not gossip: "
+            "its response could not be decoded: a message of kind 99 over a stream; that port does not speak gossip: "
             "give the gossip port, not the mesh port",
         ),
     ],
@@ -365,7 +365,7 @@ def test_an_ack_of_another_ping_is_no_answer() -> None:
         assert CODEC.reader(answer=False).feed(await peer.receive()) == Ping(7, "b")
         await peer.send(CODEC.seal(Ack(8), answer=True))
         (failed,) = await world.a.hears(StreamFailed)
-        assert failed.reason.endswith("another answer than an ack to this ping")
+        assert failed.reason.endswith("the response is not an ack to this ping")
 
     run(scene)
 

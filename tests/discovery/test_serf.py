@@ -122,7 +122,7 @@ def test_a_clock_does_not_overflow():
     side = SerfIntents("ours")
     side.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX, "s1")))
     assert time_of(side) == LAMPORT_TIME_MAX
-    with pytest.raises(ProtocolError, match="logical time"):
+    with pytest.raises(ProtocolError, match="Lamport time"):
         side.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX + 1, "s1")))
 
 

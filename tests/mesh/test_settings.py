@@ -114,7 +114,7 @@ def test_loopback(host: str):
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.1", "128.0.0.1", "::ffff:127.0.0.1"])
 def test_other_machines_are_let_in_with_a_key_or_on_purpose(host: str):
     assert not is_loopback(host)
-    with pytest.raises(SettingsError, match=r"no key: make one with `kvmesh keygen cluster.key`"):
+    with pytest.raises(SettingsError, match=r"no cluster key: create one with `kvmesh keygen cluster.key`"):
         NodeSettings(bind=host)
     assert NodeSettings(bind=host, key_file=Path("k")).bind == host
     assert NodeSettings(bind=host, insecure=True).bind == host
@@ -137,7 +137,7 @@ def test_what_is_not_a_port_is_said(text: str):
         ({"name": "two words"}, "--name 'two words'"),
         ({"name": "-n"}, "--name '-n'"),
         ({"name": "n" * 129}, "at most 128"),
-        ({"bind": "0.0.0.0"}, "--bind 0.0.0.0 lets other machines in"),
+        ({"bind": "0.0.0.0"}, "--bind 0.0.0.0 is open to other hosts"),
         ({"mesh_port": 70000}, "--mesh-port 70000"),
         ({"join": ("n1",)}, "--join 'n1' is not an address: write HOST:PORT, for example 127.0.0.1:7951"),
         ({"log_level": "loud"}, "--log-level 'loud': use one of debug, info, warning, error"),
@@ -147,10 +147,10 @@ def test_what_is_not_a_port_is_said(text: str):
         ({"advertise_mesh_port": 70000}, "--advertise-mesh-port 70000: use a port from 1 to 65535, or 0 for the one"),
         ({"profile": "moon"}, "--profile 'moon': use one of lan, wan, local"),
         ({"label": "\N{EURO SIGN}" * 86}, "--label: use at most 255 bytes"),
-        ({"bulk": "clear"}, "--bulk clear is for nodes with a --key-file"),
+        ({"bulk": "clear"}, "--bulk clear needs --key-file"),
         ({"bulk": "open"}, "--bulk 'open': use one of sealed, clear"),
-        ({"label": "a", "membership": "static"}, "--label is gossip's, which --membership static does without"),
-        ({"advertise": "10.0.0.5", "membership": "static"}, "--advertise is told by gossip"),
+        ({"label": "a", "membership": "static"}, "--label needs gossip, which --membership static turns off"),
+        ({"advertise": "10.0.0.5", "membership": "static"}, "--advertise needs gossip"),
         ({"join": ("n1",), "membership": "static"}, "for example 127.0.0.1:7950"),
     ],
 )
@@ -199,7 +199,7 @@ def test_where_an_engine_publishes_its_events():
     assert parse_engine_events("tcp://127.0.0.1:5557") == ("tcp://127.0.0.1:5557", "")
     assert parse_engine_events("tcp://[::1]:1,ipc:///run/replay") == ("tcp://[::1]:1", "ipc:///run/replay")
     for wrong in ("127.0.0.1:5557", "tcp://*:5557", "tcp://127.0.0.1", "tcp://h:0", "tcp://h:65536", "tcp://h:1,", ""):
-        with pytest.raises(SettingsError, match=r"--engine-events .*: write where the engine publishes"):
+        with pytest.raises(SettingsError, match=r"--engine-events .*: give the engine's KV events endpoint"):
             AgentSettings(engine_events=(wrong,))
     with pytest.raises(SettingsError, match="give --engine-events, too"):
         AgentSettings(engine_space=Path("space.json"))

@@ -42,7 +42,7 @@ def test_a_call_without_an_answer_times_out(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             a, stalled = await ends.open(), await ends.stalled()
-            with pytest.raises(UnreachableError, match=r"did not answer within 0\.05 s"):
+            with pytest.raises(UnreachableError, match=r"did not respond within 0\.05 s"):
                 await a.call(stalled, b"?", timeout_s=0.05)
 
     asyncio.run(main())

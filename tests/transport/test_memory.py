@@ -21,7 +21,7 @@ def test_a_cut_delays_until_it_heals_and_touches_nobody_else() -> None:
         source.fill(2, 100)
         a, b, c = (network.open(name, source, echo) for name in "abc")
         network.cut("a", "b")
-        with pytest.raises(UnreachableError, match="did not answer"):
+        with pytest.raises(UnreachableError, match="did not respond"):
             await a.call(b.address, b"", timeout_s=0.01)
         assert await collect(b.read(a.address, wants([0], 100), deadline_s=0.01)) == {}
         assert await c.call(b.address, b"x", timeout_s=LONG_S) == b"x"

@@ -394,7 +394,7 @@ def test_metadata_that_is_made_up_costs_its_peer_alone() -> None:
                 with contextlib.suppress(UnreachableError):
                     await (await here.end.open_arena(msgspec.msgpack.encode(made_up), "bad:1", b"r")).close()
             same = msgspec.structs.replace(good, base=good.base + 1)
-            with pytest.raises(UnreachableError, match="the same agent"):
+            with pytest.raises(UnreachableError, match="the same NIXL agent"):
                 await here.end.open_arena(msgspec.msgpack.encode(same), "bad:1", b"r")
             await reads(mover, here.pieces((0, 0, MIB)))
             assert here.bytes[:MIB] == there.bytes[:MIB]

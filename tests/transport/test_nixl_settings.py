@@ -121,7 +121,7 @@ def test_a_large_arena_may_take_longer_to_register(
     monkeypatch.setattr(process_supervisor, "NIXL_START_S", 0)
     monkeypatch.setattr(ProcessSupervisor, "_spawn", spawn)
     asyncio.run(main())
-    assert ("has not registered the arena" not in caplog.text) == is_in_time
+    assert ("did not register the cache memory" not in caplog.text) == is_in_time
 
 
 @slow

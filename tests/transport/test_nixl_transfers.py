@@ -131,7 +131,7 @@ def test_a_probe_that_fails_costs_the_peer_and_not_the_process(failing: str) -> 
 def test_metadata_that_nixl_does_not_take_costs_the_peer_alone() -> None:
     bench = Bench()
     bench.transfers.handle(ConnectPeer(2, "b", b"bad", BASE, 1 << 30))
-    assert bench.told == [PeerUnreachable(2, "NIXL does not take its metadata: no metadata")]
+    assert bench.told == [PeerUnreachable(2, "NIXL rejected its metadata: no metadata")]
     bench.transfers.handle(QueueRuns(9, 2, [(0, 0, 1)], True))
     assert bench.told[1:] == [TransferEnded(9, False)]
 

@@ -83,7 +83,7 @@ def test_who_knows_the_server_alone_does_not_get_in() -> None:
     """The server's public key is in every reader's file."""
     stranger = ReadOnlyKey.of(ONE)
     stranger._credentials = type(stranger._credentials)(stranger._credentials.server_public, derive(TWO).member)
-    with pytest.raises(RefusedError, match="another key"):
+    with pytest.raises(RefusedError, match="different cluster key"):
         shake(CurveClient(stranger), CurveServer(keys(ONE)))
 
 
@@ -103,7 +103,7 @@ def test_a_handshake_that_was_recorded_cannot_be_used_again() -> None:
     (initiate,) = client.receive(b"WELCOME", welcome[8:])
     again = CurveServer(keys(ONE))
     again.receive(b"HELLO", hello[6:])
-    with pytest.raises(ZmtpError, match="no WELCOME"):
+    with pytest.raises(ZmtpError, match="does not match this connection's WELCOME"):
         again.receive(b"INITIATE", initiate[9:])
 
 
@@ -237,7 +237,7 @@ def test_a_box_that_is_changed_repeated_moved_or_of_the_other_direction_is_refus
     for cut in range(len(two)):
         with pytest.raises(ZmtpError):
             end_of(False).decrypt(0, two[:cut])
-    with pytest.raises(ZmtpError, match="does not open"):
+    with pytest.raises(ZmtpError, match="failed authentication"):
         end_of(True).decrypt(0, one)
 
 

@@ -315,7 +315,7 @@ def test_what_lies_outside_is_not_started() -> None:
     async def main() -> None:
         async with pair() as made:
             mover = await made.mover()
-            with pytest.raises(UnreachableError, match="not inside"):
+            with pytest.raises(UnreachableError, match="outside the peer's shared memory"):
                 mover.start_transfer([piece(0, 10), piece(ARENA_BYTES - 9, 10)])
             await mover.close()
 

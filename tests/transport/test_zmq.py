@@ -207,7 +207,7 @@ def test_a_failure_of_our_own_ends_the_reads(
 
     asyncio.run(main())
     assert (
-        "the bulk thread failed" if receiver == "thread" else "a connection is lost by an error of our own"
+        "the data plane thread failed" if receiver == "thread" else "internal error: closing a connection"
     ) in caplog.text
     caplog.clear()  # its tracebacks refer to buffers
 

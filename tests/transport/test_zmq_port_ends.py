@@ -204,4 +204,4 @@ def test_an_error_of_our_own_in_sending_ends_connections_and_not_the_node(
             assert await other.call(node.address, b"small", timeout_s=LONG_S) == b"small"
 
     asyncio.run(main())
-    assert "an error of our own" in caplog.text
+    assert "internal error: closing a connection" in caplog.text

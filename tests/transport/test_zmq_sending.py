@@ -398,7 +398,7 @@ def test_an_error_of_our_own_costs_one_connection(
             await until_closed(outbox)
 
     asyncio.run(main())
-    assert "an error of our own" in caplog.text
+    assert "internal error: closing a connection" in caplog.text
 
 
 @pytest.mark.parametrize("closes_first", [False, True])
@@ -431,7 +431,7 @@ def test_when_the_thread_itself_fails_the_loop_still_sends_and_stops(
             await until_closed(outbox, other, unheard)
 
     asyncio.run(main())
-    assert "the sending thread failed" in caplog.text
+    assert "the sender thread failed" in caplog.text
 
 
 # --- one message as bytes ----------------------------------------------------------------------------------------

@@ -271,7 +271,7 @@ def test_a_source_that_fails_ends_nothing(caplog: pytest.LogCaptureFixture) -> N
                 assert decode_at_caller(await stranger.hear()) == (Answer(V, 1), b"alive?")
 
     asyncio.run(main())
-    assert "the source of chunks failed" in caplog.text
+    assert "internal error in the chunk source" in caplog.text
 
 
 # --- readers that are of no use -----------------------------------------------------------------------------------

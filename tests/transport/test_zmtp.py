@@ -260,7 +260,7 @@ def test_a_handshake_has_its_time() -> None:
     connection.open(100.0)
     assert connection.due_s == 100.0 + HANDSHAKE_TIMEOUT_S
     connection.tick(99.9 + HANDSHAKE_TIMEOUT_S)
-    with pytest.raises(ZmtpError, match="too long"):
+    with pytest.raises(ZmtpError, match="handshake timed out"):
         connection.tick(100.0 + HANDSHAKE_TIMEOUT_S)
 
 

@@ -121,10 +121,10 @@ def test_a_file_of_root_may_be_read_by_a_group_of_the_service(tmp_path: Path, mo
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        (b"", "holds no key"),
-        (b"# nothing\n", "holds no key"),
+        (b"", "contains no cluster key"),
+        (b"# nothing\n", "contains no cluster key"),
         (b"# one\nnonsense\n", "line 2"),
-        (b"kvmesh-reader-1:00", "a reader's key, which may only look: give the cluster's key"),
+        (b"kvmesh-reader-1:00", "a read-only key: give the cluster key"),
         (b"\xff\xff", "line 1 is not utf-8 text"),
         (b"#" * (KEY_FILE_BYTES_MAX + 1), "more than"),
     ],

@@ -56,7 +56,7 @@ def test_the_table_for_people(cli: Cli, columns: int) -> None:
     assert (ran.code, ran.err) == (0, "")
     lines = ran.out.splitlines()
     assert max(map(len, lines)) <= columns
-    assert "Llama-3.1-8B: 128 KiB of KV a token" in lines
+    assert "Llama-3.1-8B: 128 KiB of KV cache per token" in lines
     (ten,) = (line for line in lines if line.strip().startswith("10 Gbit/s"))
     assert ten.split() == ["10", "Gbit/s", "9,537", "tokens/s", "256", "256", "never", "never"]
 
@@ -64,7 +64,7 @@ def test_the_table_for_people(cli: Cli, columns: int) -> None:
 def test_all_models_that_are_listed(cli: Cli) -> None:
     words = [word for name in MODELS for word in ("--model", name)]
     ran = cli("bench", "crossover", *words, "--link", "25", env={"COLUMNS": "80"})
-    assert [line.split(":")[0] for line in ran.out.splitlines() if "of KV a token" in line] == list(MODELS)
+    assert [line.split(":")[0] for line in ran.out.splitlines() if "of KV cache per token" in line] == list(MODELS)
 
 
 def test_a_link_that_was_measured(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

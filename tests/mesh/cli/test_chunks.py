@@ -76,9 +76,9 @@ def test_a_partial_hit_says_so(cli: Cli, prompt: Callable[..., list[str]], tmp_p
     save_file(some_chunks(), tmp_path / "in.safetensors")
     ran = cli("put", tmp_path / "in.safetensors", *prompt())
     assert (ran.code, ran.out) == (1, "2 chunks stored on n1 (512 B), 0 existed, 1 refused\n")
-    assert "n1 refused 1 of 3 chunks: its arena is full" in ran.err
+    assert "n1 refused 1 of 3 chunks: its cache is full" in ran.err
     ran = cli("get", *prompt(), "--out", tmp_path / "out.safetensors")
-    assert (ran.code, ran.err) == (0, "kvmesh: the other 1 chunk did not come: absent\n")
+    assert (ran.code, ran.err) == (0, "kvmesh: the other 1 chunk did not arrive: absent\n")
     ran = cli("get", *prompt(), "--out", tmp_path / "out.safetensors", "--json")
     document = json.loads(ran.out)
     assert (document["chunks"], document["found"], document["reason"]) == (3, 2, "miss")
@@ -131,12 +131,12 @@ def test_every_dtype_survives_a_file(tmp_path: Path, dtype: str):
         ({"chunk.1.kv": torch.zeros(1, 2, 1, 8, 5)}, "is float32 [1, 2, 1, 8, 5], but the namespace says float32 [1"),
         ({"chunk.1.kv": torch.zeros(1, 2, 1, 8, 4, dtype=torch.float16)}, "is float16 [1, 2, 1, 8, 4]"),
         ({"chunk.1.kv": torch.zeros(1, dtype=torch.complex64)}, "but the namespace says float32"),
-        ({"chunk.1.kv": None}, "lacks chunk.1.kv: chunks must be whole, from 0 on"),
+        ({"chunk.1.kv": None}, "lacks chunk.1.kv: give whole chunks, starting at 0"),
         ({"chunk.3.kv": torch.zeros(1, 2, 1, 8, 4)}, "holds chunk 3, but the prompt has 3 whole chunks"),
-        ({"chunk.1.x": torch.zeros(1)}, "tensor 'chunk.1.x' is not of this namespace; its chunks have chunk.<i>.kv"),
-        ({"chunk.01.kv": torch.zeros(1)}, "tensor 'chunk.01.kv' is not of this namespace"),
-        ({"weight": torch.zeros(1)}, "tensor 'weight' is not of this namespace"),
-        ({f"chunk.{index}.kv": None for index in range(3)}, "holds no chunk"),
+        ({"chunk.1.x": torch.zeros(1)}, "tensor 'chunk.1.x' is not in this namespace, whose chunks have chunk.<i>.kv"),
+        ({"chunk.01.kv": torch.zeros(1)}, "tensor 'chunk.01.kv' is not in this namespace"),
+        ({"weight": torch.zeros(1)}, "tensor 'weight' is not in this namespace"),
+        ({f"chunk.{index}.kv": None for index in range(3)}, "contains no chunks"),
     ],
 )  # fmt: skip
 def test_what_does_not_fit_is_explained_and_not_stored(
@@ -156,9 +156,9 @@ def test_a_file_of_other_chunks_is_refused(cli: Cli, prompt: Callable[..., list[
     cli.connect(FakeMesh())
     path = tmp_path / "in.safetensors"
     save_file(some_chunks(), path, {"namespace": "f" * 32})
-    assert f"is of namespace {'f' * 32}" in cli("put", path, *prompt()).err
+    assert f"belongs to namespace {'f' * 32}" in cli("put", path, *prompt()).err
     save_file(some_chunks(), path, {"keys": " ".join(["0" * 64] * 3)})
-    assert "is of other tokens" in cli("put", path, *prompt()).err
+    assert "is for another prompt" in cli("put", path, *prompt()).err
 
 
 def test_files_that_cannot_be_used(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
@@ -174,9 +174,9 @@ def test_files_that_cannot_be_used(cli: Cli, prompt: Callable[..., list[str]], t
     cli("put", tmp_path / "in.safetensors", *arguments)
     ran = cli("get", *arguments, "--out", tmp_path / "no" / "out")
     assert (ran.code, ran.err) == (2, f"kvmesh: cannot write {tmp_path}/no/out: No such file or directory\n")
-    assert "--ttl 0.0: give seconds above zero" in cli("put", tmp_path / "x", *arguments, "--ttl", "0").err
+    assert "--ttl 0.0: use a number of seconds above 0" in cli("put", tmp_path / "x", *arguments, "--ttl", "0").err
     for deadline in ("-1", "inf", "nan"):
-        assert "give seconds, zero or more" in cli("get", *arguments, "--out", "x", "--deadline", deadline).err
+        assert "seconds, 0 or more" in cli("get", *arguments, "--out", "x", "--deadline", deadline).err
 
 
 def test_a_failed_write_leaves_the_old_file(tmp_path: Path):
@@ -201,11 +201,11 @@ def test_pin_unpin_and_evict(cli: Cli, prompt: Callable[..., list[str]], tmp_pat
     assert cli("pin", *arguments).out == "2 of 3 chunks pinned on n1\n"
     assert cli("pin", *arguments, "--keep", "10m", "--label", "handbook").code == 0
     assert (mesh.told["keep_s"], mesh.told["label"]) == (600.0, "handbook")
-    assert "--keep 'soon' is not a time: write for example 90s" in cli("pin", *arguments, "--keep", "soon").err
+    assert "--keep 'soon' is not a duration: write for example 90s" in cli("pin", *arguments, "--keep", "soon").err
     key = next(iter(mesh.chunks)).hex()
     assert json.loads(cli("unpin", "--key", key, "--json").out) == {"node": "n1", "chunks": 1, "unpinned": 1}
     ran = cli("unpin", "--key", key)
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == "kvmesh: no chunk of 1 unpinned on n1: it has none of them to change\n"
+    assert ran.err == "kvmesh: no chunk of 1 unpinned on n1: none is cached there, or none needed the change\n"
     assert json.loads(cli("evict", *arguments, "--json").out) == {"node": "n1", "chunks": 3, "evicted": 2}
     assert cli("evict", *arguments, "--json").code == 1

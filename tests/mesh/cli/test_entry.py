@@ -6,8 +6,10 @@ import subprocess
 import sys
 
 import pytest
+import typer
 
 from kvmesh.cli import entry, main
+from kvmesh.cli.app import COMMAND_GROUPS, app
 from kvmesh.transport.errors import AgentUnavailableError
 from tests.mesh.cli.fakes import Cli, FakeClusterClient
 
@@ -45,12 +47,33 @@ def test_the_module_runs_and_a_closed_pipe_is_silent():
     assert (ran.returncode, ran.stderr) == (141, "")
 
 
-def test_help_names_every_command_and_nothing_else(cli: Cli):
-    ran = cli("--help")
+def test_every_command_is_in_one_group():
+    grouped = [name for names in COMMAND_GROUPS.values() for name in names]
+    assert sorted(grouped) == sorted(COMMANDS) == sorted(typer.main.get_command(app).commands)
+
+
+def test_help_lists_the_groups_with_a_whole_summary_a_line_at_80_columns(cli: Cli):
+    ran = cli("--help", env={"COLUMNS": "80"})
     assert ran.code == 0
-    listed = ran.out.split("Commands:")[1].split("Exit codes")[0]
-    assert [line.split()[0] for line in listed.splitlines() if line.strip()] == COMMANDS
+    listed = ran.out.split("\nCommands:\n")[1].split("Exit codes")[0].strip()
+    groups = {heading.strip(): rows for heading, *rows in map(str.splitlines, listed.split("\n\n"))}
+    names = [(heading, tuple(row.split()[0] for row in rows)) for heading, rows in groups.items()]
+    assert names == [(f"{heading}:", commands) for heading, commands in COMMAND_GROUPS.items()]
+    assert all(row.endswith(".") and len(row) <= 80 for rows in groups.values() for row in rows)
     assert "..." not in listed
+
+
+def test_a_narrow_terminal_wraps_the_summaries(cli: Cli):
+    narrow, wide = (cli("--help", env={"COLUMNS": width}).out.split("Commands:")[1] for width in ("55", "120"))
+    assert narrow != wide
+    assert "".join(narrow.split()) == "".join(wide.split())
+
+
+@pytest.mark.parametrize("command", ["warm", "check", "put"])
+def test_help_shows_no_python_type_of_an_argument(cli: Cli, command: str):
+    arguments = cli(command, "--help").out.split("Arguments:")[1].split("Options:")[0]
+    assert "FILE  " in arguments
+    assert not [kind for kind in ("list[", "<path>", "<str>") if kind in arguments]
 
 
 def test_help_is_as_wide_as_the_terminal_up_to_120_columns(cli: Cli):
@@ -108,7 +131,7 @@ def test_a_bug_is_one_line_and_a_traceback_on_request(cli: Cli):
     ran = cli("nodes")
     assert (ran.code, ran.out) == (2, "")
     assert ran.err == (
-        "kvmesh: unexpected KeyError: 'nodes'. This is a bug in kvmesh; KVMESH_DEBUG=1 shows where it happened.\n"
+        "kvmesh: internal error: KeyError: 'nodes'. This is a bug in kvmesh; KVMESH_DEBUG=1 shows the traceback.\n"
     )
     ran = cli("nodes", env={"KVMESH_DEBUG": "1"})
     assert ran.code == 2

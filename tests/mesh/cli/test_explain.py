@@ -61,7 +61,7 @@ def test_a_prompt(cli: Cli, agents: LocalAgents, files: Path) -> None:
         ]  # fmt: skip
         assert "evicted (a, " in evicted
         assert absent.endswith("absent")
-        assert last == "a get at b would give 3 of 5 chunks now, 1 of them from its own memory"
+        assert last == "a get at b would return 3 of 5 chunks now, 1 of them from its local cache"
     document = json.loads(cli(*prompt, *at(agents, "b"), "--json").out)
     assert [chunk["reason"] for chunk in document["by_chunk"]] == [None, None, None, "evicted", "absent"]
 
@@ -78,13 +78,13 @@ def test_a_text_for_the_model_that_the_engine_serves(cli: Cli, agents: LocalAgen
     put(mesh, OURS, CHAIN)
     text = ("explain", *at(agents, "a"), "--text", " ".join(map(str, TOKENS)))
     ran = cli(*text)
-    assert (ran.code, "give --space" in ran.err) == (2, True)
+    assert (ran.code, "pass --space" in ran.err) == (2, True)
     served: dict[str, kvmesh.Namespace] = {str(files): OURS}
     mesh.tell_load(0, serves=served)
     assert "would give 5 of 5 chunks" in cli(*text).out
     mesh.tell_load(0, serves=served | {none: OURS})
     assert f"give --model: the engines there serve {str(files)!r}, {none!r}" in cli(*text).err
-    assert f"{none!r} has no tokenizer" in cli(*text, "--model", none).err
+    assert f"cannot load the tokenizer of {none!r}" in cli(*text, "--model", none).err
     assert cli(*text, "--model", none, "--tokenizer", files).code == 0
     assert "needs --tokenizer" in cli(*text, "--space", files / "s.json").err
 
@@ -98,10 +98,10 @@ def test_the_last_gets_and_the_top(cli: Cli, agents: LocalAgents) -> None:
     ran = cli(*last, *node)
     assert (ran.code, ran.err) == (
         1,
-        "kvmesh: no engine of a-node-with-a-long-name.example has asked for anything yet\n",
+        "kvmesh: no engine of a-node-with-a-long-name.example has made a request yet\n",
     )
     ran = cli(*top, "--by", "saved", *at(agents, "b"))
-    assert (ran.code, ran.err) == (1, "kvmesh: no get has found anything yet\n")
+    assert (ran.code, ran.err) == (1, "kvmesh: no cache hits yet\n")
     put(mesh, OURS, CHAIN[:4])
     put(mesh, OURS, OURS.chain(list(range(900, 916))))
     with mesh.get(OURS, CHAIN, prefill_tokens_per_s=0.1) as hit:
@@ -152,9 +152,9 @@ def test_the_top_names_a_node_that_is_silent(cli: Cli, agents: LocalAgents) -> N
     agents.do(lambda: agents.network.stall("b"))
     document = json.loads(cli("top", *at(agents, "a"), "--json").out)
     assert [(node["name"], node["answers"]) for node in document["nodes"]] == [("a", True), ("b", False)]
-    assert "does not answer" in cli("top", *at(agents, "a")).out
+    assert "not responding" in cli("top", *at(agents, "a")).out
     agents.wait(a, lambda: {member.state for member in a.node.discovery.members()} == {"alive", "failed"})
-    assert "does not answer" in cli("top", *at(agents, "a")).out
+    assert "not responding" in cli("top", *at(agents, "a")).out
     agents.do(lambda: agents.network.resume("b"))
 
 
@@ -166,14 +166,14 @@ def test_what_is_wrong_is_said(cli: Cli, agents: LocalAgents, files: Path) -> No
     (files / "short.json").write_text("[1, 2, 3]")
     space = ("--space", files / "s.json")
     for arguments, words in (
-        ((), "--tokens T.json or --text TEXT, or see the last gets with --last 20"),
+        ((), "--tokens T.json or --text TEXT, or see recent requests with --last 20"),
         (("--last", 5, *space), "it takes no prompt"),
         (("--tokens", files / "none.json"), "none.json: No such file"),
         (("--tokens", files / "object.json", *space), "object.json must be a JSON list of token ids"),
         (("--tokens", files / "negative.json", *space), "negative.json: token ids must be"),
         (("--tokens", files / "short.json", *space), "short.json has 3 tokens, less than one chunk of 8"),
         (("--tokens", files / "t.json", "--space", files / "t.json"), "t.json must be a JSON object"),
-        (("--tokens", files / "t.json", *space, "--prefill-rate", 0), "more than 0"),
+        (("--tokens", files / "t.json", *space, "--prefill-rate", 0), "tokens/s above 0"),
     ):
         ran = cli("explain", *arguments, *at(agents, "a"))
         assert (ran.code, ran.out) == (2, "")

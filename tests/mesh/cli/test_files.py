@@ -48,7 +48,7 @@ def test_a_space_is_a_namespace(tmp_path: Path):
         (" ", "is not JSON: it is empty"),
         (json.dumps(SPACE)[:-1] + ', "layers": 9}', "field 'layers' is given twice"),
         ('{"tensors": {"k": {"dtype": "int8", "dtype": "int8", "shape": [1]}}}', "field 'dtype' is given twice"),
-        ('{"layers": NaN}', "NaN is no number"),
+        ('{"layers": NaN}', "NaN is not a number"),
         ("\x00", "is not JSON"),
         ("[" * 100_000, "is not JSON"),
     ],
@@ -75,7 +75,7 @@ def test_tokens_come_from_a_file_or_stdin(tmp_path: Path, monkeypatch: pytest.Mo
 def test_what_is_no_token_id_is_named(tmp_path: Path, token: Any, shown: str):
     with pytest.raises(SettingsError) as caught:
         read_tokens(written(tmp_path, [5, token]))
-    assert f"{shown} in place 1 is no token id" in str(caught.value)
+    assert f"{shown} at position 1 is not a token id" in str(caught.value)
 
 
 def test_files_may_have_a_byte_order_mark(tmp_path: Path):
@@ -101,7 +101,7 @@ def test_chunks_are_named_in_one_of_two_ways(tmp_path: Path):
     with pytest.raises(SettingsError, match="--key excludes"):
         read_chain(tmp_path, None, [key.hex()])
     for tokens, space in ((None, None), (tmp_path, None), (None, tmp_path)):
-        with pytest.raises(SettingsError, match="name the chunks"):
+        with pytest.raises(SettingsError, match="select the chunks"):
             read_chain(tokens, space, [])
 
 
@@ -111,7 +111,7 @@ def test_a_prompt_without_a_namespace_has_that_which_an_engine_reports(tmp_path:
     assert read_chunks(tokens, None, None, "chat")(client) == space.chain(list(range(16)))
     with pytest.raises(SettingsError, match="give --model: the engines there serve 'chat', 'other'"):
         read_chunks(tokens, None, None, None)(client)
-    with pytest.raises(SettingsError, match="name the chunks"):
+    with pytest.raises(SettingsError, match="select the chunks"):
         read_chunks(None, None, None, "chat")
 
 
@@ -135,11 +135,11 @@ def test_a_part_of_an_engines_chunks_is_not_changed(tmp_path: Path):
     for name in ("none", "another GPU's"):
         assert change(mine, others[name]) == mine.chain(list(range(16)))
     for space, other in ((mine, others["windows"]), (mine, others["stage"]), (replace(mine, shard=(0, 2)), mine)):
-        with pytest.raises(SettingsError, match="has chunks of its own"):
+        with pytest.raises(SettingsError, match="has a namespace per worker and layer type"):
             change(space, other)
 
 
 @pytest.mark.parametrize("text", ["", "00", "0" * 63, "0" * 66, "g" * 64])
 def test_what_is_no_key_is_refused(text: str):
-    with pytest.raises(SettingsError, match="is not a key: write 64 hex digits"):
+    with pytest.raises(SettingsError, match="is not a chunk key: write 64 hex digits"):
         parse_key(text)

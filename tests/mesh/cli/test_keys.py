@@ -46,10 +46,10 @@ def test_keygen_writes_a_file_that_only_its_owner_reads_and_never_overwrites(cli
     assert ran.code == 0
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     (key,) = Keyring.load(path).keys
-    assert ran.out == f"{path} has the new key {key_fingerprint(key)}\n"
+    assert ran.out == f"wrote cluster key {key_fingerprint(key)} to {path}\n"
     ran = cli("keygen", path)
     assert (ran.code, ran.out) == (2, "")
-    assert "is there already" in ran.err
+    assert "already exists" in ran.err
     assert Keyring.load(path).keys == (key,)
     document = json.loads(cli("keygen", tmp_path / "two", "--json").out)
     assert document == {
@@ -113,7 +113,7 @@ def test_a_key_may_come_from_stdin(cli: Cli, monkeypatch: pytest.MonkeyPatch):
 
 
 def test_nodes_that_did_not_do_it_are_named(cli: Cli):
-    silent = NodeKeys("b", "silent", "it did not answer within 2 s")
+    silent = NodeKeys("b", "silent", "it did not respond within 2 s")
     cli.answer(
         FakeClusterClient(
             {"nodes": NODES, "keys": result("install", ok("a"), silent, NodeKeys("c\x1b", "failed", "it is full"))}
@@ -122,14 +122,14 @@ def test_nodes_that_did_not_do_it_are_named(cli: Cli):
     ran = cli("keys", "install", key_to_text(NEW))
     assert (ran.code, ran.out) == (1, f"key {key_fingerprint(NEW)} installed on 1 of 3 nodes\n")
     assert ran.err.splitlines() == [
-        "kvmesh: b: it did not answer within 2 s",
+        "kvmesh: b: it did not respond within 2 s",
         "kvmesh: c\N{REPLACEMENT CHARACTER}: it is full",
-        "kvmesh: repeat the command once these nodes can do it; for the others it changes nothing",
+        "kvmesh: fix these nodes and repeat the command; it changes nothing on the others",
     ]
     assert cli("keys", "install", key_to_text(NEW), "--json").code == 1
     many = [NodeKeys(f"n{number}", "silent", "no") for number in range(30)]
     cli.answer(FakeClusterClient({"nodes": NODES, "keys": result("install", *many)}))
-    assert "kvmesh: and 10 more nodes: --json names them all" in cli("keys", "install", key_to_text(NEW)).err
+    assert "kvmesh: and 10 more nodes: --json lists them all" in cli("keys", "install", key_to_text(NEW)).err
 
 
 def test_what_would_cut_nodes_off_is_not_done(cli: Cli):
@@ -146,7 +146,7 @@ def test_nodes_that_failed_and_were_not_asked_are_named(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": nodes, "keys": result("use", ok("a"))}))
     ran = cli("keys", "use", key_to_text(NEW))
     assert (ran.code, ran.out) == (0, f"key {key_fingerprint(NEW)} used by 1 of 1 node\n")
-    assert ran.err.startswith("kvmesh: not asked, since they do not answer: b, c\N{REPLACEMENT CHARACTER}. A node that")
+    assert ran.err.startswith("kvmesh: skipped unreachable nodes: b, c\N{REPLACEMENT CHARACTER}. A node that")
     many = {"nodes": [{"name": f"n{number:02}", "state": "failed", "epoch": 1} for number in range(30)]}
     cli.answer(FakeClusterClient({"nodes": many, "keys": result("use", ok("a"))}))
     assert "n19 and 10 more. A node" in cli("keys", "use", key_to_text(NEW)).err

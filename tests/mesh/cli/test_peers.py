@@ -57,5 +57,5 @@ def test_what_is_no_other_agent_gets_the_list_of_those(peer):
 
 
 def test_a_host_with_two_agents_is_not_enough():
-    with pytest.raises(SettingsError, match=r"give the name of one: c \(127.0.0.4:7950\), d \(127.0.0.4:8950\)$"):
+    with pytest.raises(SettingsError, match=r"pass the name of one: c \(127.0.0.4:7950\), d \(127.0.0.4:8950\)$"):
         find_peer("127.0.0.4", NODES)

@@ -230,9 +230,9 @@ def test_numbers_in_the_file_are_numbers(cli: Cli, given: Given, tmp_path: Path)
             "shutdown-s, port, backend, max-wait, gateway-port, gateway-tls, and the tables [agent] and "
             "[controller] and [router]",
         ),
-        ("mesh-port = '80'", "mesh-port must be a whole number, not '80'"),
-        ("mesh-port = true", "mesh-port must be a whole number, not True"),
-        ("join = [1]", "join must be a list of texts or text, not [1]"),
+        ("mesh-port = '80'", "mesh-port must be an integer, not '80'"),
+        ("mesh-port = true", "mesh-port must be an integer, not True"),
+        ("join = [1]", "join must be a list of strings or a string, not [1]"),
         ("name = 3", "name must be text, not 3"),
         ("mesh-port = 1\nmesh_port = 2", "mesh_port is given twice"),
         ("name = ", "is not TOML"),
@@ -266,7 +266,7 @@ def test_a_file_that_is_not_there(cli: Cli, given: Given, tmp_path: Path):
         (["--gossip-port", "abc"], "--gossip-port abc: use a port"),
         (["--http-port", "abc"], "--http-port abc: use a port from 1 to 65535, or 0 for any free one; off for none"),
         (["--memory", "lots"], "--memory 'lots' is not a size"),
-        (["--bind", "0.0.0.0"], "has no key"),
+        (["--bind", "0.0.0.0"], "has no cluster key"),
         (["--log-level", "loud"], "--log-level 'loud'"),
     ],
 )

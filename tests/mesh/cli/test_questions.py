@@ -48,7 +48,7 @@ def test_names_that_two_processes_use_are_said_beside_the_table(cli: Cli):
     ran = cli("nodes")
     assert ran.code == 0
     assert "n2" in ran.out
-    assert "two processes were called n2: at 127.0.0.1:1 and at 127.0.0.1:2" in ran.err
+    assert "duplicate node name n2: at 127.0.0.1:1 and at 127.0.0.1:2" in ran.err
 
 
 @pytest.mark.parametrize(
@@ -77,14 +77,14 @@ def test_nodes_at_80_columns(cli: Cli):
     assert max(map(len, out.splitlines())) <= 80
     for text in ("controller", "suspect", "127.0.0.1:41235", "12,345", "123.0 GiB", "0.31 ms"):
         assert text in out
-    assert not {"host", "up", "head"} & set(out.splitlines()[0].split())
+    assert not {"host", "up", "updated"} & set(out.splitlines()[0].split())
 
 
 def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli):
     serf = {**PLAIN, "name": "s1", "role": "serf", "epoch": 0, "meta": {"dc": "x"}}
     cli.answer(FakeClusterClient({"nodes": {"nodes": [{**NODE, "name": "n1"}, serf]}}))
     header, first, second = cli("nodes", env={"COLUMNS": "80"}).out.splitlines()
-    assert header.split() == ["name", "role", "state", "address", "up", "chunks", "bytes", "head", "rtt"]
+    assert header.split() == ["name", "role", "state", "address", "up", "chunks", "bytes", "updated", "rtt"]
     assert first.split()[-3:] == ["0.4s", "0.31", "ms"]
     assert second.split()[:2] == ["s1", "serf"]
     assert second.split()[-2:] == ["-", "-"]
@@ -93,7 +93,7 @@ def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli)
 def test_a_pipe_gets_every_column_in_one_line(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     header, first, second = cli("nodes").out.splitlines()
-    titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "head", "rtt", "host"]
+    titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "updated", "rtt", "host"]
     assert header.split() == titles
     assert first.startswith("inference-node-eu-17.example")
     assert first.endswith("8xH100, 96 cpus, 2.0 TiB")
@@ -117,7 +117,7 @@ def test_the_map(cli: Cli):
     for columns in (80, 120):
         out = cli("map", env={"COLUMNS": str(columns)}).out
         assert max(map(len, out.splitlines())) <= columns
-        assert out.startswith("12,345 chunks on 2 nodes; the map is not complete yet")
+        assert out.startswith("12,345 chunks on 2 nodes; the index is not complete yet")
         for text in ("0" * 12, "SmolLM2-135M", "disk", "ram", "1.0 GiB"):
             assert text in out
     assert "0/2" in out
@@ -126,7 +126,7 @@ def test_the_map(cli: Cli):
 def test_an_empty_map_is_an_answer(cli: Cli):
     cli.answer(FakeClusterClient({"map": {"complete": True, "entries": 0, "namespaces": [], "nodes": []}}))
     ran = cli("map")
-    assert (ran.code, ran.out) == (0, "0 chunks on 0 nodes; the map is complete\n")
+    assert (ran.code, ran.out) == (0, "0 chunks on 0 nodes; the index is complete\n")
 
 
 def test_locate(cli: Cli, tmp_path: Path):
@@ -167,7 +167,7 @@ def test_route(cli: Cli, tmp_path: Path):
     assert len(client.asked[1][1]) == 6
     assert client.asked[1][2] == {"tokens": 50, "will_send": False}
     assert json.loads(cli("route", *prompt, "--json").out)["node"] == "b"
-    assert "--model does not count" in cli("route", *prompt, "--model", "x").err
+    assert "--model is ignored" in cli("route", *prompt, "--model", "x").err
 
 
 def test_a_route_takes_the_namespace_that_an_engine_tells(cli: Cli, tmp_path: Path):
@@ -182,7 +182,7 @@ def test_a_route_takes_the_namespace_that_an_engine_tells(cli: Cli, tmp_path: Pa
     assert "the engines there serve 'chat'" in wrong.err
     cli.answer(FakeClusterClient({**documents, "models": {}}))
     assert (
-        "no engine of the node tells what it stores, as vLLM does: give --space SPACE.json"
+        "no engine on the node reports its namespace, as vLLM does: pass --space SPACE.json"
         in cli("route", "--tokens", tmp_path / "t.json").err
     )
 
@@ -193,7 +193,7 @@ def test_a_route_to_nobody_is_nothing_found(cli: Cli, tmp_path: Path):
     (tmp_path / "t.json").write_text("[1]")
     ran = cli("route", "--tokens", tmp_path / "t.json", "--space", tmp_path / "s.json")
     assert (ran.code, ran.out, ran.err) == (1, "", "kvmesh: no agent answers\n")
-    assert "name the prompt" in cli("route").err
+    assert "no prompt given" in cli("route").err
     (tmp_path / "t.json").write_text("[]")
     assert "has no tokens" in cli("route", "--tokens", tmp_path / "t.json", "--space", tmp_path / "s.json").err
 
@@ -235,10 +235,10 @@ def test_watching_follows_and_survives_an_agent_that_restarts(cli: Cli, monkeypa
     assert "inference-node" in shown
     assert "it is gone" in shown
     assert "n3" in shown
-    assert "two processes were called n3: at 127.0.0.1:1 and at 127.0.0.1:2" in shown
+    assert "duplicate node name n3: at 127.0.0.1:1 and at 127.0.0.1:2" in shown
 
 
 def test_watching_needs_a_terminal(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
-    assert "draws on a terminal" in cli("nodes", "--watch").err
+    assert "needs a terminal" in cli("nodes", "--watch").err
     assert "exclude each other" in cli("nodes", "--watch", "--json").err

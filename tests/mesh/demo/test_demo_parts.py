@@ -48,7 +48,7 @@ def test_a_child_that_ends_unasked_is_told_with_the_end_of_its_log() -> None:
         child.expect(10)
         child.send({"do": "fail"})
         for _ in range(2):
-            with pytest.raises(DemoError, match=r"talker ended unasked with 1.*\n +it broke"):
+            with pytest.raises(DemoError, match=r"talker exited unexpectedly with code 1.*\n +it broke"):
                 child.expect(10)
         with pytest.raises(DemoError, match="it broke"):
             child.send({})
@@ -58,7 +58,7 @@ def test_a_child_that_ends_unasked_is_told_with_the_end_of_its_log() -> None:
 def test_a_silent_child_is_not_waited_for_for_ever() -> None:
     with Children() as children:
         child = children.start("sleeper", "-c", "import sys; sys.stdin.read()")
-        with pytest.raises(DemoError, match="sleeper did not answer within"):
+        with pytest.raises(DemoError, match="sleeper did not respond within"):
             child.expect(0.05)
 
 
@@ -132,7 +132,7 @@ def test_a_download_that_fails_says_what_else_to_do(
 
     monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
     reason = str(error).partition("\n")[0]
-    with pytest.raises(SettingsError, match=rf"{reason}\. Try again, or give the folder .* with --model$"):
+    with pytest.raises(SettingsError, match=rf"{reason}\. Try again, or give the directory .* with --model$"):
         model.download_model()
 
 

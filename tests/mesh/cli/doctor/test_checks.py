@@ -65,11 +65,11 @@ def refuse(error: Exception) -> Callable[[Path], FakeMesh]:
 @pytest.mark.parametrize(
     ("changes", "status", "says"),
     [
-        ({}, "ok", "/mnt: 7 chunks; written 0.25 times its size a day"),
-        ({"writes_a_day": 3.0}, "warning", "written 3 times its size a day"),
-        ({"state": "read only"}, "warning", "takes no chunks after an error"),
-        ({"state": "out of use"}, "problem", "gave wrong chunks"),
-        ({"state": "hangs"}, "problem", "does not answer"),
+        ({}, "ok", "/mnt: 7 chunks; 0.25 drive writes per day"),
+        ({"writes_a_day": 3.0}, "warning", "3 drive writes per day"),
+        ({"state": "read only"}, "warning", "read-only after an error"),
+        ({"state": "out of use"}, "problem", "corrupt chunks"),
+        ({"state": "hangs"}, "problem", "not responding"),
         ({"state": "loading"}, "ok", "/mnt: 7 chunks"),
         ({"state": "waits"}, "warning", "another agent uses it"),
     ],
@@ -168,7 +168,7 @@ def test_a_socket_that_an_agent_left_behind():
             server.bind(str(path))
         finding, _ = checks.check_agent(path, UID, refuse(AssertionError()))
     assert finding.status == "warning"
-    assert "left behind" in finding.what
+    assert "stale socket" in finding.what
 
 
 def test_an_agent_that_answers(listening: Path):
@@ -191,7 +191,7 @@ def test_an_agent_that_does_not(listening: Path):
 def test_an_agent_of_another_user(listening: Path, monkeypatch: pytest.MonkeyPatch):
     assert checks.check_agent(listening, UID + 1, lambda path: FakeMesh())[0].status == "ok", "it lets us in"
     refused, _ = checks.check_agent(listening, UID + 1, refuse(AgentUnavailableError("no")))
-    assert (refused.status, f"user {UID}, who does not let user {UID + 1} in" in refused.what) == ("problem", True)
+    assert (refused.status, f"user {UID}; user {UID + 1} is denied access" in refused.what) == ("problem", True)
     monkeypatch.setattr(Path, "lstat", refuse(PermissionError()))
     hidden, _ = checks.check_agent(listening, UID + 1, refuse(AssertionError()))
     assert hidden.status == "problem"
@@ -215,9 +215,9 @@ def test_the_mesh_port():
         assert checks.check_mesh_port("127.0.0.1", port, Addresses(f"127.0.0.1:{port}", None)).status == "ok"
         # Another process uses the default port, and the agent has another one.
         other = checks.check_mesh_port("127.0.0.1", port, Addresses("127.0.0.1:7953", None))
-        assert (other.status, other.what) == ("ok", "127.0.0.1:7953 is the agent's")
+        assert (other.status, other.what) == ("ok", "127.0.0.1:7953 is in use by the agent")
     assert checks.check_mesh_port("127.0.0.1", port, None).status == "ok"
-    assert checks.check_mesh_port("127.0.0.1", 0, None).what == "any free one"
+    assert checks.check_mesh_port("127.0.0.1", 0, None).what == "any free port"
 
 
 @pytest.mark.parametrize(("kind", "called"), [(socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")])
@@ -231,10 +231,10 @@ def test_the_gossip_port(kind: socket.SocketKind, called: str):
         assert (finding.status, f"cannot be used for {called}" in finding.what) == ("warning", True)
         assert "--gossip-port 0" in finding.advice
         running = checks.check_gossip_port("127.0.0.1", port, Addresses("127.0.0.1:1", "127.0.0.1:7953"))
-        assert (running.status, running.what) == ("ok", "127.0.0.1:7953 is the agent's")
+        assert (running.status, running.what) == ("ok", "127.0.0.1:7953 is in use by the agent")
         assert "static" in checks.check_gossip_port("127.0.0.1", port, Addresses("127.0.0.1:1", None)).what
     assert checks.check_gossip_port("127.0.0.1", port, None).status == "ok"
-    assert checks.check_gossip_port("127.0.0.1", 0, None).what == "any free one"
+    assert checks.check_gossip_port("127.0.0.1", 0, None).what == "any free port"
 
 
 def test_shared_memory():
@@ -279,9 +279,9 @@ def test_gpus(driver: str, gpus: int, torch: str | None, status: str):
     [
         ("no package", {}, "note", "not installed, and not needed"),
         (None, {}, "note", "installed, and not needed"),
-        ("no package", {"mlx5_0": ""}, "warning", "this host has RDMA, and no package"),
+        ("no package", {"mlx5_0": ""}, "warning", "this host has RDMA, but no package"),
         (None, {"mlx5_0": "", "mlx5_1": "no port is active"}, "ok", "has RDMA: mlx5_0; mlx5_1: no port is active"),
-        (None, {"mlx5_0": "no port is active"}, "warning", "bytes move by TCP; mlx5_0: no port is active"),
+        (None, {"mlx5_0": "no port is active"}, "warning", "transfers use TCP; mlx5_0: no port is active"),
     ],
 )
 def test_nixl(missing: str | None, rdma: dict[str, str], status: str, says: str):

@@ -48,7 +48,7 @@ def test_wrong_bytes_are_a_problem(cli, monkeypatch, mistake):
     else:
         monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     [found] = findings(cli, 1)
-    assert found["what"].endswith(" wrong bytes")
+    assert found["what"].endswith(" corrupt bytes")
 
 
 def test_without_a_gpu_it_says_what_to_do(cli, monkeypatch):
