@@ -272,7 +272,7 @@ def test_keys_and_labels_of_others_are_refused_counted_and_said_once(
 
     at(scene)
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    asked = [warning for warning in warnings if "the response from" not in warning]  # the others complain of a's refusals
+    asked = [warning for warning in warnings if "the response from" not in warning]  # the others are of a's refusals
     for advice in ("an unknown cluster key", "is not encrypted", "with a different --label"):
         assert sum(advice in warning for warning in asked) == 1
     assert not [record for record in caplog.records if record.levelname == "ERROR"]

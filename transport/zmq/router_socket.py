@@ -269,7 +269,7 @@ class RouterSocket:
             self._logged = {one: at for one, at in self._logged.items() if now - at < REFUSAL_LOG_INTERVAL_S}
             if len(self._logged) < REFUSAL_HOSTS_MAX:
                 self._logged[host] = now
-                log.warning("refused a mesh port connection from %s: %s", host, error)
+                log.warning("a connection to the mesh port from %s is refused: %s", host, error)
 
     def _receive_some(self, peer: _Client) -> None:
         """Receive with one system call."""

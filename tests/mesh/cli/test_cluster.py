@@ -116,7 +116,7 @@ def test_what_cannot_be_is_one_sentence(cli: Cli, cluster: Cluster, files: Path)
         assert words in ran.err
         sentences = [line for line in ran.err.splitlines() if line.startswith("kvmesh: ")]
         assert len(sentences) == 1, ran.err
-        assert "unexpected" not in ran.err
+        assert "internal error" not in ran.err
     (files / "big.json").write_text(json.dumps({**SPACE, "chunk_tokens": 8, "layers": 1 << 20}))
     ran = cli("get", "--tokens", files / "t.json", "--space", files / "big.json", "--out", files / "x", *at(a))
     assert (ran.code, "--memory" in ran.err) == (2, True)
