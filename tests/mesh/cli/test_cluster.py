@@ -93,7 +93,7 @@ def test_a_prompt_goes_from_one_node_to_another(cli: Cli, cluster: Cluster, file
     ran = cli("doctor", *at(a), "--mesh-port", a.address.rpartition(":")[2], "--json")
     found = {finding["name"]: finding for finding in json.loads(ran.out)["findings"]}
     assert found["agent"]["what"] == f"a answers at {a.socket}"
-    assert found["mesh port"]["what"] == f"{a.address} is the agent's"
+    assert found["mesh port"]["what"] == f"{a.address} is in use by the agent"
     for process in (a, b, controller):
         process.stop()
 
@@ -116,7 +116,7 @@ def test_what_cannot_be_is_one_sentence(cli: Cli, cluster: Cluster, files: Path)
         assert words in ran.err
         sentences = [line for line in ran.err.splitlines() if line.startswith("kvmesh: ")]
         assert len(sentences) == 1, ran.err
-        assert "unexpected" not in ran.err
+        assert "internal error" not in ran.err
     (files / "big.json").write_text(json.dumps({**SPACE, "chunk_tokens": 8, "layers": 1 << 20}))
     ran = cli("get", "--tokens", files / "t.json", "--space", files / "big.json", "--out", files / "x", *at(a))
     assert (ran.code, "--memory" in ran.err) == (2, True)
