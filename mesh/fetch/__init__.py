@@ -1,1 +1,1 @@
-"""Fetches chunks from peers: finds source nodes, compares fetch and prefill time, and plans the reads."""
+"""Fetches chunks from peers: finds holders, compares fetch and prefill time, plans the reads."""

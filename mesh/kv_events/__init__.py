@@ -1,1 +1,1 @@
-"""Subscribes to the KV events of engines, so that the cluster index shows which chunks are in their GPU caches."""
+"""Follows engines' KV events, which add their GPU caches to the cluster index."""

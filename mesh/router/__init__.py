@@ -1,1 +1,1 @@
-"""Runs `kvmesh router`: a KV-aware proxy that sends each request to the engine with the lowest expected TTFT."""
+"""Runs `kvmesh router`, the KV-aware proxy and endpoint picker."""

@@ -11,6 +11,7 @@ import dataclasses
 import inspect
 import re
 import sys
+import textwrap
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from pathlib import Path
@@ -96,7 +97,8 @@ def table(given: Iterator[Mapping[str, str]]) -> str:
     rows = list(given)
     headings = [heading for heading in rows[0] if any(row[heading] for row in rows)]
     lines = [headings, ["---"] * len(headings), *([row[heading] for heading in headings] for row in rows)]
-    return "\n".join(f"| {' | '.join(' '.join(cell.split()).replace('|', '&#124;') for cell in line)} |" for line in lines)
+    cells = [[" ".join(cell.split()).replace("|", r"\|") for cell in line] for line in lines]
+    return "\n".join(f"| {' | '.join(line)} |" for line in cells)
 
 
 def prose(text: str) -> str:
@@ -104,7 +106,7 @@ def prose(text: str) -> str:
     paragraphs = []
     for paragraph in inspect.cleandoc(text).split("\n\n"):
         if paragraph.startswith(("\b", "    ")):
-            paragraphs.append(f"```\n{inspect.cleandoc(paragraph.replace(chr(8), '') if chr(8) in paragraph else chr(10) + paragraph)}\n```")
+            paragraphs.append("```\n" + textwrap.dedent(paragraph.lstrip("\b\n")) + "\n```")
         else:
             pieces = re.split(r"(`[^`]+`)", paragraph.replace("``", "`"))
             paragraphs.append("".join(one if one[:1] == "`" else re.sub(r"([<*])", r"\\\1", one) for one in pieces))
@@ -141,7 +143,7 @@ def object_section(name: str, value: Any) -> Iterator[str]:
         yield from (signature(name, value), prose(value.__doc__))
         return
     yield prose(value.__doc__)
-    if value.__name__ in ("Namespace", "TensorSpec", "MeshModel"):  # the others are returned, not constructed
+    if is_constructed := value.__name__ in ("Namespace", "TensorSpec", "MeshModel"):  # the others are returned
         yield signature(value.__name__, value.__init__)
         if not dataclasses.is_dataclass(value) and value.__init__.__doc__:
             yield prose(value.__init__.__doc__)
@@ -149,8 +151,8 @@ def object_section(name: str, value: Any) -> Iterator[str]:
     members = {key: inspect.getattr_static(value, key) for one in classes for key in vars(one) if key[0] != "_"}
     attributes = {key: text for one in classes for key, text in attribute_docstrings(one)}
     attributes |= {key: one.__doc__ for key, one in members.items() if hasattr(one, "fget") or hasattr(one, "attrname")}
-    if attributes:
-        yield table({"attribute": f"`{key}`", "meaning": prose(text or "")} for key, text in attributes.items())
+    if shown := {key: text for key, text in attributes.items() if text or not is_constructed}:
+        yield table({"attribute": f"`{key}`", "meaning": prose(text or "")} for key, text in shown.items())
     for key in members:
         if inspect.isroutine(method := getattr(value, key)) and key not in attributes and method.__doc__:
             yield from (f"### {value.__name__}.{key}", signature(key, method), prose(method.__doc__))

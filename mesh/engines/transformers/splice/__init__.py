@@ -1,1 +1,1 @@
-"""Non-prefix and cross-model KV reuse (experimental): `near=`, `MeshModel.warm` and `kvmesh check`."""
+"""Non-prefix and cross-model KV reuse (experimental)."""
