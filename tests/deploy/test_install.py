@@ -82,7 +82,7 @@ def test_the_slim_install_upgrades_and_runs_all_three_processes(source: Path, tm
     run(pip, "install", "--requirement", DEPLOY / "requirements-slim.txt")
     for _ in range(2):
         expected = commit(source)
-        run(pip, "install", "--no-deps", "--upgrade", f"kvmesh @ git+file://{source}")
+        run(pip, "install", "--no-deps", "--upgrade", f"git+file://{source}")
         assert run(kvmesh, "--version") == f"kvmesh {expected}"
     assert "torch" not in run(pip, "list")
 

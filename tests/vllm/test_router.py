@@ -110,7 +110,7 @@ def test_a_conversation_goes_where_its_cache_is(mesh: Mesh) -> None:
         wait_until(lambda: _queue_s(agent, here) == 0, 30, f"{here} says that it is idle")
     time.sleep(2 * LOAD_FRESH_S)  # the router asks that often
     second = mesh.say(messages, "And what had the sea brought?")
-    assert (second.node, "fetches" in second.reason) == (here, False), second
+    assert (second.node, "to fetch" in second.reason) == (here, False), second
     assert second.cached >= 512
 
     # With that node busy, the prefix moves.
@@ -121,7 +121,7 @@ def test_a_conversation_goes_where_its_cache_is(mesh: Mesh) -> None:
         time.sleep(2 * LOAD_FRESH_S)  # the router asks that often
         third = mesh.say(messages, "Who reads it?")
         assert third.node == there, third
-        assert "fetches" in third.reason
+        assert "to fetch" in third.reason
         assert third.cached >= 512
         for other in others:
             other.result()
