@@ -158,9 +158,7 @@ def journals(rounds: int) -> list[Figure]:
         assert follower.counters.entries == JOURNAL_ENTRIES
 
     (seconds,) = in_turns(Prepared(apply, begin), rounds=rounds)
-    return [
-        Figure("journal entries applied by a follower", JOURNAL_ENTRIES / seconds, "entries/s", goal=200_000)
-    ]
+    return [Figure("journal entries applied by a follower", JOURNAL_ENTRIES / seconds, "entries/s", goal=200_000)]
 
 
 @contextmanager

@@ -146,9 +146,7 @@ class Proxy:
                     session = self.engines.session if is_first else self._new_connections
                     answer, data = await _send(session, engine, request, body)
                 except aiohttp.WSServerHandshakeError as error:
-                    return refusal(
-                        max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}"
-                    )
+                    return refusal(max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}")
                 except (aiohttp.ClientError, TimeoutError) as error:
                     fault = _error_text(error)
                     if is_own_fault(error):

@@ -76,7 +76,9 @@ def test_a_client_of_another_user_is_told_why_it_is_refused(
         listener = Listener(tmp_path / "agent.sock", Mock(node="n1", numbers=itertools.count()))
         listener.start()
         for _ in range(2):
-            with pytest.raises(AgentUnavailableError, match=r"'n1' runs as user \d+,.* user 4321: .*--socket-group"):
+            with pytest.raises(
+                AgentUnavailableError, match=r"'n1' runs as user \d+, .* as user 4321: .*--socket-group"
+            ):
                 await asyncio.to_thread(AgentSocket, tmp_path / "agent.sock", timeout_s=5)
         await listener.close()
 
