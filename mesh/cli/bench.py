@@ -104,7 +104,7 @@ def crossover(
     ] = None,
     prefill: Annotated[
         list[float] | None,
-        typer.Option(metavar="TOKENS/S", help="Prefill throughput. Repeatable.", show_default="1000 to 100000"),
+        typer.Option(metavar="TOKENS/S", help="Prefill throughput. Repeatable.", show_default="1e3, 5e3, 2e4, 1e5"),
     ] = None,
     rtt_ms: Annotated[float, typer.Option(min=0, metavar="MS", help="Fixed latency of each fetch.")] = RTT_MS,
     chunk_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Tokens per chunk.")] = CHUNK_TOKENS_DEFAULT,

@@ -42,7 +42,7 @@ def nodes(
 ) -> int:
     """List the nodes with their state, address and cache usage.
 
-    All values are as seen by the queried node. "updated" is the time since it learned of a change in a node's cache,
+    All values are as seen by the queried node. "sync" is the time since it learned of a change in a node's cache,
     "rtt" the round-trip time, and "transport" and "bandwidth" describe its latest reads from that node.
     """
     if watch and cluster.as_json:
@@ -88,7 +88,7 @@ NODE_COLUMNS = (
     Column("up", lambda node: human_age(node.get("up_s")), number=True, wide=True),
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
-    Column("updated", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
+    Column("sync", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
     Column("rtt", lambda node: human_duration(node["rtt_s"]), number=True),
     Column("transport", lambda node: node.get("backend") or NOTHING, wide=True),
     Column("bandwidth", lambda node: _rate(node.get("bytes_per_s")), number=True, wide=True),

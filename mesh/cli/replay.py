@@ -45,7 +45,7 @@ def replay(
         str,
         typer.Option(
             metavar="NAME",
-            help="Routing policy: kvmesh, round-robin, least-loaded, longest-prefix, or dynamo's or sglang's formula.",
+            help="Routing: kvmesh, round-robin, least-loaded, longest-prefix, or the formula of dynamo or sglang.",
         ),
     ] = "kvmesh",
     load: Annotated[

@@ -129,7 +129,7 @@ def test_others_are_listed_and_left_alone(data: bytes, tags: dict[str, str], rol
         ({"key": public_key_text(KEY) + "="}, "its public key is not 32 bytes"),
         ({"key": "+" * 43}, "its public key is not 32 bytes"),
         ({"key": "\N{LATIN SMALL LETTER E WITH ACUTE}" * 43}, "its public key is not 32 bytes"),
-        ({str(number): "" for number in range(40)}, "tags: 32 are allowed"),
+        ({str(number): "" for number in range(40)}, "tags: the limit is 32"),
     ],
 )
 def test_what_claims_to_be_ours_keeps_to_the_table(changed: dict[str, str | None], sentence: str):
@@ -141,7 +141,7 @@ def test_what_claims_to_be_ours_keeps_to_the_table(changed: dict[str, str | None
 def test_a_tag_twice_or_too_many_bytes_are_errors():
     with pytest.raises(ProtocolError, match="twice"):
         decode_meta(b"\xff\x85" + tagged(OURS)[2:] + msgpack.packb("role") + msgpack.packb("router"))
-    with pytest.raises(ProtocolError, match="512 are allowed"):
+    with pytest.raises(ProtocolError, match="the limit is 512"):
         decode_meta(bytes(513))
 
 

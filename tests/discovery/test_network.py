@@ -304,9 +304,9 @@ def test_an_error_of_the_protocol_ends_nothing_and_each_kind_is_said_once(
 
     at(scene)
     errors = [record for record in caplog.records if record.levelname == "ERROR"]
-    assert sorted(record.getMessage().split(" failed")[0] for record in errors) == [
-        "the gossip protocol at PacketReceived",
-        "the gossip protocol at PushPullReceived",
+    assert sorted(record.getMessage().split(";")[0] for record in errors) == [
+        "internal error in the gossip protocol at PacketReceived",
+        "internal error in the gossip protocol at PushPullReceived",
     ]
 
 

@@ -183,7 +183,7 @@ def test_pieces_outside_of_either_arena_are_refused_at_once() -> None:
             await mover.start_transfer([CopyRun(0, here.bytes[:0])]).wait()
             move = mover.start_transfer(here.pieces((SIZE - 10, SIZE - 10, 10)))
             await move.stop()  # no process has it
-            with pytest.raises(UnreachableError, match="stopped"):
+            with pytest.raises(UnreachableError, match="cancelled"):
                 await move.wait()
             await mover.close()
 
@@ -232,7 +232,7 @@ def test_a_move_that_is_stopped_leaves_the_buffer_alone() -> None:
             waiting = asyncio.create_task(move.wait())
             await wait_until_async(lambda: here.bytes[0] or here.bytes[1], LONG_S, "the first bytes are there")
             await move.stop()
-            with pytest.raises(UnreachableError, match="stopped"):
+            with pytest.raises(UnreachableError, match="cancelled"):
                 await waiting
             here.bytes[:] = bytes(SIZE)
             await reads(mover, here.pieces((0, 0, 100)))  # what UCX still had would come before this
@@ -334,7 +334,7 @@ def test_the_reading_process_is_changed_when_it_met_many(monkeypatch: pytest.Mon
                 mover = await here.end.open_arena(node.end.offer(), ADDRESS, b"r")
             process = here.end.reading.pid
             move = mover.start_transfer(here.pieces((0, 0, MIB)))
-            with pytest.raises(UnreachableError, match="2 peers"):
+            with pytest.raises(UnreachableError, match="connections: the limit is 2"):
                 await here.end.open_arena(c.end.offer(), ADDRESS, b"r")
             await move.stop()
             other = await here.end.open_arena(c.end.offer(), ADDRESS, b"r")

@@ -88,7 +88,7 @@ def test_who_knows_the_server_alone_does_not_get_in() -> None:
 
 
 def test_a_reader_opens_no_connection_for_chunks_and_two_kinds_of_bulk_do_not_meet() -> None:
-    with pytest.raises(RefusedError, match="reader") as caught:
+    with pytest.raises(RefusedError, match="read-only key") as caught:
         shake(CurveClient(ReadOnlyKey.of(ONE)), CurveServer(keys(ONE)))
     assert caught.value.counter == "reader_refused"
     with pytest.raises(RefusedError, match="--bulk") as caught:

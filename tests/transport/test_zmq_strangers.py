@@ -189,7 +189,7 @@ def test_calls_beyond_the_bounds_are_refused(monkeypatch: pytest.MonkeyPatch) ->
         async with transport() as node:
             calls = [asyncio.create_task(node.call(busy.address, b"", timeout_s=LONG_S)) for _ in range(4)]
             for call, error in ((calls[3], UnreachableError), (calls[1], ProtocolError), (calls[2], ProtocolError)):
-                with pytest.raises(error, match=r"wait already|too many calls"):
+                with pytest.raises(error, match=r"already pending|too many calls"):
                     await call
             assert (node.stats().refused, busy.stats().refused) == (1, 2)
             await busy.close()

@@ -277,7 +277,7 @@ def test_a_silent_peer_is_asked_and_then_lost() -> None:
     connection.tick(now)  # once is enough
     assert bytes(connection.outgoing) == PING
     assert connection.due_s == now + HEARTBEAT_INTERVAL_S
-    with pytest.raises(ZmtpError, match="silent"):
+    with pytest.raises(ZmtpError, match="no heartbeat"):
         connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
     connection.received_s = 55.0  # whatever it said
     connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)

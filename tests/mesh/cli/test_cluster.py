@@ -92,7 +92,7 @@ def test_a_prompt_goes_from_one_node_to_another(cli: Cli, cluster: Cluster, file
             assert max(map(len, ran.out.splitlines())) <= int(columns)
     ran = cli("doctor", *at(a), "--mesh-port", a.address.rpartition(":")[2], "--json")
     found = {finding["name"]: finding for finding in json.loads(ran.out)["findings"]}
-    assert found["agent"]["what"] == f"a answers at {a.socket}"
+    assert found["agent"]["what"] == f"a responds at {a.socket}"
     assert found["mesh port"]["what"] == f"{a.address} is in use by the agent"
     for process in (a, b, controller):
         process.stop()

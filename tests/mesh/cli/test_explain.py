@@ -47,7 +47,7 @@ def test_a_prompt(cli: Cli, agents: LocalAgents, files: Path) -> None:
     prompt = ("explain", "--tokens", files / "t.json", "--space", files / "s.json")
     ran = cli(*prompt, *at(agents, "b"))
     assert ran.code == 1
-    assert ran.out.endswith("a get at b would give none of 5 chunks now\n")
+    assert ran.out.endswith("a get at b would return none of 5 chunks now\n")
     put(agents.mesh("a"), OURS, CHAIN[:4])
     agents.mesh("b").put(OURS, {key: tensor(OURS, 0) for key in CHAIN[:1]})
     agents.mesh("a").delete(CHAIN[3:4])
@@ -81,7 +81,7 @@ def test_a_text_for_the_model_that_the_engine_serves(cli: Cli, agents: LocalAgen
     assert (ran.code, "pass --space" in ran.err) == (2, True)
     served: dict[str, kvmesh.Namespace] = {str(files): OURS}
     mesh.tell_load(0, serves=served)
-    assert "would give 5 of 5 chunks" in cli(*text).out
+    assert "would return 5 of 5 chunks" in cli(*text).out
     mesh.tell_load(0, serves=served | {none: OURS})
     assert f"give --model: the engines there serve {str(files)!r}, {none!r}" in cli(*text).err
     assert f"cannot load the tokenizer of {none!r}" in cli(*text, "--model", none).err

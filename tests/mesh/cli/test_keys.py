@@ -64,9 +64,9 @@ def test_keygen_gives_the_token_of_a_cluster_alone_on_a_line(cli: Cli, tmp_path:
     path.chmod(0o600)
     assert cli("keygen", "--token", path).out == f"{token(OLD)}\n"
     assert json.loads(cli("keygen", "--token", path, "--json").out) == {"token": token(OLD)}
-    assert cli("keygen", "--token", path, other).out == f"{other} has the token\n"
+    assert cli("keygen", "--token", path, other).out == f"wrote the token to {other}\n"
     assert other.read_text() == f"{token(OLD)}\n"
-    assert "one of them" in cli("keygen", "--token", path, "--reader", path).err
+    assert "one at a time" in cli("keygen", "--token", path, "--reader", path).err
 
 
 def test_keygen_follows_no_link_and_says_what_cannot_be_written(cli: Cli, tmp_path: Path):

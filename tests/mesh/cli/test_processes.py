@@ -139,7 +139,9 @@ def test_the_ready_line(cli: Cli, given: Given):
 def test_the_ready_line_names_every_port(capsys: pytest.CaptureFixture[str]):
     facts = {"role": "controller", "name": "c1", "mesh_address": "127.0.0.1:1", "gossip_address": "127.0.0.1:2"}
     print_ready(facts | {"http_address": "127.0.0.1:3", "version": "7"}, as_json=False)
-    assert capsys.readouterr().out.endswith("ready: mesh 127.0.0.1:1, gossip 127.0.0.1:2, http 127.0.0.1:3, version 7\n")
+    assert capsys.readouterr().out.endswith(
+        "ready: mesh 127.0.0.1:1, gossip 127.0.0.1:2, http 127.0.0.1:3, version 7\n"
+    )
 
 
 VALUES = [
@@ -233,7 +235,7 @@ def test_numbers_in_the_file_are_numbers(cli: Cli, given: Given, tmp_path: Path)
         ("mesh-port = '80'", "mesh-port must be an integer, not '80'"),
         ("mesh-port = true", "mesh-port must be an integer, not True"),
         ("join = [1]", "join must be a list of strings or a string, not [1]"),
-        ("name = 3", "name must be text, not 3"),
+        ("name = 3", "name must be a string, not 3"),
         ("mesh-port = 1\nmesh_port = 2", "mesh_port is given twice"),
         ("name = ", "is not TOML"),
         ("mesh-port = 99999", "--mesh-port 99999: use a port from 1 to 65535"),

@@ -77,14 +77,14 @@ def test_nodes_at_80_columns(cli: Cli):
     assert max(map(len, out.splitlines())) <= 80
     for text in ("controller", "suspect", "127.0.0.1:41235", "12,345", "123.0 GiB", "0.31 ms"):
         assert text in out
-    assert not {"host", "up", "updated"} & set(out.splitlines()[0].split())
+    assert not {"host", "up", "sync"} & set(out.splitlines()[0].split())
 
 
 def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli):
     serf = {**PLAIN, "name": "s1", "role": "serf", "epoch": 0, "meta": {"dc": "x"}}
     cli.answer(FakeClusterClient({"nodes": {"nodes": [{**NODE, "name": "n1"}, serf]}}))
     header, first, second = cli("nodes", env={"COLUMNS": "80"}).out.splitlines()
-    assert header.split() == ["name", "role", "state", "address", "up", "chunks", "bytes", "updated", "rtt"]
+    assert header.split() == ["name", "role", "state", "address", "up", "chunks", "bytes", "sync", "rtt"]
     assert first.split()[-3:] == ["0.4s", "0.31", "ms"]
     assert second.split()[:2] == ["s1", "serf"]
     assert second.split()[-2:] == ["-", "-"]
@@ -93,7 +93,7 @@ def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli)
 def test_a_pipe_gets_every_column_in_one_line(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     header, first, second = cli("nodes").out.splitlines()
-    titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "updated", "rtt", "host"]
+    titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "sync", "rtt", "host"]
     assert header.split() == titles
     assert first.startswith("inference-node-eu-17.example")
     assert first.endswith("8xH100, 96 cpus, 2.0 TiB")

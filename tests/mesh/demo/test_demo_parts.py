@@ -173,7 +173,7 @@ def test_the_account_fits_its_width(width: int, terminal: bool) -> None:
     lines = plain.render_str(out.getvalue()).plain.splitlines() if not terminal else []
     assert all(len(line) <= width for line in lines)
     text = out.getvalue()
-    assert "10.2 x sooner" in text
+    assert "10.2 x faster" in text
     assert "101.0 MiB" in text
     if not terminal:
         assert "far too long" not in text, "a bar is not for pipes"
@@ -182,9 +182,9 @@ def test_the_account_fits_its_width(width: int, terminal: bool) -> None:
 
 
 def test_facts_say_where_the_tokens_came_from() -> None:
-    assert facts_of(ANSWER) == "reused 2,048 of 2,069 tokens, moved 90.0 MiB in 200 ms (450.0 MiB/s)"
+    assert facts_of(ANSWER) == "reused 2,048 of 2,069 tokens, fetched 90.0 MiB in 200 ms (450.0 MiB/s)"
     assert facts_of(ANSWER | {"bytes_moved": 0}) == "reused 2,048 of 2,069 tokens"
-    assert facts_of(ANSWER | {"tokens_reused": 0}) == "computed all 2,069 tokens"
+    assert facts_of(ANSWER | {"tokens_reused": 0}) == "prefilled all 2,069 tokens"
 
 
 @pytest.mark.parametrize(("value", "text"), [(0.0451, "45 ms"), (0.9994, "999 ms"), (4.214, "4.21 s")])

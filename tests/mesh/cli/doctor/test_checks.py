@@ -86,7 +86,7 @@ def test_a_disk_of_the_agent(changes: dict[str, Any], status: str, says: str) ->
 def test_python():
     assert checks.check_python((3, 11, 0)).status == "ok"
     assert checks.check_python((3, 10, 9)) == Finding(
-        "python", "problem", "3.10.9 runs", "use Python 3.11 or later"
+        "python", "problem", "3.10.9 is too old", "use Python 3.11 or later"
     )  # fmt: skip
 
 
@@ -175,7 +175,7 @@ def test_an_agent_that_answers(listening: Path):
     mesh = FakeMesh()
     finding, addresses = checks.check_agent(listening, UID, lambda path: mesh)
     assert (finding.status, addresses) == ("ok", Addresses("127.0.0.1:7950", "127.0.0.1:7951"))
-    assert "n1 answers" in finding.what
+    assert "n1 responds" in finding.what
     assert mesh.closed
 
 
