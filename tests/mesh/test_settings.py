@@ -144,7 +144,10 @@ def test_what_is_not_a_port_is_said(text: str):
         ({"membership": "magic"}, "--membership 'magic': use one of gossip, static"),
         ({"gossip_port": 70000}, "--gossip-port 70000: use a port"),
         ({"advertise": "n1:7951"}, "--advertise 'n1:7951' is not an address: write IP or IP:PORT"),
-        ({"advertise_mesh_port": 70000}, "--advertise-mesh-port 70000: use a port from 1 to 65535, or 0 for the listening port"),
+        (
+            {"advertise_mesh_port": 70000},
+            "--advertise-mesh-port 70000: use a port from 1 to 65535, or 0 for the listening port",
+        ),
         ({"profile": "moon"}, "--profile 'moon': use one of lan, wan, local"),
         ({"label": "\N{EURO SIGN}" * 86}, "--label: use at most 255 bytes"),
         ({"bulk": "clear"}, "--bulk clear needs --key-file"),
