@@ -235,7 +235,7 @@ def test_numbers_in_the_file_are_numbers(cli: Cli, given: Given, tmp_path: Path)
         ("mesh-port = '80'", "mesh-port must be an integer, not '80'"),
         ("mesh-port = true", "mesh-port must be an integer, not True"),
         ("join = [1]", "join must be a list of strings or a string, not [1]"),
-        ("name = 3", "name must be text, not 3"),
+        ("name = 3", "name must be a string, not 3"),
         ("mesh-port = 1\nmesh_port = 2", "mesh_port is given twice"),
         ("name = ", "is not TOML"),
         ("mesh-port = 99999", "--mesh-port 99999: use a port from 1 to 65535"),
