@@ -47,7 +47,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = get_args(Operation)
 ID_BYTES: Final = 8
 ROUNDS_MAX: Final = 2
 """What one operation takes at most, each of `KEYS_ROUND_S`."""
-NO_KEYRING: Final = "it runs without gossip keys: start it with --key-file"
+NO_KEYRING: Final = "it has no cluster key: start it with --key-file"
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,4 +46,4 @@ def test_each_host_says_what_it_gets_and_nothing_large_is_left(tmp_path: Path) -
             code, _, error = measure("a", peer)
             assert (code, f"--peer {peer}: this agent knows b (127." in error) == (2, True)
         code, _, error = measure("a", "b", "--wait", "1")
-        assert (code, "run the same there" in error) == (2, True)
+        assert (code, "run the same command there" in error) == (2, True)

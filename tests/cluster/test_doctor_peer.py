@@ -46,7 +46,7 @@ def test_each_way_is_tried_and_named(cluster: Cluster) -> None:
     assert {status for status, *_ in found.values()} == {"ok"}
 
     found = doctor(cluster, node.gossip_address)
-    assert found["gossip, TCP"][1:] == ("that mesh has a key, and none was given here", "give --key-file")
+    assert found["gossip, TCP"][1:] == ("the peer has a cluster key, but none was given here", "give --key-file")
     assert found["mesh port"][0] == "problem"
 
     assert doctor(cluster, node.gossip_address, "other", "--label", "blue")["gossip, TCP"][1] == probe.KEY_OR_LABEL
@@ -71,18 +71,18 @@ def test_the_node_that_was_asked_is_named_though_all_have_the_same_port(cluster:
     wait_until(lambda: len(nodes(one)) == 3, 10, "they know each other")
     for host, name in (("127.0.0.2", "one"), ("127.0.0.3", "two")):
         status, what, _ = doctor(cluster, f"{host}:{port}")["gossip, TCP"]
-        assert (status, what) == ("ok", f"agent {name} answers, and knows 3 nodes")
+        assert (status, what) == ("ok", f"agent {name} responds and knows 3 nodes")
     status, what, advice = doctor(cluster, f"127.0.0.4:{port}")["gossip, TCP"]
     assert (status, advice) == ("problem", f"start it with --advertise 127.0.0.4:{port}")
-    assert what == f"lost answers here, but tells others that it is at 127.0.0.9:{port}, and is not there"
+    assert what == f"lost responds here, but advertises 127.0.0.9:{port}, where it is unreachable"
 
 
 def test_a_port_where_nobody_listens_and_a_name_that_nobody_has(cluster: Cluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     found = doctor(cluster, f"127.0.0.1:{port}")
-    assert "refuses: nothing listens there" in found["gossip, TCP"][1]
-    assert found["gossip, UDP"][1] == "refused: nothing listens there"
+    assert "connection refused" in found["gossip, TCP"][1]
+    assert found["gossip, UDP"][1] == "connection refused"
     assert doctor(cluster, "nobody.invalid:7951")["name"][0] == "problem"
 
 
@@ -91,7 +91,7 @@ def test_another_label_is_told_from_another_key(cluster: Cluster, monkeypatch: p
     monkeypatch.setattr(probe, "MESH_PORT_DEFAULT", int(node.address.rpartition(":")[2]))
     host, _, port = node.gossip_address.rpartition(":")
     first, *_ = probe.probe(host, int(port), Keyring.load(cluster.folder / "cluster.key"), "red")
-    assert first.what == "another label, and the same key"
+    assert first.what == "label mismatch; the cluster key matches"
 
 
 def test_clocks_that_are_apart() -> None:
@@ -103,5 +103,5 @@ def test_clocks_that_are_apart() -> None:
 def test_full_packets_that_get_lost_are_the_mtu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe, "_echoed", lambda _family, _where, _codec, pings: pings == 1)
     found = probe._packets(socket.AF_INET, ("127.0.0.1", 1), None, "", has_answered=True)
-    assert "full ones of 1,400 bytes get lost" in found.what
+    assert "1,400-byte packets are lost" in found.what
     assert "MTU" in found.advice

@@ -217,7 +217,7 @@ def test_what_cannot_be_listened_on_is_one_sentence_that_says_what_to_do(cluster
         ("agent", "--mesh-port", port, *free, "--socket", other): f"port {port} ",
         ("agent", "--mesh-port", "0", *free, "--socket", other, "--http-port", port): "--http-port: port",
         ("agent", "--mesh-port", port, *free, "--socket", str(a.socket)): "another agent serves",
-        ("agent", "--mesh-port", "0", "--bind", "0.0.0.0", "--socket", other): "has no key",
+        ("agent", "--mesh-port", "0", "--bind", "0.0.0.0", "--socket", other): "has no cluster key",
         ("agent", "--mesh-port", "0", "--memory", "lots", "--socket", other): "not a size",
         ("agent", "--mesh-port", "0", "--memory", "900000TiB", "--socket", other): "smaller --memory",
         ("nodes", "--agent", str(tmp_path / "nobody.sock")): "start `kvmesh agent`",

@@ -13,7 +13,7 @@ from tests.support.cluster import Process
 from tests.support.waiting import wait_until
 
 SPACE = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=2, kv_heads=2, head_dim=16, chunk_tokens=16)
-_FAILED = re.compile(r"(\S+) at \S+ does not answer: its chunks are forgotten")
+_FAILED = re.compile(r"(\S+) at \S+ is unreachable: its chunks leave the index")
 
 
 def nodes(process: Process) -> dict[str, dict[str, Any]]:

@@ -309,6 +309,6 @@ def test_its_statistics_are_whole_and_json() -> None:
 def test_without_gossip_keys_it_says_how_to_have_some() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
-        assert (await a.discovery.keys("list")).error.startswith("a: it runs without gossip keys")
+        assert (await a.discovery.keys("list")).error.startswith("a: it has no cluster key")
 
     play(scene)

@@ -255,12 +255,12 @@ def test_a_key_file_that_cannot_be_written_is_said():
     nodes = Nodes((OLD,), (OLD,))
 
     def full() -> None:
-        raise SettingsError("cannot write the gossip keys: no space")
+        raise SettingsError("cannot write the cluster key file: no space")
 
     nodes.managers[1]._save = full
     result = nodes.ask("install", NEW)
     assert result is not None
-    assert result.nodes[1].error == "it did, but a restart undoes it: cannot write the gossip keys: no space"
+    assert result.nodes[1].error == "it did, but a restart undoes it: cannot write the cluster key file: no space"
     assert nodes.keys() == ["on", "on"]
 
 

@@ -111,7 +111,7 @@ def test_who_is_stopped_is_gone_and_its_streams_end() -> None:
         a.do(SendStreamPing(2, b.endpoint, Ping(1, "b"), WAIT_S))
         reasons = {failed.number: failed.reason for failed in await a.hears(StreamFailed, 2)}
         assert reasons == {
-            1: "10.0.0.2:7951: the stream was closed without an answer",
+            1: "10.0.0.2:7951: the stream was closed without a response",
             2: "10.0.0.2:7951: Connection refused",
         }
         again = await here.open("b")

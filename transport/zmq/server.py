@@ -46,7 +46,7 @@ from kvmesh.transport.zmq.router_socket import FullError, GoneError, RouterSocke
 SUSPECTS_PER_SWEEP_MAX: Final = 64
 """Chunks that one reader may report as corrupt between two sweeps, which are a second apart. Each costs the holder a
 checksum."""
-NO_CHUNKS_FOR_READERS: Final = "a reader's key opens no chunk: use the cluster's key"
+NO_CHUNKS_FOR_READERS: Final = "a read-only key cannot read chunks: use the cluster key"
 NO_CHUNKS_HERE: Final = "this connection is for calls: read chunks over one whose handshake names X-Kvmesh-Bulk"
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ SWEEP_INTERVAL_S: Final = 1.0
 
 
 async def _refuse_reader(request: bytes) -> bytes:
-    raise ProtocolError("a reader's key is of no use here: use the cluster's key")
+    raise ProtocolError("a read-only key is not accepted here: use the cluster key")
 
 
 class Server:

@@ -149,7 +149,7 @@ class Keyring:
         try:
             replace_private(Path(path), "".join(lines).encode())
         except OSError as error:
-            raise SettingsError(f"cannot write the gossip keys: {error}") from None
+            raise SettingsError(f"cannot write the cluster key file: {error}") from None
 
 
 def read_private(path: Path) -> str:

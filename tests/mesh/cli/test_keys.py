@@ -155,13 +155,13 @@ def test_nodes_that_failed_and_were_not_asked_are_named(cli: Cli):
 def test_without_gossip_keys_it_is_an_error_that_says_what_to_do(cli: Cli):
     cli.answer(
         FakeClusterClient(
-            {"nodes": NODES, "keys": result("list", error="a: it runs without gossip keys: start it with --key-file")}
+            {"nodes": NODES, "keys": result("list", error="a: it has no cluster key: start it with --key-file")}
         )
     )
     for flags in ([], ["--json"]):
         ran = cli("keys", "list", *flags)
         assert (ran.code, ran.out) == (2, "")
-        assert ran.err == "kvmesh: a: it runs without gossip keys: start it with --key-file\n"
+        assert ran.err == "kvmesh: a: it has no cluster key: start it with --key-file\n"
 
 
 @pytest.mark.parametrize(

@@ -270,21 +270,21 @@ def test_the_command(
     assert "Unauthorized" in cli(*command, tmp_path / "a.txt").err
     ran = cli(*command, tmp_path / "a.txt", tmp_path / "log.jsonl", env=key)
     assert (ran.code, ran.err) == (0, "")
-    assert ran.out.startswith("3 documents computed: ")
-    assert ran.out.endswith("; 0 were there\n")
+    assert ran.out.startswith("3 documents prefilled: ")
+    assert ran.out.endswith("; 0 already cached\n")
     assert all(one["kv_transfer_params"]["kvmesh"]["keep_s"] == 86_400 for one in engine.requests())
     assert not any("stream" in one for one in engine.requests())
     stored(mesh, engine)
     document = json.loads(cli(*command, tmp_path / "a.txt", "--json", env=key).out)
     assert (document["documents"], document["skipped"]) == (1, 1)
     (tmp_path / "log.jsonl").write_text('{"messages": []}\nno\n')
-    assert f"{tmp_path}/log.jsonl, line 2: it is no JSON" in cli(*command, tmp_path / "log.jsonl").err
+    assert f"{tmp_path}/log.jsonl, line 2: invalid JSON" in cli(*command, tmp_path / "log.jsonl").err
     assert "cannot read FILE" in cli(*command, tmp_path / "none").err
     (tmp_path / "empty").write_text(" \n")
     assert "empty is empty" in cli(*command, tmp_path / "empty").err
     line = json.dumps({"prompt": "a line\u2028of text\x85" * 9}, ensure_ascii=False)
     (tmp_path / "log.jsonl").write_text(line)
-    assert cli(*command, tmp_path / "log.jsonl", env=key).out.startswith("1 document computed: ")
+    assert cli(*command, tmp_path / "log.jsonl", env=key).out.startswith("1 document prefilled: ")
     assert "label is" in cli(*command, tmp_path / "a.txt", "--label", "x" * 101, env=key).err
     assert "keep_s is" in cli(*command, tmp_path / "a.txt", "--keep", "9999d", env=key).err
 

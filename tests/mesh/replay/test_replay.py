@@ -171,7 +171,7 @@ def test_the_command(cli: Cli, tmp_path: Path) -> None:
     assert set(found["ttft_s"]) == {"mean", "p50", "p90", "p99"}
     assert found["hit_rate"] <= found["unbounded_hit_rate"]
     ran = cli("replay", trace, env={"COLUMNS": "80"})
-    assert "first token, p90" in ran.out
+    assert "TTFT, p90" in ran.out
 
 
 @pytest.mark.parametrize(
