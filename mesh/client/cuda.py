@@ -232,7 +232,7 @@ def fall_back(device: int, error: str) -> None:
             return
         _errors[device] = error.strip().partition("\n")[0] or "an error without a message"
     log.warning(
-        "GPU %s falls back to slower pageable copies; sharing continues. Run `kvmesh doctor --gpu`. Cause: %s",
+        "GPU %s falls back to pageable copies (slower); sharing continues. Run `kvmesh doctor --gpu`. Cause: %s",
         device,
         error,
     )

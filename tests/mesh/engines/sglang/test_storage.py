@@ -274,7 +274,7 @@ def test_a_setting_that_is_none_is_refused(extra: dict[str, Any], said: str) -> 
 def test_a_setting_that_a_newer_sglang_hands_through_does_not_stop_its_start(caplog: pytest.LogCaptureFixture) -> None:
     extra = {"backend_name": "kvmesh", "file_storage_path": "/srv", "socket": "a.sock", "new": 1}
     assert identity.settings(extra) == {"socket": "a.sock"}
-    assert "ignores new in the storage backend's extra config; it knows socket, model" in caplog.text
+    assert "ignores new in the storage backend's extra config; valid: socket, model" in caplog.text
 
 
 def test_small_pages_are_shared_with_a_word_about_it(

@@ -303,8 +303,10 @@ def test_layers_of_vllm_035_are_told_apart_by_their_manager_too(tmp_path: Path) 
 
     assert refusal(FullAttentionManager, attention(), attention()) is None
     assert refusal(SlidingWindowManager, AttentionSpec()) is None
-    assert "SinkManager keeps" in str(refusal(SinkManager, attention()))
-    assert "SlidingWindowSpec keeps" in str(refusal(FullAttentionManager, attention(), SlidingWindowSpec()))
+    assert "KV cache type FullAttentionSpec, SinkManager" in str(refusal(SinkManager, attention()))
+    assert "FullAttentionSpec, SlidingWindowSpec" in str(
+        refusal(FullAttentionManager, attention(), SlidingWindowSpec())
+    )
 
 
 def test_a_release_that_lacks_something_is_not_the_models_fault(tmp_path: Path) -> None:
@@ -328,7 +330,7 @@ def test_caches_of_another_form_are_refused() -> None:
         PagedCache([torch.zeros(2, 8, 2, 4, 6)], 8)
     with pytest.raises(UnsupportedModelError, match="shape"):
         PagedCache([good], 3)
-    with pytest.raises(UnsupportedModelError, match="no cache"):
+    with pytest.raises(UnsupportedModelError, match="no KV cache"):
         PagedCache([], 3)
 
 
@@ -571,7 +573,7 @@ def test_after_a_reset_the_weights_are_others() -> None:
 # --- settings --------------------------------------------------------------------------------------------------------
 def test_settings_are_checked() -> None:
     assert identity.settings({"socket": "/x", "chunk_tokens": 64}) == {"socket": "/x", "chunk_tokens": 64}
-    with pytest.raises(ValueError, match="kvmesh knows socket, model"):
+    with pytest.raises(ValueError, match="valid: socket, model"):
         identity.settings({"sockets": "/x"})
     for wrong in ({"chunk_tokens": "64"}, {"chunk_tokens": True}, {"fixed_weights": 1}):
         with pytest.raises(ValueError, match="cannot be"):
