@@ -53,7 +53,7 @@ def test_engines_of_a_group_use_the_agent_and_others_are_told_how(tmp_path: Path
         member = run_as_engine([GROUP], USE, socket)
         assert (member.stdout, member.returncode) == ("1\n", 0), member.stderr
         stranger = run_as_engine([], USE, socket)
-        assert f"{socket.parent} belongs to user 0, and this process, of user {ENGINE}, may not" in stranger.stderr
+        assert f"{socket.parent} belongs to user 0, and this process (user {ENGINE}) has no access" in stranger.stderr
         assert "--socket-group GROUP" in stranger.stderr
 
 

@@ -166,7 +166,7 @@ def test_a_controller_has_the_whole_map_and_its_death_hurts_nobody(cluster: Clus
         assert hit.count == 5
     gone = cluster.command("nodes", "--controller", controller.address)
     assert gone.returncode == 2
-    assert "nothing answers at" in gone.stderr
+    assert "no response from" in gone.stderr
     assert "Traceback" not in gone.stderr
     for agent in (a, b):
         agent.stop()

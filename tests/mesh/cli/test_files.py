@@ -37,7 +37,7 @@ def test_a_space_is_a_namespace(tmp_path: Path):
     [
         ({**SPACE, "modle": "m", "x": 1}, "unknown fields 'modle', 'x'; a namespace has model, revision"),
         ({"model": "m", "dtype": "float32"}, "missing fields 'revision', 'layers', 'kv_heads', 'head_dim'"),
-        ({**SPACE, "layers": "1"}, "'layers' must be a positive whole number"),
+        ({**SPACE, "layers": "1"}, "'layers' must be a positive integer"),
         ({**SPACE, "shard": 1}, "'shard' must be (rank, size)"),
         ({**SPACE, "tensors": []}, "'tensors' must be an object"),
         ({**SPACE, "tensors": {"k": {"dtype": "int8"}}}, "tensor 'k' must be"),
@@ -91,7 +91,7 @@ def test_a_chain_is_of_whole_chunks(tmp_path: Path):
     assert read_chain(tokens, space, None) == Namespace(**SPACE).chain(list(range(16)))
     with pytest.raises(SettingsError, match="has 7 tokens, less than one chunk of 8"):
         read_space_and_chain(written(tmp_path, list(range(7)), "t.json"), space)
-    with pytest.raises(NamespaceError, match=r"--tokens .*t.json: token ids must be whole numbers"):
+    with pytest.raises(NamespaceError, match=r"--tokens .*t.json: token ids must be integers"):
         read_space_and_chain(written(tmp_path, [-1] * 8, "t.json"), space)
 
 

@@ -150,7 +150,7 @@ def test_a_namespace_crosses_as_json() -> None:
         (b"{}", "model"),
         (b'{"model": 5}', "model"),
         (b'{"modle": "m"}', "modle"),
-        (b"[", "not usable"),
+        (b"[", "invalid namespace"),
         (b'{"model":"m","revision":"","dtype":"float12","layers":1,"kv_heads":1,"head_dim":1}', "float12"),
         (b'{"model":"m","revision":"","dtype":"int8","layers":0,"kv_heads":1,"head_dim":1}', "layers"),
     ],

@@ -172,7 +172,7 @@ def test_a_reader_may_ask(agents: LocalAgents) -> None:
 def test_what_cannot_be_asked_or_told(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
-    with pytest.raises(CallerError, match="the chain alone has 32"):
+    with pytest.raises(CallerError, match="the chain alone covers 32 tokens"):
         mesh.route(SPACE, chain_of(SPACE, 2), tokens=31)
     with pytest.raises(CallerError, match="queue_tokens is -1"):
         mesh.tell_load(-1)

@@ -35,7 +35,7 @@ def test_each_gpu_is_checked_by_itself(cli, monkeypatch):
     assert [one["name"] for one in found if " GB/s; a plain pinned copy: " in one["what"]] == [
         f"gpu {index} {way}" for index in range(3) for way in ("up", "down")
     ]
-    assert found[3]["what"].endswith("copies are pageable: the self-test found wrong bytes after a copy from the GPU")
+    assert found[3]["what"].endswith("copies are pageable: the self-test found corrupt data after a copy from the GPU")
     assert not runtime.threads_on_gpu_0
 
 

@@ -304,7 +304,9 @@ def test_layers_of_vllm_035_are_told_apart_by_their_manager_too(tmp_path: Path) 
     assert refusal(FullAttentionManager, attention(), attention()) is None
     assert refusal(SlidingWindowManager, AttentionSpec()) is None
     assert "KV cache type FullAttentionSpec, SinkManager" in str(refusal(SinkManager, attention()))
-    assert "SlidingWindowSpec keeps" in str(refusal(FullAttentionManager, attention(), SlidingWindowSpec()))
+    assert "FullAttentionSpec, SlidingWindowSpec" in str(
+        refusal(FullAttentionManager, attention(), SlidingWindowSpec())
+    )
 
 
 def test_a_release_that_lacks_something_is_not_the_models_fault(tmp_path: Path) -> None:
