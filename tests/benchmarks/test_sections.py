@@ -182,7 +182,7 @@ def test_a_baseline_that_is_not_installed_is_a_row_with_the_reason(monkeypatch: 
 def test_a_far_end_that_ends_is_a_row_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire_baselines, "need_package", lambda _: None)
     monkeypatch.setattr(wire_baselines, "FOLDER", Path("/nonexistent"))
-    with pytest.raises(Skip, match="mooncake-serve ended"), wire_baselines.mooncake(4096, 1):
+    with pytest.raises(Skip, match="mooncake-serve exited"), wire_baselines.mooncake(4096, 1):
         pass
 
 

@@ -341,7 +341,7 @@ def test_a_call_that_a_reader_may_not_make_says_so() -> None:
         holder = await open_zmq("127.0.0.1", 0, None, echo, access=keys(ONE))
         try:
             async with end(ReadOnlyKey.of(ONE)) as reader:
-                with pytest.raises(ProtocolError, match="cluster's key"):
+                with pytest.raises(ProtocolError, match="cluster key"):
                     await reader.call(holder.address, b"who", timeout_s=LONG_S)
         finally:
             await holder.close()

@@ -49,7 +49,7 @@ def test_another_node_has_the_beginning(agents: LocalAgents) -> None:
 def test_an_order_that_cannot_be_is_said(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
-    with pytest.raises(kvmesh.CallerError, match="keep_last is 3: give 0 to 2"):
+    with pytest.raises(kvmesh.CallerError, match="keep_last is 3: use 0 to 2"):
         mesh.order(SPACE, FRONT, documents(2), keep_last=3)
     with pytest.raises(kvmesh.CallerError, match="65 documents are too many: pass at most 64"):
         mesh.order(SPACE, FRONT, documents(65))

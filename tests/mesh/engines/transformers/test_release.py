@@ -69,5 +69,5 @@ def test_the_releases_that_are_named_are_those_that_are_tested() -> None:
     root = Path(__file__).parents[4]
     oldest, newest = compat.TESTED.split(" to ")
     assert f"transformers=={oldest}." in (root / "constraints.txt").read_text()
-    assert f"TRANSFORMERS_NEWEST := transformers=={newest}." in (root / "Makefile").read_text()
+    assert f"TRANSFORMERS_NEWEST := transformers=={newest}." in (root / "setup.mk").read_text()
     assert f'"transformers>={oldest},' in (root / "pyproject.toml").read_text()
