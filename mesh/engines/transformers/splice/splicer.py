@@ -138,7 +138,8 @@ class Splicer:
             return
         assert self._rotary is not None
         place = torch.tensor([[by]], device=state.device)
-        cos, sin = (part[0].to(state.dtype) for part in self._rotary(state[:1, 0, :1].float(), place))
+        scale = getattr(self._rotary, "attention_scaling", 1.0)  # YaRN scales cos and sin; the keys have that already
+        cos, sin = ((part[0] / scale).to(state.dtype) for part in self._rotary(state[:1, 0, :1].float(), place))
         half = cos.shape[-1] // 2  # some models turn a part of each key
         low, high = slice(half), slice(half, 2 * half)
         into[:, 0, ..., low].mul_(cos[..., low]).addcmul_(state[:, 0, ..., high], sin[..., low], value=-1)

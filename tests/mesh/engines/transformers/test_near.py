@@ -109,6 +109,15 @@ def test_a_moved_text_has_the_right_keys_in_the_layer_that_sees_no_other() -> No
     assert not torch.allclose(state[1], right[1], atol=1e-3), "the second one saw another text before it"
 
 
+def test_keys_with_yarn_are_moved_without_scaling_them_again() -> None:
+    yarn = {"rope_type": "yarn", "rope_theta": 1e6, "factor": 4.0, "original_max_position_embeddings": 512}
+    model = build("qwen3", rope_parameters=yarn, max_position_embeddings=2048)
+    a, b, compute = list(range(3, 33)), list(range(33, 60)), Comparison(model, None).compute
+    state, count = Splicer(model, inspect_model(model)).splice([*b, *a], [KnownText(a, compute(a), seam=0)])
+    assert count == len(b) + 1
+    torch.testing.assert_close(state[0], compute([*b, *a])[0], rtol=1e-4, atol=1e-4)
+
+
 @pytest.mark.parametrize("autocast", [False, True])
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 @pytest.mark.parametrize("kind", ["llama", "qwen2", "qwen3", "mistral"])
