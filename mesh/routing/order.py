@@ -9,13 +9,18 @@ Pure functions.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvmesh.keys.namespace import ROOT_KEY, Namespace
 
 if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
+
+LOOKAHEAD_TRIES_MAX: Final = 2048
+"""Documents that one search tries behind others that complete no chunk. Such sequences grow exponentially in number,
+and the search runs on the agent's loop."""
 
 
 def best_order(
@@ -36,18 +41,26 @@ def best_order(
     chain = list(space.chain(front))
     tail = list(front[len(chain) * space.chunk_tokens :])
     """The tokens behind the last whole chunk."""
-    held = run_of(chain)
+    held, tries, size = run_of(chain), 0, space.chunk_tokens
     while left and held == len(chain):
-        found = {}
-        for index in left:
-            more = space.extend(chain[-1] if chain else ROOT_KEY, [*tail, *documents[index]])
-            found[index] = run_of([*chain, *more]), more
-        best = max(left, key=lambda index: found[index][0])
-        if found[best][0] <= held:
+        found = []
+        parent = chain[-1] if chain else ROOT_KEY
+        starts: deque[tuple[list[int], list[int]]] = deque([([], tail)])  # documents that complete no chunk, and tokens
+        while starts and not found and (not starts[0][0] or tries < LOOKAHEAD_TRIES_MAX):
+            before, tokens = starts.popleft()
+            for index in (index for index in left if index not in before):
+                tries += bool(before)
+                start = [*tokens, *documents[index][: size - len(tokens)]]
+                if len(start) < size:
+                    starts.append(([*before, index], start))
+                elif run_of(space.extend(parent, start)):
+                    more = space.extend(parent, whole := [*tokens, *documents[index]])
+                    if (run := run_of([*chain, *more])) > held:
+                        found.append((run, [*before, index], more, whole[len(more) * size :]))
+        if not found:
             break
-        held, more = found[best]
-        tail = [*tail, *documents[best]][len(more) * space.chunk_tokens :]
+        held, best, more, tail = max(found, key=lambda one: one[0])
         chain += more
-        placed.append(best)
-        left.remove(best)
+        placed += best
+        left = [index for index in left if index not in best]
     return [*placed, *left, *range(len(documents) - keep_last, len(documents))], held

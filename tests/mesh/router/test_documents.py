@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import random
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
 import kvmesh
 from kvmesh.router.documents import DocumentOrders
+from kvmesh.routing.order import LOOKAHEAD_TRIES_MAX, best_order
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
 
@@ -35,6 +37,28 @@ def test_what_continues_the_cached_beginning_comes_first(agents: LocalAgents) ->
     assert mesh.order(SPACE, FRONT, [a, b, c], keep_last=1) == [0, 1, 2], "the best one stays at the end"
     assert mesh.order(SPACE, FRONT, [b, d, a, c]) == [3, 2, 1, 0]
     assert mesh.order(SPACE, FRONT, []) == []
+
+
+@pytest.mark.parametrize("lengths", [[12] * 6, [5] * 6, [3, 40, 0, 2, 40]])
+def test_documents_that_complete_no_chunk_are_looked_past(agents: LocalAgents, lengths: list[int]) -> None:
+    agents.start("a")
+    mesh, texts = agents.mesh("a"), [[100 + number] * length for number, length in enumerate(lengths)]
+    store(mesh, texts)
+    texts.reverse()
+    chain = SPACE.chain([*FRONT, *(token for index in mesh.order(SPACE, FRONT, texts) for token in texts[index])])
+    assert mesh.lookup(SPACE, chain).chunks == len(chain)
+
+
+def test_the_search_among_short_documents_is_bounded() -> None:
+    asked: list[object] = []
+
+    def run_of(chain: Sequence[bytes]) -> int:
+        asked.append(chain)
+        return 0
+
+    texts = [[number] * (SPACE.chunk_tokens // 3 + 1) for number in range(20)]
+    assert best_order(SPACE, [], texts, run_of) == (list(range(20)), 0)
+    assert 1 < len(asked) <= LOOKAHEAD_TRIES_MAX
 
 
 def test_another_node_has_the_beginning(agents: LocalAgents) -> None:
