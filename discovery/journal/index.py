@@ -31,6 +31,14 @@ class Run(msgspec.Struct, frozen=True):
     tier: str
     """The slowest tier that the run needs: each of its chunks is on this tier or a faster one."""
     size_bytes: int
+    fast_chunks: int = 0
+    """If `tier` is "disk": how many of its chunks are on a faster tier. Memory evicts a chain from its end, so cost
+    models take these to be the first ones."""
+
+    @property
+    def disk_chunks(self) -> int:
+        """How many of its chunks are on disk only."""
+        return max(self.run_chunks - self.fast_chunks, 0) if self.tier == "disk" else 0
 
 
 class HolderMasks(NamedTuple):
@@ -183,7 +191,8 @@ class ChunkIndex:
         if not nodes:
             return []
         found: list[Run] = []
-        chunks = size_bytes = each = on_ram = on_disk = 0
+        chunks = size_bytes = each = on_ram = disk_only = 0
+        on_disk: dict[int, int] = {}  # nodes → chunks that just these have on disk only
         seen = None
         # Callers move along a chain by `start`, so this must not pass over all keys before it, as islice would.
         for key in map(keys.__getitem__, range(start, len(keys))) if start else keys:
@@ -202,16 +211,19 @@ class ChunkIndex:
                         return found
                     nodes = left
                 on_ram |= ram & ~gpu
-                on_disk |= disk & ~(gpu | ram)
+                disk_only = disk & ~(gpu | ram)
+            if disk_only:
+                on_disk[disk_only] = on_disk.get(disk_only, 0) + 1
             chunks += 1
             size_bytes += each
         found += self._ended(nodes, chunks, size_bytes, on_ram, on_disk)
         return found
 
-    def _ended(self, nodes: int, chunks: int, size_bytes: int, on_ram: int, on_disk: int) -> Iterator[Run]:
+    def _ended(self, nodes: int, chunks: int, size_bytes: int, on_ram: int, on_disk: dict[int, int]) -> Iterator[Run]:
         for bit in _bits(nodes) if chunks else ():
-            tier = TIERS[2 if on_disk & bit else 1 if on_ram & bit else 0]
-            yield Run(self._names[bit], chunks, tier, size_bytes)
+            slow = sum(count for mask, count in on_disk.items() if mask & bit) if on_disk else 0
+            tier = TIERS[2 if slow else 1 if on_ram & bit else 0]
+            yield Run(self._names[bit], chunks, tier, size_bytes, chunks - slow if slow else 0)
 
 
 def _bits(mask: int) -> Iterator[int]:

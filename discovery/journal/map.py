@@ -245,7 +245,7 @@ class ClusterMap:
         order."""
         found = self.runs(chain, in_gpu=True)
         self._random.shuffle(found)
-        found.sort(key=lambda run: (-run.run_chunks, TIERS.index(run.tier)))
+        found.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, TIERS.index(run.tier)))
         return found
 
     def summary(self) -> MapSummary:

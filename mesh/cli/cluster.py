@@ -210,7 +210,7 @@ def locate(
             Column("node", lambda one: one["node"], name=True),
             Column("chunks", lambda one: human_count(one["run_chunks"]), number=True),
             Column("of", lambda _: human_count(document["chunks"]), number=True),
-            Column("tier", lambda one: one["tier"]),
+            Column("tier", lambda one: "partly disk" if "fast_chunks" in one else one["tier"]),
         )
         print_table(columns, holders)
     else:

@@ -52,6 +52,8 @@ class Holder(msgspec.Struct, eq=False):
     name: str = ""
     address: str = ""
     tier: str = "ram"
+    on_disk: list[range] = []
+    """The parts of `spans` that it has on disk only."""
 
     @property
     def end(self) -> int:

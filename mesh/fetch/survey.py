@@ -84,7 +84,7 @@ class Surveyor:
         holders = self._walk(keys, now)
         if not holders:
             return NO_SURVEY
-        if len(holders) == 1:  # its one run begins at the front
+        if len(holders) == 1 and not holders[0].on_disk:  # its one run begins at the front
             holder = holders[0]
             return Survey(holder.end, holders, [Stretch(holder.end, holder.bytes_per_s)], holder.rtt_s)
         holders = self._choose(holders)
@@ -92,9 +92,9 @@ class Surveyor:
             return NO_SURVEY
         stretches: list[Stretch] = []
         at = 0
-        edges = sorted({edge for holder in holders for span in holder.spans for edge in (span.start, span.stop)} - {0})
-        for edge in edges:
-            rates = [holder.bytes_per_s for holder in holders if holder.has(at)]
+        spans = [span for holder in holders for span in (*holder.spans, *holder.on_disk)]
+        for edge in sorted({edge for span in spans for edge in (span.start, span.stop)} - {0}):
+            rates = [self._rate_at(holder, at, now) for holder in holders if holder.has(at)]
             if not rates:
                 break
             known = [rate for rate in rates if rate is not None]
@@ -109,6 +109,7 @@ class Surveyor:
         while len(found) < len(keys):
             runs = self._map.runs(keys, len(found), exclude=left_out)
             left_out.update(run.node for run in runs if self._reach(run.node) is None)
+            runs = [Run(run.node, run.fast_chunks, "ram", 0) if run.fast_chunks else run for run in runs]
             held = [(run.run_chunks, holder.bytes_per_s) for run in runs if (holder := self._holder(run, now))]
             known = [rate for _, rate in held if rate is not None]
             rate = sum(sorted(known)[-PLAN_HOLDERS_MAX:]) if len(known) == len(held) else None
@@ -141,6 +142,11 @@ class Surveyor:
         rate, rtt_s = self._rates.one_more(path, now), self._rates.rtt_s(path, pinged_s)
         return Holder([], rate, rtt_s, run.node, address, run.tier)
 
+    def _rate_at(self, holder: Holder, index: int, now: float) -> float | None:
+        """The measured bandwidth from the tier on which a holder has the chunk at `index`."""
+        tier = "disk" if any(index in span for span in holder.on_disk) else "ram"
+        return self._rates.one_more(PeerPath.of(holder.name, self._backend_of(holder.address), tier), now)
+
     def _walk(self, keys: Sequence[bytes], now: float) -> list[Holder]:
         """All reachable holders along the chain; those of longer runs first, equals in random order."""
         holders: dict[str, Holder] = {}
@@ -150,7 +156,7 @@ class Surveyor:
         for _ in range(PLAN_STRETCHES_MAX):
             if len(runs) > 1:
                 self._shuffle(runs)
-                runs.sort(key=lambda run: (-run.run_chunks, _TIER_ORDER[run.tier]))
+                runs.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, _TIER_ORDER[run.tier]))
             for run in runs:
                 holder = holders.get(run.node)
                 if holder is None:
@@ -160,6 +166,8 @@ class Surveyor:
                         continue
                     holders[run.node] = holder
                 holder.spans.append(range(at, at + run.run_chunks))
+                if run.disk_chunks:
+                    holder.on_disk.append(holder.spans[-1][-run.disk_chunks :])
             at = min([holder.end for holder in holders.values() if holder.end > at], default=len(keys))
             if at >= len(keys):
                 break
@@ -180,5 +188,5 @@ class Surveyor:
         if not chosen:
             return []
         others = [holder for holder in holders if holder not in chosen]
-        others.sort(key=lambda holder: (-sum(map(len, holder.spans)), _TIER_ORDER[holder.tier]))
+        others.sort(key=lambda holder: (-sum(map(len, holder.spans)), sum(map(len, holder.on_disk))))
         return chosen + others[: PLAN_HOLDERS_MAX - len(chosen)]

@@ -141,7 +141,8 @@ class QueryHandler:
 
     def load(self) -> NodeLoad:
         """How busy the engines of this node are, and how fast it reads from peers."""
-        rates = {peer: path["bytes_per_s"] for peer, path in self._paths().items() if path["bytes_per_s"]}
+        paths = self._paths(with_peer_disks=False)  # the rate of a peer's disk is not that of its memory
+        rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
         return self.engines.load(time.monotonic(), rates)
 
     async def _all_models(self) -> bytes:
@@ -208,9 +209,10 @@ class QueryHandler:
             raise CallerError("only an agent has engines and chunks: send this query to one")
         return self._local
 
-    def _paths(self) -> dict[str, dict[str, Any]]:
+    def _paths(self, *, with_peer_disks: bool = True) -> dict[str, dict[str, Any]]:
         """The newest measurement for each peer."""
         paths = [] if self._local is None else self._local.paths()
+        paths = [path for path in paths if with_peer_disks or path["tier"] != "disk" or path["peer"] == OWN_DISK]
         return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
 
     async def _keys(self, query: queries.KeysQuery) -> dict[str, Any]:
@@ -284,11 +286,13 @@ class QueryHandler:
 
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
         """The holders of the chain's front, best first. `shared_chunks`, if it is less than `run_chunks`: the other
-        chunks are in the GPU of an engine, where no other node can read them."""
+        chunks are in the GPU of an engine, where no other node can read them. `fast_chunks`: see `Run`."""
         shared = {run.node: run.run_chunks for run in self._discovery.map.runs(chain)}
         holders = []
         for run in self._discovery.map.locate(chain):
             holders.append({"node": run.node, "run_chunks": run.run_chunks, "tier": run.tier})
+            if run.fast_chunks:
+                holders[-1]["fast_chunks"] = run.fast_chunks
             if shared.get(run.node, 0) < run.run_chunks:
                 holders[-1]["shared_chunks"] = shared.get(run.node, 0)
         return {"chunks": len(chain), "holders": holders}

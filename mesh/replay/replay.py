@@ -27,9 +27,9 @@ import msgspec
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIER_BITS
-from kvmesh.fetch.price import PRICE_SHARE, fetch_s, prefill_s
+from kvmesh.fetch.price import prefill_s
 from kvmesh.replay.disk import SimulatedDisk
-from kvmesh.routing.node_selector import RTT_S, Candidate, Cost, NodeSelector
+from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
@@ -229,46 +229,26 @@ class Replay:
             self._at(node.computes_until_s, partial(self._computed, node, job))
 
     def _fetch(self, node: Node, job: Job) -> bool:
-        """Read chunks from the node's disk, and fetch more from the peer with the longest run, each unless computing
-        them is faster."""
-        have, done_s = self._read(node, job)
-        machine = self.machine
-        runs = self._map.runs(job.keys, exclude=(node.name,))
-        longest = max((run.run_chunks for run in runs), default=0)
-        runs = [run for run in runs if run.run_chunks == longest]
-        if in_memory := [run for run in runs if run.tier != "disk"]:
-            runs, rate = in_memory, machine.link_bytes_per_s
-        else:
-            rate = min(machine.link_bytes_per_s, machine.disk_bytes_per_s)
-        missing = longest - have
-        took_s = fetch_s(missing * machine.chunk_bytes, rate, RTT_S)
-        if missing > 0 and self._pays(took_s, missing):
-            source = min((self.nodes[run.node] for run in runs), key=lambda holder: holder.sends_until_s)
-            source.sends_until_s = max(self.now, source.sends_until_s) + took_s
-            self._fetched += missing
-            have, done_s = longest, max(done_s, source.sends_until_s)
+        """Read chunks from the node's disk and fetch them from a peer, as far as the router's cost model says."""
+        machine, runs = self.machine, self._map.runs(job.keys, exclude=(node.name,))
+        prompt = ChunkedPrompt(job.keys, job.request.input_length, machine.chunk_tokens, machine.chunk_bytes)
+        own = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
+        one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths)
+        plan = self.selector.plan(prompt, one, job.have, job.have + own, self.selector.sources(runs))
+        have, done_s = job.have + plan.read_chunks + plan.fetch_chunks, self.now
         if have == job.have:
             return False
+        if plan.read_chunks:
+            done_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
+        if plan.fetch_chunks:
+            slow = {run.node: max(run.disk_chunks - run.run_chunks + have, 0) for run in runs if run.run_chunks >= have}
+            source = self.nodes[min(slow, key=lambda name: (slow[name], self.nodes[name].sends_until_s))]
+            source.sends_until_s = max(self.now, source.sends_until_s) + plan.fetch_s
+            done_s = max(done_s, source.sends_until_s)
+        self._from_disk += plan.read_chunks
+        self._fetched += plan.fetch_chunks
         self._at(done_s, partial(self._landed, node, job, have))
         return True
-
-    def _read(self, node: Node, job: Job) -> tuple[int, float]:
-        """Read what the node has on disk: how many chunks there are then, from the front, and when."""
-        end, disk = job.have, node.disk
-        while end < len(job.keys) and (job.keys[end] in disk or node.store.get(job.keys[end])):
-            end += 1
-        read = sum(node.store.get(key) is None for key in job.keys[job.have : end])
-        took_s = read * self.machine.chunk_bytes / self.machine.disk_bytes_per_s
-        if not read or not self._pays(took_s, end - job.have):
-            return job.have, self.now
-        disk.read_until_s = max(self.now, disk.read_until_s) + took_s
-        self._from_disk += end - job.have
-        return end, disk.read_until_s
-
-    def _pays(self, took_s: float, chunks: int) -> bool:
-        """Whether so many chunks are there sooner than they are computed."""
-        machine = self.machine
-        return took_s < PRICE_SHARE * prefill_s(chunks * machine.chunk_tokens, machine.prefill_tokens_per_s)
 
     def _landed(self, node: Node, job: Job, chunks: int) -> None:
         self._store(node, job, chunks)

@@ -6,9 +6,10 @@
              + the bytes that the node has on disk / the rate of its disk
     prefill  the remaining tokens / the rate of its engines
 
-A node fetches or reads only chunks that it could not compute sooner (`kvmesh.fetch.price`). So a popular prefix spreads
-as soon as waiting for its holder takes longer than copying it to another node, long before the holder is full. The
-other node is then a holder, too.
+Each chunk has the price of its fastest source: the node's memory, its disk, a peer's memory or a peer's disk. A node
+fetches or reads only chunks that it could not compute sooner (`kvmesh.fetch.price`). So a popular prefix spreads as
+soon as waiting for its holder takes longer than copying it to another node, long before the holder is full. The other
+node is then a holder, too.
 
 Fetching and computing also delay later prompts, and a copy takes memory from other chunks. So both count `WORK_WEIGHT`
 times when nodes are compared. What a node reads from its own disk delays no other prompt, and counts once.
@@ -98,6 +99,22 @@ class Cost(NamedTuple):
         return self.queue_s + self.fetch_s + self.prefill_s
 
 
+class LoadPlan(NamedTuple):
+    """The chunks that a node would load beyond those in its memory."""
+
+    read_chunks: int = 0
+    """From its own disk."""
+    read_s: float = 0.0
+    fetch_chunks: int = 0
+    fetch_s: float = 0.0
+    is_path_measured: bool = True
+
+
+_NO_LOAD: Final = LoadPlan()
+Sources = dict[int, list[tuple[str, float]]]
+"""By the end of a prefix, the shorter first: the nodes that hold it, each with the rate of its tier there."""
+
+
 class NodeSelector:
     """Selects nodes, and remembers the prompts that were sent to them."""
 
@@ -119,40 +136,24 @@ class NodeSelector:
     ) -> list[Cost]:
         """The cost of `prompt` on each candidate, in their order. `runs`: the nodes from which others can read its
         first chunks (`ClusterMap.runs`). `in_gpu`: the same, with chunks that only the engines of a node can use."""
-        keys, tokens, chunk_tokens, chunk_bytes, _ = prompt
+        keys, tokens, chunk_tokens, _, _ = prompt
         longest = max((run.run_chunks for run in runs), default=0)
-        held = {run.node: run.run_chunks for run in (*runs, *in_gpu)}
-        on_disk = {run.node for run in runs if run.tier == "disk"} - {run.node for run in in_gpu if run.tier != "disk"}
-        disk_rates = {one.node: one.paths.get(OWN_DISK, self._disk_bytes_per_s) for one in candidates}
+        held = {run.node: (run.run_chunks - run.disk_chunks, run.run_chunks) for run in (*runs, *in_gpu)}
         sent_to, sent_chunks = self._sent_run(keys, now)
-        sources = [
-            (run.node, disk_rates.get(run.node, self._disk_bytes_per_s) if run.tier == "disk" else inf)
-            for run in runs
-            if run.run_chunks == longest
-        ]
-        if len(sources) > SOURCES_MAX:
-            sources = self._random.sample(sources, SOURCES_MAX)
+        sources = self.sources(runs, candidates)
         fewest = min((one.open_requests for one in candidates), default=0)
         is_pending = 2 * (sent_chunks - longest) > len(keys)  # most of the prompt is being prefilled on `sent_to`
         costs = []
         for one in candidates:
-            rate, paths = one.prefill_tokens_per_s, one.paths
-            have, reading_s = held.get(one.node, 0), 0.0
-            missing, fetching_s, measured = longest - have, 0.0, True
-            if one.node in on_disk:
-                reading_s = have * chunk_bytes / disk_rates[one.node]
-                if reading_s >= PRICE_SHARE * prefill_s(have * chunk_tokens, rate):
-                    have, missing, reading_s = 0, 0, 0.0
-            if one.node == sent_to and sent_chunks > have:
-                have, missing, reading_s = sent_chunks, longest - sent_chunks, 0.0
+            rate = one.prefill_tokens_per_s
+            have, disk_end = held.get(one.node, (0, 0))
+            if one.node == sent_to and sent_chunks > disk_end:
+                have = sent_chunks
+            plan = self.plan(prompt, one, have, disk_end, sources if one.has_agent else {})
+            read, reading_s, missing, fetching_s, measured = plan
+            have += read
             # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
-            copied, missing = (0, missing) if one.has_agent else (max(missing, 0), 0)
-            if missing > 0:
-                rates = [min(paths[name], rate_max) for name, rate_max in sources if name in paths]
-                measured = bool(rates)
-                fetching_s = fetch_s(missing * chunk_bytes, max(rates) if rates else BYTES_PER_S_ASSUMED, RTT_S)
-            if missing <= 0 or fetching_s >= PRICE_SHARE * prefill_s(missing * chunk_tokens, rate):
-                missing, fetching_s = 0, 0.0
+            copied = 0 if one.has_agent else max(longest - have, 0)
             queue_s = one.queue_tokens / rate
             computing_s = prefill_s(max(tokens - (have + missing) * chunk_tokens, 1), rate)
             weight_s = queue_s + reading_s + WORK_WEIGHT * (fetching_s + computing_s)
@@ -163,6 +164,41 @@ class NodeSelector:
             fetching_s += reading_s
             costs.append(Cost(one.node, queue_s, fetching_s, computing_s, weight_s, len(keys), have, missing, measured))
         return costs
+
+    def sources(self, runs: Sequence[Run], candidates: Sequence[Candidate] = ()) -> Sources:
+        """The holders of the longest prefix in memory, and of the longest with disks. `candidates` have disk rates."""
+        in_memory = max((run.run_chunks - run.disk_chunks for run in runs), default=0)
+        longest = max((run.run_chunks for run in runs), default=0)
+        found = {in_memory: [(run.node, inf) for run in runs if run.run_chunks - run.disk_chunks == in_memory]}
+        if longest > in_memory:
+            rates = {one.node: one.paths.get(OWN_DISK, self._disk_bytes_per_s) for one in candidates}
+            names = [run.node for run in runs if run.run_chunks == longest]
+            found[longest] = [(name, rates.get(name, self._disk_bytes_per_s)) for name in names]
+        return {
+            end: self._random.sample(some, SOURCES_MAX) if len(some) > SOURCES_MAX else some
+            for end, some in found.items()
+        }
+
+    def plan(self, prompt: ChunkedPrompt, one: Candidate, have: int, disk_end: int, sources: Sources) -> LoadPlan:
+        """What saves most time for a node that has `have` chunks in memory, and those up to `disk_end` on disk."""
+        best, best_saved_s, paths = _NO_LOAD, 0.0, one.paths
+        read, reading_s, fetched, fetching_s, measured = best
+        disk_rate = paths.get(OWN_DISK, self._disk_bytes_per_s)
+        for end in sorted((disk_end, *sources)):
+            if (chunks := end - have - read - fetched) <= 0:
+                continue
+            holders = sources.get(end) or next((some for stop, some in sources.items() if stop > end), [])
+            rates = [min(paths[name], rate_max) for name, rate_max in holders if name in paths]
+            rate = max(rates or [min(BYTES_PER_S_ASSUMED, rate_max) for _, rate_max in holders] or [0.0])
+            if end <= disk_end and disk_rate >= rate:
+                read, reading_s = read + chunks, reading_s + chunks * prompt.chunk_bytes / disk_rate
+            else:
+                fetching_s += fetch_s(chunks * prompt.chunk_bytes, rate, 0.0 if fetched else RTT_S)
+                fetched, measured = fetched + chunks, measured and bool(rates)
+            computing_s = prefill_s((end - have) * prompt.chunk_tokens, one.prefill_tokens_per_s)
+            if (saved_s := PRICE_SHARE * computing_s - reading_s - fetching_s) > best_saved_s:
+                best, best_saved_s = LoadPlan(read, reading_s, fetched, fetching_s, measured), saved_s
+        return best
 
     def choose(self, costs: Sequence[Cost]) -> Cost:
         """The cheapest of `costs`, or a random one that is nearly as cheap. A node that would have to fetch more than

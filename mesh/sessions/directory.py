@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -28,6 +28,7 @@ class _Holder(msgspec.Struct):
     run_chunks: int
     tier: str
     shared_chunks: int | None = None
+    fast_chunks: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class _Located(msgspec.Struct):
@@ -59,7 +60,7 @@ class Directory:
         for run in answer:
             chunks = min(run.run_chunks, left)
             if run.node not in exclude and (run.node not in longest or longest[run.node].run_chunks < chunks):
-                longest[run.node] = Run(run.node, chunks, run.tier, 0)
+                longest[run.node] = Run(run.node, chunks, run.tier, 0, min(run.fast_chunks, chunks))
         return list(longest.values())
 
     def forget(self, node: str, key: bytes) -> bool:
@@ -90,7 +91,9 @@ class Directory:
         answer = await ask_peer(self._call, address, LocateQuery(pack_keys(keys)), _Located, ASK_TIMEOUT_S)
         holders = answer.holders if answer is not None else []
         shared = [(one, one.run_chunks if one.shared_chunks is None else one.shared_chunks) for one in holders]
-        self._answers[keys[0]] = [Run(one.node, chunks, one.tier, 0) for one, chunks in shared if chunks]
+        self._answers[keys[0]] = [
+            Run(one.node, chunks, one.tier, 0, one.fast_chunks) for one, chunks in shared if chunks
+        ]
         try:
             yield
         finally:

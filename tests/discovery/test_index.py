@@ -34,7 +34,8 @@ def expected(truth: dict[str, dict[bytes, int]], start: int) -> dict[str, Run]:
             masks.append(held[name])
         if masks:
             slowest = max((mask & -mask).bit_length() - 1 for mask in masks)
-            runs[node] = Run(node, len(masks), TIERS[slowest], len(masks) * SIZE)
+            fast = sum(mask != 4 for mask in masks) if TIERS[slowest] == "disk" else 0
+            runs[node] = Run(node, len(masks), TIERS[slowest], len(masks) * SIZE, fast)
     return runs
 
 

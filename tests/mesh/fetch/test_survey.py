@@ -117,3 +117,19 @@ def test_stretches_have_the_rates_of_their_holders_together() -> None:
     found = surveyor({"a": range(20), "b": range(5), "c": range(2)}, rates=rates).survey(KEYS, 2.0)
     mib = float(1 << 20)
     assert found.stretches == [Stretch(2, None), Stretch(3, 2 * mib), Stretch(15, mib)]
+
+
+def test_each_chunk_has_the_rate_of_its_own_tier() -> None:
+    class Mixed(Held):
+        def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
+            return [Run("a", 20 - start, "disk", 0, max(18 - start, 0))]
+
+    rates, mib = Rates(), 1 << 20
+    for path, size_bytes in ((PeerPath("a", "zmq"), 8 * mib), (PeerPath("a", "zmq", "disk"), mib)):
+        rates.began(path, 1.0)
+        rates.answered(path, size_bytes, 2.0)
+        rates.ended(path, 2.0)
+    found = surveyor({}, rates=rates)
+    found._map = Mixed({}, {})
+    assert found.survey(KEYS, 2.0).stretches == [Stretch(18, 8 * mib), Stretch(2, mib)]
+    assert found.rates(KEYS, 2.0) == [8 * mib] * 18 + [mib] * 2

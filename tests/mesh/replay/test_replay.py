@@ -94,6 +94,11 @@ def test_a_peer_reads_from_a_disk() -> None:
     assert (found["disk_hit_rate"], found["bytes_moved"]) == (0, 3_000_000)
 
 
+def test_a_peer_sends_what_it_has_in_memory_though_the_rest_is_on_a_slow_disk() -> None:
+    trace = requests((0, [1, 2, 3]), (1, [7]), (2, [4]), (3, [1, 2, 3]))
+    assert with_disk(trace, writes_all=True, nodes=2, rate=1e6)["bytes_moved"] == 2_000_000
+
+
 def test_a_turn_is_followed_by_one_that_has_all_of_it_in_front() -> None:
     trace = requests((0, [1, 2, 3]), (1, [1, 2, 9]), (2, [1, 2, 3, 4]), (3, [1, 2, 3, 4, 5]), (4, [7, 8]), (5, [7, 8]))
     assert followed(trace, 100) == {0, 2}

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.discovery import Run
+from kvmesh.discovery import ClusterMap, Journal, Run
 from kvmesh.disk import OWN_DISK
 from kvmesh.routing.node_selector import (
     BYTES_PER_S_ASSUMED,
@@ -59,7 +59,7 @@ def test_what_a_fetch_is_expected_to_get(tier: str, paths: dict[str, float], rat
 def test_a_node_reads_its_own_disk_at_the_rate_that_it_has_measured() -> None:
     disk = {OWN_DISK: 1e8}
     runs = [run("a", 10, "disk"), run("b", 10, "disk")]
-    a, b, c = NodeSelector(Random(1)).costs(PROMPT, [node("a", **disk), node("b"), node("c", a=FAST)], runs, 0.0)
+    a, b, c = NodeSelector(Random(1)).costs(PROMPT, [node("a", b=1e7, **disk), node("b"), node("c", a=FAST)], runs, 0.0)
     assert (a.fetch_s, b.fetch_s) == pytest.approx((0.1, 10e6 / DISK_BYTES_PER_S))
     assert c.fetch_s == pytest.approx(RTT_S + 0.1), "a holder sends no faster than it reads"
     assert (a.held_chunks, a.fetch_chunks) == (10, 0)
@@ -72,6 +72,36 @@ def test_what_is_computed_sooner_is_not_read_from_disk() -> None:
     in_gpu = [run("a", 10, "gpu")]
     (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a", **{OWN_DISK: 1e6})], runs, 0.0, in_gpu=in_gpu)
     assert (cost.fetch_s, cost.held_chunks) == (0.0, 10), "its engine has it, too"
+
+
+@pytest.mark.parametrize(("disk_rate", "held"), [(1e6, 9), (1e8, 10)])
+def test_one_chunk_on_disk_does_not_hide_those_in_memory(disk_rate: float, held: int) -> None:
+    cluster, journal = ClusterMap(random=Random(1)), Journal("a", 1)
+    cluster.attach(journal)
+    for key in KEYS:
+        journal.admit(key, bytes(16), 1, "disk" if key == KEYS[-1] else "ram")
+    both = [node("a", **{OWN_DISK: disk_rate}), node("b", a=FAST)]
+    holder, peer = NodeSelector(Random(1)).costs(PROMPT, both, cluster.runs(KEYS), 0.0)
+    disk_s = (held - 9) * 1e6 / disk_rate
+    assert (holder.held_chunks, holder.fetch_s) == (held, pytest.approx(disk_s))
+    assert (peer.fetch_chunks, peer.fetch_s) == (held, pytest.approx(RTT_S + 9e6 / FAST + disk_s))
+
+
+@pytest.mark.parametrize("disk_rate", [1e6, 1e8, 1e11])
+@pytest.mark.parametrize("in_memory", [0, 4])
+@pytest.mark.parametrize("paths", [{}, {"peer": FAST}])
+def test_a_copy_on_disk_is_no_worse_than_none(disk_rate: float, in_memory: int, paths: dict[str, float]) -> None:
+    both = [Candidate(name, 0, 1000.0, {OWN_DISK: disk_rate, **paths}) for name in ("copy", "none")]
+    runs = [run("peer", 10), Run("copy", 10, "disk", 0, in_memory)]
+    copy, none = NodeSelector(Random(1)).costs(PROMPT, both, runs, 0.0)
+    assert copy.total_s <= none.total_s
+    assert copy.weight_s <= none.weight_s
+
+
+def test_a_shorter_prefix_in_memory_is_fetched_though_a_slow_disk_has_more() -> None:
+    runs = [run("a", 6), run("slow", 10, "disk")]
+    (cost,) = NodeSelector(Random(1), 1e6).costs(PROMPT, [node("b", a=FAST, slow=FAST)], runs, 0.0)
+    assert (cost.fetch_chunks, cost.fetch_s) == (6, pytest.approx(RTT_S + 6e6 / FAST))
 
 
 def test_what_is_computed_sooner_is_not_fetched() -> None:
