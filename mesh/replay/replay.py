@@ -241,7 +241,8 @@ class Replay:
         if plan.read_chunks:
             done_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
         if plan.fetch_chunks:
-            slow = {run.node: max(run.disk_chunks - run.run_chunks + have, 0) for run in runs if run.run_chunks >= have}
+            enough = [run for run in runs if run.run_chunks >= job.have + plan.fetch_chunks]
+            slow = {run.node: max(have - run.run_chunks + run.disk_chunks, 0) for run in enough}  # not in its memory
             source = self.nodes[min(slow, key=lambda name: (slow[name], self.nodes[name].sends_until_s))]
             source.sends_until_s = max(self.now, source.sends_until_s) + plan.fetch_s
             done_s = max(done_s, source.sends_until_s)

@@ -99,6 +99,12 @@ def test_a_peer_sends_what_it_has_in_memory_though_the_rest_is_on_a_slow_disk() 
     assert with_disk(trace, writes_all=True, nodes=2, rate=1e6)["bytes_moved"] == 2_000_000
 
 
+def test_a_node_fetches_a_prefix_from_a_peers_memory_and_reads_the_rest_from_its_disk() -> None:
+    trace = requests((0, [1, 2, 3]), (1, [1, 2]), (2, [4, 5, 6]), (3, [1, 2]), (4, [1, 2, 3]))
+    found = with_disk(trace, writes_all=True, nodes=2, rate=MACHINE.link_bytes_per_s / 2)
+    assert (found["bytes_moved"], found["disk_hit_rate"]) == (4_000_000, 1 / 13)
+
+
 def test_a_turn_is_followed_by_one_that_has_all_of_it_in_front() -> None:
     trace = requests((0, [1, 2, 3]), (1, [1, 2, 9]), (2, [1, 2, 3, 4]), (3, [1, 2, 3, 4, 5]), (4, [7, 8]), (5, [7, 8]))
     assert followed(trace, 100) == {0, 2}
