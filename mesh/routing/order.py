@@ -43,7 +43,7 @@ def best_order(
     """The tokens behind the last whole chunk."""
     held, tries, size = run_of(chain), 0, space.chunk_tokens
     while left and held == len(chain):
-        found: list[tuple[int, list[int], Sequence[bytes], list[int]]] = []
+        found: list[tuple[int, list[int], list[bytes], list[int]]] = []
         parent = chain[-1] if chain else ROOT_KEY
         starts: deque[tuple[list[int], list[int]]] = deque([([], tail)])  # documents that complete no chunk, and tokens
         while starts and not found and (not starts[0][0] or tries < LOOKAHEAD_TRIES_MAX):
