@@ -185,7 +185,8 @@ def signature(name: str, function: Any) -> str:
         if one.kind is one.KEYWORD_ONLY and not any(part[0] == "*" for part in parts):
             parts.append("*")
         if one.name != "self":
-            parts.append(str(one.replace(annotation=Verbatim(one.annotation))))
+            default = Verbatim("...") if inspect.isfunction(one.default) else one.default  # its repr has an address
+            parts.append(str(one.replace(annotation=Verbatim(one.annotation), default=default)))
     result = "" if function.__name__ == "__init__" else f" -> {found.return_annotation}"
     text = f"{name}({', '.join(parts)}){result}"
     if len(text) > SIGNATURE_CHARS_MAX:
