@@ -212,6 +212,8 @@ def _write_records(folder: Path, count: int) -> None:
     """What an agent would have left: chunks of 4 KiB."""
     folder.mkdir(mode=0o700)
     (folder / "head").write_bytes(HEAD)
+    with (folder / "data").open("wb") as file:
+        file.truncate(count * 4096)
     with (folder / "records").open("wb") as file:
         for number in range(count):
             file.write(pack(Record(os.urandom(32), bytes(32), bytes(16), number * 4096, 4096, 1, time.time(), 0.0, 0)))

@@ -139,6 +139,11 @@ class NodeSettings:
         """The file of the last known members, to find them again after a crash."""
         return self.state_dir / f"{self.name}.members"
 
+    @property
+    def labels_file(self) -> Path:
+        """The file of an agent's labels, so that a purge finds the copies of peers after a restart, too."""
+        return self.state_dir / f"{self.name}.provenance"
+
     def check_bind(self, address: str) -> None:
         """Raises `SettingsError` for an address that other machines reach, unless there is a key or ``--insecure``."""
         if not is_loopback(address) and self.key_file is None and not self.insecure:

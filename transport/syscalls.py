@@ -19,17 +19,20 @@ import sys
 from pathlib import Path
 from typing import Final
 
-# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h and mman.h: the same on all architectures.
+# From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h, mman.h and falloc.h: the same everywhere.
 MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_HUGETLB = 1, 2, 4
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 MPOL_DEFAULT, MPOL_INTERLEAVE = 0, 3
 MADV_POPULATE_READ = 22
+FALLOC_FL_KEEP_SIZE = 1
 
 NUMBERS: Final = {
-    "x86_64": {"memfd_create": 319, "pidfd_open": 434, "mbind": 237, "set_mempolicy": 238, "get_mempolicy": 239},
-    "aarch64": {"memfd_create": 279, "pidfd_open": 434, "mbind": 235, "set_mempolicy": 237, "get_mempolicy": 236},
-}
+    "x86_64": {"memfd_create": 319, "pidfd_open": 434, "mbind": 237, "set_mempolicy": 238, "get_mempolicy": 239,
+               "fallocate": 285},
+    "aarch64": {"memfd_create": 279, "pidfd_open": 434, "mbind": 235, "set_mempolicy": 237, "get_mempolicy": 236,
+                "fallocate": 47},
+}  # fmt: skip
 """From asm/unistd_64.h and asm-generic/unistd.h."""
 NODES_WITH_CPUS = Path("/sys/devices/system/node/has_cpu")
 
@@ -44,6 +47,11 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
 def pidfd_open(pid: int) -> int:
     """As ``os.pidfd_open``."""
     return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else _call("pidfd_open", pid, 0)
+
+
+def reserve_space(fd: int, size_bytes: int) -> None:
+    """Allocate the first `size_bytes` of a file without changing its size, which ``os.posix_fallocate`` would."""
+    _call("fallocate", fd, FALLOC_FL_KEEP_SIZE, 0, size_bytes)
 
 
 def seal_size(fd: int) -> None:

@@ -11,13 +11,14 @@ from kvmesh.cli import bench, chunks, cluster, gossipkeys, machine, processes, r
 from kvmesh.cli.check import check
 from kvmesh.cli.explain import explain, inspect
 from kvmesh.cli.options import with_flag_groups
+from kvmesh.cli.purge import purge
 from kvmesh.cli.top import top
 from kvmesh.cli.warm import warm
 
 COMMAND_GROUPS = {
     "Run": ("agent", "controller", "router", "demo"),
     "Inspect the cluster": ("nodes", "top", "map", "locate", "route", "explain", "inspect"),
-    "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict"),
+    "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict", "purge"),
     "Security": ("keygen", "keys"),
     "Test and measure": ("doctor", "bench", "replay", "check"),
 }
@@ -66,7 +67,7 @@ def kvmesh(
 for command in (
     processes.agent, processes.controller, processes.router, machine.demo,
     cluster.nodes, top, cluster.map_, cluster.locate, cluster.route, explain, inspect,
-    warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict,
+    warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge,
     gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
 ):  # fmt: skip
     app.command(name=command.__name__.rstrip("_"))(with_flag_groups(command))

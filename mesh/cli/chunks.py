@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvmesh.cli import options
 from kvmesh.cli.files import read_space_and_chain
 from kvmesh.cli.options import SPACE, TOKENS, AgentSocket, AsJson, Keys, ModelName, SpaceFile, TokensFile
-from kvmesh.cli.output import counted, human_bytes, print_json, print_line, print_note
+from kvmesh.cli.output import ERROR, counted, human_bytes, print_json, print_line, print_note
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError
+
+if TYPE_CHECKING:
+    from kvmesh.client.mesh import Mesh
 
 Label = Annotated[
     str, typer.Option("--label", metavar="TEXT", help="A label for the chunks, shown by 'kvmesh top --by saved'.")
@@ -123,20 +127,22 @@ class LocalChunks:
     agent: AgentSocket = None
     as_json: AsJson = False
 
-    def change(self, method: str, done: str, **more: Any) -> int:
-        """Call this method of `kvmesh.Mesh`, which returns how many chunks it has changed."""
+    def change(self, done: str, do: Callable[[Mesh, list[bytes]], tuple[int, str]]) -> int:
+        """`do` changes the chunks. It returns how many, and what has failed, if anything."""
         named = options.read_chunks(self.tokens, self.space, self.key, self.model, changes=True)
         with options.open_mesh(self.agent) as mesh:
             chain = named(mesh)
-            count: int = getattr(mesh, method)(chain, **more)
+            count, problem = do(mesh, chain)
             node = mesh.node
         if self.as_json:
-            print_json({"node": node, "chunks": len(chain), done: count})
-        elif count:
+            print_json({"node": node, "chunks": len(chain), done: count} | ({"problem": problem} if problem else {}))
+        elif count or problem:
             print_line(f"{count:,} of {counted(len(chain), 'chunk')} {done} on {node}")
         else:
             print_note(f"no chunk of {len(chain):,} {done} on {node}: none is cached there, or none needed the change")
-        return 0 if count else 1
+        if problem:
+            print_note(problem)
+        return ERROR if problem else 0 if count else 1
 
 
 def pin(
@@ -151,17 +157,32 @@ def pin(
     """Protect chunks on the local node from eviction.
 
     With --keep, retention is limited to a fraction of the cache (the agent's --keep-share, half by default). Beyond
-    that, the least recently used chunks become evictable again.
+    that, the least recently used chunks become evictable again. The exit code is 2 if fewer are retained than asked.
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
-    return chunks.change("pin", "pinned", keep_s=keep_s, label=label)
+
+    def do(mesh: Mesh, chain: list[bytes]) -> tuple[int, str]:
+        held = mesh.pin(chain, keep_s=keep_s, label=label)
+        if not (keep_s and held) or (kept := mesh.count_retained(chain)) == len(chain):
+            return held, ""
+        why = "raise --keep-share, --memory or --disk" if kept < held else "the others are not on this node"
+        return kept, f"only {kept:,} of {counted(len(chain), 'chunk')} are retained: {why}"
+
+    return chunks.change("pinned", do)
 
 
 def unpin(chunks: LocalChunks) -> int:
     """Make pinned chunks on the local node evictable again."""
-    return chunks.change("unpin", "unpinned")
+    return chunks.change("unpinned", lambda mesh, chain: (mesh.unpin(chain), ""))
 
 
 def evict(chunks: LocalChunks) -> int:
-    """Delete chunks from the local node. Other nodes keep theirs."""
-    return chunks.change("delete", "evicted")
+    """Delete chunks from the local node. Other nodes keep theirs: see 'kvmesh purge'."""
+
+    def do(mesh: Mesh, chain: list[bytes]) -> tuple[int, str]:
+        count, away = mesh.delete_checked(chain)
+        return count, "; ".join(
+            f"the disk {path} is away and may have them: repeat this when it is back" for path in away
+        )
+
+    return chunks.change("evicted", do)

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 
 import typer
 
+from kvmesh.cli.output import ERROR
 from kvmesh.transport.errors import KVMeshError
 
-ERROR = 2
 INTERRUPTED = 128 + signal.SIGINT
 PIPE_CLOSED = 128 + signal.SIGPIPE
 HELP_COLUMNS_MAX = 120

@@ -19,6 +19,8 @@ import typer
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
+ERROR = 2
+"""The exit code."""
 GAP = 2
 """Spaces between two columns of a table."""
 NAME_CELLS_MIN = 12

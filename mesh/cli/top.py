@@ -130,6 +130,7 @@ DISK_COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
     Column("state", lambda node: ", ".join(sorted({disk["state"] for disk in node["disk"]["disks"]})), name=True),
     Column("used", lambda node: _share(node["disk"]["chunk_bytes"], node["disk"]["size_bytes"]), number=True),
+    Column("pinned", lambda node: human_bytes(node["disk"].get("pinned_bytes")), number=True),
     Column("written", lambda node: human_count(node["disk"]["written"]), number=True),
     Column("read", lambda node: human_count(node["disk"]["read"]), number=True),
     Column("pending", lambda node: human_count(node["disk"]["unwritten_chunks"]), number=True),

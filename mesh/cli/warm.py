@@ -33,7 +33,7 @@ def warm(
     ],
     engine: Annotated[str, typer.Option(metavar="URL", help="The engine's URL, such as http://127.0.0.1:8000.")],
     system: Annotated[
-        Path | None, typer.Option(metavar="SYSTEM.txt", help="A file with the system prompt that real requests use.")
+        Path | None, typer.Option(metavar="SYSTEM.txt", help="A file with the exact system prompt of real requests.")
     ] = None,
     keep: Annotated[
         str | None,
@@ -51,12 +51,13 @@ def warm(
     """Warm the cache by having an engine prefill documents.
 
     Each document is sent as a user message after the system prompt, so later requests with that prefix hit the cache.
-    Cached documents are skipped: run the command again to resume. Other requests take priority.
+    Cached documents are skipped: run the command again to resume. Other requests take priority. With --keep, the exit
+    code is 1 if fewer chunks are retained than asked for.
 
     If the engine needs an API key, set the environment variable KVMESH_ENGINE_API_KEY.
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
-    before = "" if system is None else read_text(system, "--system").strip()
+    before = "" if system is None else read_text(system, "--system")
     documents = dict(_documents(files))
     with options.open_mesh(agent) as mesh, _Progress(len(documents), quiet=as_json) as progress:
         try:
@@ -80,11 +81,20 @@ def warm(
             f"{counted(done.computed, 'document')} prefilled: {done.tokens:,} tokens in {human_duration(done.seconds)}"
             f"{size}; {done.skipped:,} already cached"
         )
+        if done.asked_chunks:
+            print_line(f"{done.kept_chunks:,} of {counted(done.asked_chunks, 'chunk')} retained")
+        if done.kept_chunks < done.asked_chunks:
+            print_note("the others may be evicted: warm fewer documents, or raise --memory, --disk or --keep-share")
+        if done.unverified:
+            print_note(
+                f"cannot verify that {counted(done.unverified, 'document')} will be retained: this node's agent does "
+                "not know all of their chunks; see `kvmesh top --by kept`"
+            )
         for name, why in list(done.failed.items())[:FAILURES_SHOWN_MAX]:
             print_note(f"{name}: {why}")
         if len(done.failed) > FAILURES_SHOWN_MAX:
             print_note(f"and {len(done.failed) - FAILURES_SHOWN_MAX:,} more failed")
-    return 1 if done.failed else 0
+    return 1 if done.failed or done.kept_chunks < done.asked_chunks else 0
 
 
 def _documents(files: list[Path]) -> Iterator[tuple[str, Document]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
+from kvmesh.client.purge import Purge
 from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.keys.descriptions import describe, namespace_from_json, namespace_to_json
 from kvmesh.keys.namespace import Namespace, token_bytes
@@ -96,6 +98,17 @@ class ClusterClient(ABC):
         "tier", "bytes", "age_s", "maker", "recipe", "reads", "saved_s", …}]}`."""
         return self._ask(queries.InspectQuery(protocol.pack_keys(chain), label))
 
+    def count_retained(self, chain: Sequence[bytes], *, timeout_s: float = 30.0) -> int:
+        """How many chunks of `chain` are really pinned or retained on this node: hints hold only within `--keep-share`.
+        Waits up to `timeout_s` seconds for those that are on their way to a disk."""
+        ends_s = time.monotonic() + timeout_s
+        while chain:
+            others = [one for one in self.inspect(chain)["chunks"] if not (one.get("kept") or one.get("pinned"))]
+            if not any(one.get("unwritten") for one in others) or time.monotonic() >= ends_s:
+                return len(chain) - len(others)
+            time.sleep(0.05)
+        return 0
+
     def models(self) -> dict[str, Namespace]:
         """The namespace of each model served on this node (on all nodes, from a controller), by its name in requests.
         Only vLLM and engines that call `Mesh.tell_load` report their models."""
@@ -129,6 +142,36 @@ class ClusterClient(ABC):
     def keys(self, operation: Operation, key: bytes = b"") -> dict[str, Any]:
         """Apply "list", "install", "use" or "remove" to the cluster keys of all nodes, like `kvmesh keys --json`."""
         return self._ask(queries.KeysQuery(operation, key))
+
+    def purge(
+        self,
+        *,
+        model: str | None = None,
+        tenant: str | None = None,
+        salt: str | None = None,
+        label: str | None = None,
+        all: bool = False,  # noqa: A002 - as the flag is called
+        unattributed: bool = False,
+        dry_run: bool = False,
+        timeout_s: float = 3600.0,
+    ) -> dict[str, Any]:
+        """Delete the chunks of one `model` (its served name), `tenant`, `salt` or `label`, or `all`, on every node, and
+        erase them from disk: `{"complete", "chunks", "bytes", "nodes": [{"name", "chunks", "bytes", "unattributed",
+        "problem"}]}`. Unless `complete` is true, some node may still have matches.
+
+        `unattributed`: also delete chunks whose owner is unknown. `dry_run`: only count. `timeout_s`: for the erasing.
+        """
+        given: dict[Any, Any] = {"model": model, "tenant": tenant, "salt": salt, "label": label, "all": all or None}
+        chosen = [(name, value) for name, value in given.items() if value is not None]
+        if len(chosen) != 1 or not chosen[0][1]:
+            raise CallerError("select the chunks with exactly one of model, tenant, salt, label and all; not empty")
+        members = self.nodes()["nodes"]
+        if queries.PURGE_FEATURE not in members[0]["meta"]:
+            raise CallerError(
+                f"the kvmesh of {members[0]['name']} is too old to purge: upgrade it, or ask another node"
+            )
+        query = queries.PurgeQuery(chosen[0][0], "" if all else chosen[0][1], bool(unattributed))
+        return Purge(self._ask, query).run(members, dry_run=dry_run, timeout_s=timeout_s)
 
     @abstractmethod
     def close(self) -> None:

@@ -79,7 +79,7 @@ class ControllerClient(ClusterClient):
         self._runner.close()
 
     def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
-        timeout_s = CALL_TIMEOUT_S
+        timeout_s = CALL_TIMEOUT_S + isinstance(query, queries.PurgeQuery) * queries.PURGE_STEP_S
         if isinstance(query, queries.KeysQuery):
             timeout_s += ROUNDS_MAX * KEYS_ROUND_S
         request = queries.CALL_PREFIX + queries.encode_checked(query)

@@ -41,12 +41,15 @@ class EngineClient(ClusterClient):
         serves: Mapping[str, Namespace] | None = None,
         url: str = "",
         open_requests: int = 0,
+        serves_all: bool = True,
     ) -> None:
         """Report this engine's load, for `route`. Reports expire in 10 s: repeat it often, and after large changes.
 
         `queue_tokens`: tokens left to prefill, in running and waiting requests. `prefill_tokens_per_s`: also learned
         from each `get`. `serves`: the namespace of each served model, by its name in requests, for routers. `url`: the
         engine's URL, if the agent has no `--engine`. `open_requests`: requests that wait, prefill or decode.
+        `serves_all`: false if a hit needs other chunks than a prompt's chain in each shard of `serves`, as with hybrid
+        models; `warm` then skips nothing.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
             raise CallerError(f"open_requests is {open_requests!r}: use an integer, 0 or more")
@@ -54,8 +57,9 @@ class EngineClient(ClusterClient):
             raise CallerError(f"queue_tokens is {queue_tokens!r}: use an integer, 0 or more")
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
+        report = protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all))
         with self._connection() as connection:
-            connection.send(protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, known, url, open_requests))
+            connection.send(report)
 
     def report_request(
         self,

@@ -12,6 +12,7 @@ the socket: a put copies them into the arena, and a get returns views of it.
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import os
 import time
@@ -58,6 +59,8 @@ from kvmesh.transport.errors import (
 if TYPE_CHECKING:
     from kvmesh.client.tensors import Value
     from kvmesh.client.warm import Document, Warmed
+
+log = logging.getLogger(__name__)
 
 
 def connect(
@@ -320,26 +323,41 @@ class Mesh(EngineClient):
         on_change: Callable[[Warmed], object] = lambda _: None,
     ) -> Warmed:
         """Warm the cache: have the engine at the URL `engine` prefill documents, and retain their KV cache for `keep_s`
-        seconds. Returns a record with `computed`, `skipped`, `failed`, `tokens`, `size_bytes` and `seconds`.
+        seconds. Returns a record with `computed`, `skipped`, `failed`, `tokens`, `size_bytes` and `seconds`;
+        with `keep_s` also `asked_chunks`, how many of them are retained at the end (`kept_chunks`), and the documents
+        for which this node cannot know that (`unverified`).
 
         `documents`: texts or request bodies, by name. A text is sent as a user message after the system prompt
         `system`, so only prompts that start with both hit. `model`: by default the engine's first. `label`: a display
         name, by default the document's. `api_key`: the engine's API key. `on_change` gets the record after each
-        document. Cached documents are skipped, so a second call resumes an interrupted one.
+        document. Documents that are certainly cached are skipped, so a second call resumes an interrupted one.
         """
         from kvmesh.client.warm import Engine, Warmer
 
         _check_keep(keep_s)
         _check_label(label)
+        api = Engine(engine, api_key)
         warmer = Warmer(
-            self, Engine(engine, api_key), lambda chain, name: self.keep(chain, None, label=name),
+            self, api, self._ask(queries.EngineQuery(api.url, api.is_loopback))["serves"],
+            lambda chain, name: self.keep(chain, None, label=name),
             model=model, system=system, keep_s=keep_s, label=label, closed=self._closed,
         )  # fmt: skip
         return warmer.run(documents.items(), on_change)
 
     def delete(self, chain: Sequence[bytes]) -> int:
-        """Delete this node's copies of `chain`, even pinned ones, once they are not being read. Returns how many."""
-        return self._count(protocol.DeleteRequest, chain)
+        """Delete this node's copies of `chain`, even pinned ones, from memory and disk. Open hits keep their bytes.
+        Returns how many. A disk that is away may still have them: that is logged as a warning."""
+        deleted, away = self.delete_checked(chain)
+        if away:
+            log.warning("the chunks may still be on the disk %s of %s, which is away", ", ".join(away), self.node)
+        return deleted
+
+    def delete_checked(self, chain: Sequence[bytes]) -> tuple[int, list[str]]:
+        """As `delete`, but also returns the paths of the disks that are away."""
+        with self._connection() as connection:
+            request = protocol.DeleteRequest(connection.next_id(), protocol.pack_keys(chain))
+            reply = self._call(connection, request, protocol.CountReply)
+        return reply.chunks, reply.disks_away
 
     # --- its end ---------------------------------------------------------------------------------------------------
     def close(self) -> None:

@@ -1,7 +1,8 @@
 """Has an engine compute documents before people ask about them.
 
 Each document goes to the engine as a request for one token. The engine's connector stores what it computes, as always.
-What some node holds already is skipped, so a run that was stopped goes on where it was.
+What some node holds already is skipped, so a run that was stopped goes on where it was. That needs the namespaces of
+this very engine. If the agent does not know them for certain, the request is sent: a cache hit costs the engine little.
 
 Others come first: nothing is sent while a request waits at the engine, and at most `WARM_TOKENS_AT_ONCE` tokens are
 sent at once, which an engine computes in one step.
@@ -14,6 +15,7 @@ import json
 import threading
 import time
 import urllib.error
+import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -23,16 +25,22 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvmesh.client.cluster import ClusterClient
-from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.namespace import salted
 from kvmesh.protocol.messages import LABEL_CHARS_MAX
 from kvmesh.routing.body import Body, Tokenized, first_prompt, to_tokenize
-from kvmesh.settings import parse_url
+from kvmesh.settings import is_loopback, parse_url
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, UnreachableError
 
 WARM_TOKENS_AT_ONCE: Final = 8192
 """What vLLM computes in one step by default. A longer document is sent alone."""
 WARM_AT_ONCE_MAX: Final = 16
 WARM_POLL_S: Final = 0.1
+WARM_SETTLE_S: Final = 3.0
+"""An engine saves and retains chunks after its response. Their count is final once it has not risen for this time."""
+WARM_DISK_WAIT_S: Final = 30.0
+"""For retained chunks that are on their way to a disk."""
+COUNTED_KEYS_MAX: Final = 1024
 ENGINE_TIMEOUT_S: Final = 600.0
 """For one document."""
 CHARS_PER_TOKEN: Final = 3
@@ -63,8 +71,14 @@ class Warmed:
     tokens: int = 0
     """Of those that were computed."""
     size_bytes: int = 0
-    """What these take in the mesh; 0 if the engine does not tell what it stores."""
+    """What these take in the mesh; 0 if the engine's namespaces are unknown."""
     seconds: float = 0.0
+    asked_chunks: int = 0
+    """The chunks that `keep_s` should retain, each counted once."""
+    kept_chunks: int = 0
+    """Those of them that this node retains at the end."""
+    unverified: int = 0
+    """Documents that were sent with `keep_s`, but whose chunks are unknown and so in neither count."""
 
 
 class _Job(NamedTuple):
@@ -75,6 +89,8 @@ class _Job(NamedTuple):
     size_bytes: int = 0
     is_stored: bool = False
     """Some node holds it, and the engine only has to keep it."""
+    keys: Sequence[bytes] | None = None
+    """Its chunks in all shards; None if they are unknown."""
 
 
 class Engine:
@@ -82,6 +98,7 @@ class Engine:
 
     def __init__(self, url: str, api_key: str = "") -> None:
         self.url = parse_url(url, flag="--engine")
+        self.is_loopback = is_loopback(urllib.parse.urlsplit(self.url).hostname or "")
         self._headers = {"Content-Type": "application/json"} | (
             {"Authorization": f"Bearer {api_key}"} if api_key else {}
         )
@@ -127,6 +144,7 @@ class Warmer:
         self,
         mesh: ClusterClient,
         engine: Engine,
+        serves: Mapping[str, str],
         set_label: Callable[[Sequence[bytes], str], object],
         *,
         model: str | None = None,
@@ -135,8 +153,8 @@ class Warmer:
         label: str = "",
         closed: Future[None],
     ) -> None:
-        """`set_label` gives a chain its name for people. `system`: the system prompt before each text. `closed`: done
-        when `mesh` is closed, which ends the warming. The others: see `Mesh.warm`."""
+        """`serves`: see `EngineLoads.served_at`. `set_label` gives a chain its name for people. `closed`: done when
+        `mesh` is closed, which ends the warming. The others: see `Mesh.warm`."""
         self.done = Warmed()
         self._closed = closed
         self._mesh = mesh
@@ -145,7 +163,8 @@ class Warmer:
         self._model = model or engine.models()[0]
         self._system = [{"role": "system", "content": system}] if system else []
         self._keep_s, self._label = keep_s, label
-        self._spaces = mesh.models()
+        self._spaces = {name: namespace_from_json(space.encode()) for name, space in serves.items()}
+        self._asked: dict[bytes, None] = {}
         self._running: dict[Future[bytes], _Job] = {}
 
     def run(self, documents: Iterable[tuple[str, Document]], on_change: Callable[[Warmed], object]) -> Warmed:
@@ -165,6 +184,7 @@ class Warmer:
         while self._running:
             self._collect(on_change)
         self.done.seconds = time.monotonic() - began
+        self.done.asked_chunks, self.done.kept_chunks = len(self._asked), self._count_kept()
         return self.done
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -206,23 +226,35 @@ class Warmer:
             return _Job(name, path, body, len(json.dumps(body)) // CHARS_PER_TOKEN)
         if space is None:
             return _Job(name, path, body, len(tokens))
-        chain = replace(space, tenant=salted(space.tenant, body.get("cache_salt") or "")).chain(tokens)
-        is_stored = bool(chain) and self._is_stored(chain)
-        if is_stored and self._is_done(chain, label):
+        tenant, size = salted(space.tenant, body.get("cache_salt") or ""), space.shard[1]
+        chains = [replace(space, tenant=tenant, shard=(rank, size)).chain(tokens) for rank in range(size)]
+        keys = [key for chain in chains for key in chain]
+        is_stored = bool(keys) and all(map(self._is_stored, chains))
+        if is_stored and not self._keep_s:  # to retain it, the engine has to save it on this node
+            for chain in chains:
+                self._set_label(chain, label)
             self.done.skipped += 1
             return None
-        return _Job(name, path, body, len(tokens), len(chain) * _bytes_of(space), is_stored)
+        return _Job(name, path, body, len(tokens), len(keys) * space.chunk_bytes, is_stored, keys)
 
     def _is_stored(self, chain: Sequence[bytes]) -> bool:
         """Whether some agent has it. What is only in an engine's own cache is not in the mesh."""
         holders = self._mesh.locate(chain)["holders"]
         return any(holder.get("shared_chunks", holder["run_chunks"]) >= len(chain) for holder in holders)
 
-    def _is_done(self, chain: Sequence[bytes], label: str) -> bool:
-        """Whether nothing more is to be done for what is stored already. Only the engine can have it kept: its other
-        workers and other kinds of layers have chunks of their own."""
-        self._set_label(chain, label)
-        return not self._keep_s
+    def _count_kept(self) -> int:
+        """How many of the chunks that were asked for are retained, once the engine has saved them."""
+        keys = list(reversed(self._asked))  # the newest first: while they arrive, they displace older ones
+        batches = [keys[at : at + COUNTED_KEYS_MAX] for at in range(0, len(keys), COUNTED_KEYS_MAX)]
+        most, rose_at = 0, time.monotonic()
+        until = rose_at + WARM_DISK_WAIT_S
+        while True:
+            kept = sum(self._mesh.count_retained(batch, timeout_s=until - time.monotonic()) for batch in batches)
+            if kept > most:
+                most, rose_at = kept, time.monotonic()
+            if kept == len(keys) or time.monotonic() - rose_at >= WARM_SETTLE_S:
+                return kept
+            time.sleep(WARM_POLL_S)
 
     def _tokens(self, body: dict[str, Any]) -> list[int] | None:
         """The tokens of a prompt; None if the engine does not tell them."""
@@ -262,6 +294,9 @@ class Warmer:
             else:
                 self.done.skipped += job.is_stored
                 self.done.computed += not job.is_stored
+                if self._keep_s:
+                    self._asked.update(dict.fromkeys(job.keys or ()))
+                    self.done.unverified += job.keys is None
                 if not job.is_stored:
                     self.done.tokens += usage.get("prompt_tokens") or job.tokens
                     self.done.size_bytes += job.size_bytes
@@ -270,11 +305,6 @@ class Warmer:
     def _check_open(self) -> None:
         if self._closed.done():
             raise AgentUnavailableError("this mesh was closed during warm-up: reconnect and call warm() again")
-
-
-def _bytes_of(space: Namespace) -> int:
-    """What a chunk takes with the shards of all workers."""
-    return space.chunk_bytes * space.shard[1]
 
 
 def _reason(status: int, answer: bytes) -> str:

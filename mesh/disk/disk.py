@@ -1,10 +1,13 @@
 """One disk of a node: which chunks it has, and the threads that read and write them.
 
-The index is a `Store` whose extents lie in the disk's file instead of the arena, so it evicts as memory does: the least
-recently used chunk first, and of one prompt the end first. A chunk that is being read has a lease there.
+The index is a `Store` whose extents lie in the disk's file instead of the arena, so it evicts as memory does. A chunk
+that is being read has a lease there. Its records are the saved copy of the node's `RetentionTable`.
 
 The index belongs to the loop. One thread writes, in the order of the calls: a record is cleared before the place of its
-chunk is used again. Some threads read. If the disk fails, it takes nothing for a while, and what it has can still be
+chunk is used again. The record of a deleted chunk first becomes an expired one, and is cleared when the bytes are
+erased; so after a crash the next start erases them. No chunk is written while ranges wait to be erased.
+
+Some threads read. If the disk fails, it takes nothing for a while, and what it has can still be
 read. While it does not answer, it is not used. Chunks that come back wrong too often put it out of use.
 """
 
@@ -17,20 +20,21 @@ import logging
 import mmap
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final
 
 from kvmesh.discovery.limits import SPACES_MAX
-from kvmesh.disk.record import RECORD_BYTES, Record, pack, unpack_all
+from kvmesh.disk import loading
+from kvmesh.disk.eraser import Eraser
+from kvmesh.disk.record import Record, pack
 from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk, ReserveRefusal
-from kvmesh.store.extents import page_aligned
-from kvmesh.store.keeps import Keep
-from kvmesh.store.store import Store
+from kvmesh.store.retention import Keep, RetentionTable
+from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Outcome, Want
@@ -49,6 +53,10 @@ DISK_END_S: Final = 5.0
 """How long an agent that ends waits for calls that a disk has not answered."""
 DISK_CORRUPT_MAX: Final = 3
 """After so many wrong checksums within `DISK_REST_S` a disk is not used until the next start."""
+CLOCK_STEP_S: Final = 1.0
+"""After a larger step of the wall clock, the records that have times are written again."""
+DELETED_S: Final = 1.0
+"""The expiry in the record of a deleted chunk: long ago."""
 
 log = logging.getLogger(__name__)
 
@@ -56,8 +64,15 @@ log = logging.getLogger(__name__)
 class Disk:
     """One disk. It can be used when it is loaded, and has nothing before that."""
 
-    def __init__(self, path: Path, size_bytes: int) -> None:
+    def __init__(
+        self, path: Path, size_bytes: int, retention: RetentionTable, keep_share: float = KEEP_SHARE_DEFAULT
+    ) -> None:
         self.path = path
+        self.loaded_bytes = 0
+        self.reason = ""
+        """Why it is out of use, and what to do."""
+        self.writer = DiskThreads(1, "kvmesh-disk-writes")
+        self._retention, self._keep_share = retention, keep_share
         self.size_bytes = size_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
         self._opened: Volume | None = None
         self.index = self._new_index()
@@ -66,7 +81,7 @@ class Disk:
         """Called for each chunk that the disk has from now on, or no longer has."""
         self.spaces: dict[str, Any] = {}
         """The descriptions of namespaces, by id."""
-        self._is_loaded = self._waits = False
+        self._is_loaded = self._is_closed = self._waits = False
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()
         """What was done before it was loaded."""
@@ -74,16 +89,17 @@ class Disk:
         """Chunks that were read or written. All of them are touched at once: that walks the chain of each."""
         self._unsaved: dict[bytes, None] = {}
         """Chunks whose records are older than what is known of them."""
-        self._is_out = False
-        """It could not be loaded, or gave back wrong bytes too often."""
         self._hangs = False
-        self._writer = DiskThreads(1, "kvmesh-disk-writes")
         self._readers = DiskThreads(DISK_READ_THREADS, "kvmesh-disk-reads")
         self._records: dict[bytes, int] = {}
         self._free: list[int] = []
         """Numbers of free records; those from `_next` on are free as well."""
         self._next = 0
+        self.eraser = Eraser(self.writer, lambda *where: self.volume.erase(*where), self._clear_record, self._failed)
+        self._checking: Future[bool] | None = None
+        self._has_failed_delete = self._has_refused = False
         self._began_s = time.monotonic()
+        self._clock_offset_s = time.time() - self._began_s
         self._rests_until_s = 0.0
         self._corrupt_s: deque[float] = deque(maxlen=DISK_CORRUPT_MAX)
 
@@ -92,7 +108,7 @@ class Disk:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                self.index, self._records, self._next, spaces = await loop.run_in_executor(self._writer, self._load)
+                index, contents, spaces = await loop.run_in_executor(self.writer, self._load)
                 break
             except DiskInUseError as error:
                 if not self._waits:
@@ -100,17 +116,9 @@ class Disk:
                 self._waits = True
                 await asyncio.sleep(DISK_WAIT_S)
             except SettingsError as error:
-                self._is_out = True
-                log.error("%s; the agent runs without this disk", error)
+                self._put_out(str(error))
                 return
-        taken = set(self._records.values())
-        self._free = [number for number in range(self._next) if number not in taken]
-        self.counts["loaded"] = len(self._records)
-        self._is_loaded = True
-        for key in self._unpinned:
-            self.unpin(key)
-        for key in self._deleted:
-            self.index.delete(key)
+        self._adopt(index, contents)
         described, self.spaces = self.spaces, spaces
         for space_id, description in described.items():
             self.describe(space_id, description)
@@ -124,7 +132,7 @@ class Disk:
     @property
     def state(self) -> str:
         """What `kvmesh top` shows."""
-        if self._is_out:
+        if self.is_out:
             return "out of use"
         if not self._is_loaded:
             return "waits" if self._waits else "loading"
@@ -133,9 +141,23 @@ class Disk:
         return "used" if time.monotonic() >= self._rests_until_s else "read only"
 
     @property
-    def gives_chunks(self) -> bool:
-        """Whether it may be read from."""
-        return not self._is_out and not self._hangs
+    def is_out(self) -> bool:
+        """It could not be loaded, was removed, or gave back wrong bytes too often."""
+        return bool(self.reason)
+
+    @property
+    def is_loading(self) -> bool:
+        """It will soon be known what it has."""
+        return self.state == "loading" and self.writer.busy_s() < DISK_HANG_S
+
+    @property
+    def is_away(self) -> bool:
+        """Whether it may have chunks that a delete does not reach."""
+        return self.state not in ("used", "read only") or self._has_failed_delete or self.eraser.has_failed
+
+    def has(self, key: bytes) -> bool:
+        """Whether a chunk can be read from it."""
+        return key in self.index.order.chunks and not (self.reason or self._hangs)
 
     @property
     def takes_chunks(self) -> bool:
@@ -152,6 +174,10 @@ class Disk:
             "chunks": held.chunks,
             "chunk_bytes": held.chunk_bytes,
             "evicted": held.evicted,
+            "pinned_chunks": held.pinned_chunks,
+            "pinned_bytes": held.pinned_bytes,
+            "kept_bytes": held.kept_bytes,
+            "reason": self.reason,
             "writes_a_day": self._writes_a_day(),
             "state": self.state,
             **{name: self.counts[name] for name in names},
@@ -165,35 +191,35 @@ class Disk:
     async def write(self, chunk: Chunk, view: memoryview) -> bool:
         """Store a chunk, whose bytes are in `view` until this returns. Returns whether it is on the disk. Do not cancel
         it: the thread would still use `view`."""
-        now = time.monotonic()
-        offset = self.index.reserve(
-            self, chunk.key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, pinned=chunk.pinned,
-            expires_s=chunk.expires_s, now=now,
-        )  # fmt: skip
-        if offset < 0:
-            return offset == ReserveRefusal.EXISTS
-        number = heapq.heappop(self._free) if self._free else self._next
-        self._next = max(self._next, number + 1)
-        packed = pack(_record(chunk, offset, None))
-
-        def write() -> OSError | None:
-            try:
-                self.volume.write(offset, view)
-                self.volume.write_record(number, packed)
-            except OSError as error:
-                return error.with_traceback(None)  # that would keep `view`, and with it the arena
-            return None
-
-        error = await asyncio.get_running_loop().run_in_executor(self._writer, write)
-        if error is not None:
-            self.index.abandon(self, chunk.key)
-            heapq.heappush(self._free, number)
-            self._failed(error)
+        while self.eraser.task is not None:
+            await asyncio.wait([self.eraser.task])
+        if chunk.doomed:
             return False
-        self._records[chunk.key] = number
-        if (held := self.index.commit(self, chunk.key, chunk.checksum)) is not None:
-            held.made_s, held.maker = chunk.made_s, chunk.maker
-        self._used.append(chunk.key)  # the front of a prompt may be written first, and is to be evicted last
+        offset = self.index.reserve(
+            self, chunk.key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True
+        )
+        if offset < 0:
+            if offset == ReserveRefusal.FULL and not self._has_refused:
+                self._has_refused, held = True, self.index.stats()
+                warning = "--disk %s has no room for a chunk of %d bytes; %d of its %d chunks are pinned"
+                log.warning(warning, self.path, chunk.size_bytes, held.pinned_chunks, held.chunks)
+            return offset == ReserveRefusal.EXISTS
+        is_written = await self._do(self.volume.write, offset, view)
+        if self._is_closed:  # the disk was hanging when the agent stopped
+            return False
+        if not is_written or chunk.doomed:  # it was deleted meanwhile, or is corrupt
+            self.index.abandon(self, chunk.key)
+        if (held_chunk := self.index.commit(self, chunk.key, chunk.checksum, chunk.made_s, chunk.maker)) is None:
+            self.eraser.add(offset, chunk.size_bytes)
+            return False
+        number = self._records[chunk.key] = heapq.heappop(self._free) if self._free else self._next
+        self._next = max(self._next, number + 1)
+        self.index.retain([chunk.key], pins=True)
+        if chunk.key in self._retention.finished:
+            self.index.order.demote([chunk.key])
+        else:
+            self._used.append(chunk.key)  # the front of a prompt is written first, and is to be evicted last
+        await self._do(self.volume.write_record, number, pack(self._record(held_chunk)))
         self.counts["written"] += 1
         self.counts["written_bytes"] += chunk.size_bytes
         return True
@@ -223,7 +249,7 @@ class Disk:
             if isinstance(found, int):
                 done(Outcome.LANDED, found)
             else:
-                done(Outcome.NOT_HELD if found is not None else Outcome.CORRUPT, 0)
+                done(Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0)
 
         def forget(future: Future[None]) -> None:
             if future.cancelled():
@@ -242,65 +268,51 @@ class Disk:
                 self.spaces = {known: self.spaces[known] for known in kept}
             self.spaces = self.spaces | {space_id: description}
             if self._is_loaded:
-                self._writer.submit(self._try, self.volume.save_spaces, self.spaces)
+                self.writer.submit(self._try, self.volume.save_spaces, self.spaces)
 
-    def unpin(self, key: bytes) -> bool:
-        """Let a chunk be evicted again. False if it is not here."""
-        if not (self._is_loaded or self._is_out):
-            self._unpinned.add(key)
-        self.index.end_keep(key)
-        if not self.index.pin(key, pinned=False):
-            return False
-        self._save_records([key])
-        return True
-
-    def prolong(self, key: bytes, *, pinned: bool, expires_s: float | None) -> bool:
-        """As `Store.prolong`, and for after a restart, too."""
-        chunk = self.index.get(key)
-        if chunk is None:
-            return False
-        before = chunk.pinned, chunk.expires_s
-        self.index.prolong(key, pinned=pinned, expires_s=expires_s)
-        if (chunk.pinned, chunk.expires_s) != before:
-            self._save_records([key])
-        return True
-
-    def follow(self, chunk: Chunk) -> None:
-        """The chunk of memory that was written may have been pinned, unpinned or prolonged meanwhile."""
-        held = self.index.get(chunk.key)
-        if held is not None and (held.pinned, held.expires_s) != (chunk.pinned, chunk.expires_s):
-            self.index.pin(chunk.key, chunk.pinned)
-            self.index.prolong(chunk.key, pinned=chunk.pinned, expires_s=chunk.expires_s)
-            self._save_records([chunk.key])
-
-    def keep(self, keys: Sequence[bytes], keep: Keep) -> None:
-        """As `Store.keep`, and for after a restart, too."""
-        self.index.keep(keys, keep)
+    def retain(self, keys: Sequence[bytes]) -> None:
+        """See `Tier.retain`. The records are written again."""
+        self.index.retain(keys, pins=True)
         self._save_records(keys)
 
-    def got(self, chain: Sequence[bytes]) -> None:
-        """As `Store.got`, and for after a restart, too."""
-        ended = [key for key in chain if (keep := self.index.keep_of(key)) is not None and keep.until_used]
-        self.index.got(chain)
-        self._save_records(ended)
+    def unpin_later(self, keys: Collection[bytes]) -> None:
+        """If it is not loaded yet, these chunks lose their pins and retention then."""
+        if not (self._is_loaded or self.is_out):
+            self._unpinned.update(keys)
 
     def touch(self, keys: Sequence[bytes]) -> None:
         """As `Store.touch`. The records learn of it soon."""
         used, self._used = self._used, []
-        keys = [*keys, *reversed(used)]
+        keys = [*keys, *(key for key in reversed(used) if key not in self._retention.finished)]
         self.index.touch(keys)
         self._unsaved.update(dict.fromkeys(key for key in keys if self.index.get(key) is not None))
 
-    def delete(self, key: bytes) -> bool:
-        """As `Store.delete`. What is not loaded yet is deleted then."""
-        if not (self._is_loaded or self._is_out):
-            self._deleted.add(key)
-        return self.index.delete(key)
+    def delete(self, keys: Collection[bytes]) -> set[bytes]:
+        """See `Tier.delete`. If it is not loaded yet, they are deleted then."""
+        if not (self._is_loaded or self.is_out):
+            self._deleted.update(keys)
+        return self.index.delete(keys)
 
-    def sweep(self, now: float) -> None:
-        """Remove chunks that have expired, and see whether the disk still answers."""
-        self.index.sweep(now)
-        hangs = self._is_loaded and max(self._writer.busy_s(), self._readers.busy_s()) > DISK_HANG_S
+    def flush(self, *, syncs: bool) -> Future[Any]:
+        """Done when all records are written that were changed so far. `syncs`: and when the device has them."""
+        return self.writer.submit(self._record_delete, self.volume.sync if syncs else int)
+
+    def erase_free(self) -> None:
+        """Erase all ranges that no chunk has: evicted chunks have left their bytes there."""
+        for offset, size_bytes in self.index.extents.holes() if not self.is_away else ():
+            self.eraser.add(offset, size_bytes)
+
+    def sweep(self) -> None:
+        """See whether the disk still answers, has its files, and has the right times in its records."""
+        if self._is_loaded and not self.is_out and (self._checking is None or self._checking.done()):
+            if self._checking is not None and self._checking.exception() is None and self._checking.result():
+                self._put_out(f"--disk {self.path}: its files were removed; restart the agent to create them again")
+            self._checking = self._readers.submit(self.volume.is_removed)
+        offset_s = time.time() - time.monotonic()
+        if abs(offset_s - self._clock_offset_s) > CLOCK_STEP_S:
+            self._clock_offset_s = offset_s
+            self._save_records([*self._retention.expiring, *self._retention.kept])
+        hangs = self._is_loaded and max(self.writer.busy_s(), self._readers.busy_s()) > DISK_HANG_S
         if hangs and not self._hangs:
             self.counts["errors"] += 1
             log.error(
@@ -317,12 +329,14 @@ class Disk:
 
     async def close(self) -> bool:
         """Wait for the writes and reads that have begun, but not for ever: False if the disk does not answer."""
+        await self.eraser.close(DISK_END_S)
         if self._is_loaded:
             self.touch(())
             unsaved = [chunk.key for chunk in reversed(self.index.hottest()) if chunk.key in self._unsaved]
             self._save_records(unsaved)  # a record has the time at which it is made
-            self._writer.submit(self._try, self.volume.sync)
-        if all(await asyncio.gather(self._readers.end(DISK_END_S), self._writer.end(DISK_END_S))):
+            self.writer.submit(self._try, self.volume.sync)
+        self._is_closed = True
+        if all(await asyncio.gather(self._readers.end(DISK_END_S), self.writer.end(DISK_END_S))):
             if self._opened is not None:
                 self._opened.close()
             return True
@@ -331,44 +345,55 @@ class Disk:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _new_index(self) -> Store:
-        index = Store(self.size_bytes, on_admit=lambda chunk: self.on_change([chunk], True), on_evict=self._evicted)
+        index = Store(
+            self.size_bytes, on_admit=lambda chunk: self.on_change([chunk], True), on_evict=self._evicted,
+            keep_share=self._keep_share, retention=self._retention,
+        )  # fmt: skip
         index.add_owner(self)
         return index
 
-    def _load(self) -> tuple[Store, dict[bytes, int], int, dict[str, Any]]:
-        """The index of what is on the disk, the numbers of its records, the end of their table, and the namespaces."""
+    def _load(self) -> tuple[Store, loading.Contents, dict[str, Any]]:
+        """In the writer's thread: the index, the records, and the namespaces."""
         self._opened = Volume(self.path, self.size_bytes)
-        table = self.volume.load()
-        found = list(unpack_all(table))
-        now, wall = time.monotonic(), time.time()
-        numbers: dict[bytes, int] = {}
-        chunks: list[Chunk] = []
-        end = 0
-        for number, one in sorted(found, key=lambda each: (each[1].offset, -each[1].used_s)):
-            overlaps = one.offset < end or one.offset % EXTENT_ALIGNMENT_BYTES
-            expired = 0 < one.expires_s <= wall
-            if overlaps or expired or not one.size_bytes or one.key in numbers:
-                continue
-            if one.offset + page_aligned(one.size_bytes) > self.size_bytes:
-                continue  # the disk was larger
-            end = one.offset + page_aligned(one.size_bytes)
-            numbers[one.key] = number
-            chunks.append(
-                Chunk(
-                    one.key, one.space_id, one.offset, one.size_bytes, one.checksum, bool(one.is_pinned),
-                    now + one.expires_s - wall if one.expires_s else None, one.parent, made_s=one.made_s,
-                )
-            )  # fmt: skip
-        for number, one in found:
-            if numbers.get(one.key) != number:  # else it would be believed once its place has other bytes
-                self._try(self.volume.clear_record, number)
-        used_s = {one.key: one.used_s for _, one in found}
-        index = self._new_index()
-        index.restore(chunks, sorted((chunk.key for chunk in chunks), key=lambda key: -used_s[key]))
-        for _, one in found:
-            if one.kept_until_s > wall:
-                index.keep([one.key], Keep(now + one.kept_until_s - wall, bool(one.is_kept_until_used)))
-        return index, numbers, len(table) // RECORD_BYTES, self.volume.load_spaces()
+        contents, index = loading.load(self.volume), self._new_index()
+        records = contents.live.values()
+        chunks = [
+            Chunk(one.key, one.space_id, one.offset, one.size_bytes, one.checksum, one.parent, made_s=one.made_s)
+            for one in records
+        ]
+        index.restore(chunks, [one.key for one in sorted(records, key=lambda one: -one.used_s)])
+        return index, contents, self.volume.load_spaces()
+
+    def _adopt(self, index: Store, contents: loading.Contents) -> None:
+        """Use what was loaded. The records' terms enter the retention table, beside what was said meanwhile."""
+        table, now, wall = self._retention, time.monotonic(), time.time()
+        changed = [key for key in (*table.pinned, *table.kept, *table.expiring, *self._unpinned) if index.holds(key)]
+        for one in contents.live.values():
+            if (one.is_pinned or one.expires_s or one.key in table.expiring) and one.key not in self._deleted:
+                # No more is left than when the record was written, whatever the clock has done since.
+                expires_s = now + one.expires_s - max(wall, one.used_s) if one.expires_s else None
+                table.begin(one.key, pinned=bool(one.is_pinned) and one.key not in self._unpinned, expires_s=expires_s)
+                changed += [one.key] * (bool(one.expires_s) and one.key not in table.expiring)
+        self.index, self._next, self._is_loaded = index, contents.table_length, True
+        self._records = {one.key: number for number, one in contents.live.items()}
+        self._free = sorted(set(range(self._next)) - contents.live.keys() - contents.dead.keys())
+        self.counts["loaded"], self.loaded_bytes = len(self._records), index.stats().chunk_bytes
+        index.delete(self._deleted)
+        for one in contents.live.values():
+            if one.kept_until_s > wall and one.key not in self._unpinned and index.holds(one.key):
+                keep = Keep(now + one.kept_until_s - max(wall, one.used_s), bool(one.is_kept_until_used))
+                table.kept[one.key] = table.kept.get(one.key, keep).merged(keep)
+        retained = [one.key for one in index.hottest() if one.key in table.pinned or one.key in table.kept]
+        index.retain(retained, pins=True)
+        self._save_records(changed)
+        for offset, size_bytes, number in loading.to_erase(contents, index.extents):
+            self.eraser.add(offset, size_bytes, number)
+        self._deleted, self._unpinned = set(), set()
+
+    def _put_out(self, reason: str) -> None:
+        self.reason = reason
+        log.error("%s; the agent runs without this disk", reason)
+        self.on_change(self.index.hottest(), False)
 
     def _read(self, chunk: Chunk, want: Want) -> int | None:
         """In a reader's thread: the checksum of what was read; None if the disk has other bytes than were written."""
@@ -386,9 +411,39 @@ class Disk:
 
     def _evicted(self, chunk: Chunk) -> None:
         number = self._records.pop(chunk.key)
-        heapq.heappush(self._free, number)
-        self._writer.submit(self._try, self.volume.clear_record, number)
+        if chunk.doomed:
+            deleted = Record(b"", b"", b"", chunk.offset, chunk.size_bytes, 0, 0.0, DELETED_S, 0)
+            self.writer.submit(self._record_delete, self.volume.write_record, number, pack(deleted))
+            self.eraser.add(chunk.offset, chunk.size_bytes, number)
+        else:
+            self._clear_record(number)
         self.on_change([chunk], False)
+
+    def _record_delete(self, write: Callable[..., None], *arguments: Any) -> None:
+        """In the writer's thread."""
+        if self._try(write, *arguments) is not None:
+            self._has_failed_delete = True
+
+    def _clear_record(self, number: int) -> None:
+        heapq.heappush(self._free, number)
+        self.writer.submit(self._try, self.volume.clear_record, number)
+
+    async def _do(self, write: Callable[..., None], *arguments: Any) -> bool:
+        """Have the writer's thread make a call. Returns whether it succeeded."""
+        error = await asyncio.get_running_loop().run_in_executor(self.writer, self._try, write, *arguments)
+        if error is not None:
+            self._failed(error)
+        return error is None
+
+    def _record(self, chunk: Chunk) -> Record:
+        wall, now, table = time.time(), time.monotonic(), self._retention
+        expires_s = wall + table.expiring[chunk.key] - now if chunk.key in table.expiring else 0.0
+        keep = table.kept.get(chunk.key)
+        return Record(
+            chunk.key, chunk.parent, chunk.space_id, chunk.offset, chunk.size_bytes, chunk.checksum, wall, expires_s,
+            int(chunk.pinned), 0.0 if keep is None else wall + keep.until_s - now, chunk.made_s,
+            int(keep is not None and keep.until_used),
+        )  # fmt: skip
 
     def _save_records(self, keys: Sequence[bytes]) -> None:
         """Write the records of these chunks once more, with what has changed. While the disk hangs, that waits."""
@@ -398,22 +453,23 @@ class Disk:
             return
         for key in keys:
             self._unsaved.pop(key, None)
-        keep_of = self.index.keep_of
-        records = [(self._records[one.key], _record(one, one.offset, keep_of(one.key))) for one in chunks]
+        records = [(self._records[one.key], self._record(one)) for one in chunks]
         if records:
-            self._writer.submit(self._try, self._write_records, records)
+            self.writer.submit(self._try, self._write_records, records)
 
     def _write_records(self, records: Sequence[tuple[int, Record]]) -> None:
         """In the writer's thread."""
         for number, record in records:
             self._try(self.volume.write_record, number, pack(record))
 
-    def _try(self, write: Callable[..., None], *arguments: Any) -> None:
+    def _try(self, write: Callable[..., None], *arguments: Any) -> OSError | None:
         """In the writer's thread: a record that cannot be written costs a chunk at most."""
         try:
             write(*arguments)
         except OSError as error:
-            log.debug("--disk %s: %s", self.path, error)
+            log.debug("--disk %s: %s", self.path, error.strerror)
+            return error.with_traceback(None)  # that would keep a view of the arena
+        return None
 
     def _end_read(self, chunk: Chunk, found: int | OSError | None) -> None:
         self.index.release(self, chunk)
@@ -429,13 +485,10 @@ class Disk:
             log.warning("--disk %s: dropped a corrupt chunk", self.path)
             now = time.monotonic()
             self._corrupt_s.append(now)
-            if len(self._corrupt_s) == DISK_CORRUPT_MAX and now - self._corrupt_s[0] < DISK_REST_S:
-                self._is_out = True
-                log.error(
-                    "--disk %s returned %d corrupt chunks within a minute, and is disabled until the agent restarts: "
-                    "check the disk",
-                    self.path,
-                    DISK_CORRUPT_MAX,
+            if len(self._corrupt_s) == DISK_CORRUPT_MAX and now - self._corrupt_s[0] < DISK_REST_S and not self.is_out:
+                self._put_out(
+                    f"--disk {self.path} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
+                    "then restart the agent"
                 )
 
     def _failed(self, error: OSError) -> None:
@@ -444,13 +497,3 @@ class Disk:
         if now >= self._rests_until_s:
             log.warning("--disk %s: %s; writes are paused for %d s", self.path, error.strerror or error, DISK_REST_S)
         self._rests_until_s = now + DISK_REST_S
-
-
-def _record(chunk: Chunk, offset: int, keep: Keep | None) -> Record:
-    wall, now = time.time(), time.monotonic()
-    expires_s = 0.0 if chunk.expires_s is None else wall + chunk.expires_s - now
-    kept_until_s = 0.0 if keep is None else wall + keep.until_s - now
-    return Record(
-        chunk.key, chunk.parent, chunk.space_id, offset, chunk.size_bytes, chunk.checksum, wall, expires_s,
-        int(chunk.pinned), kept_until_s, chunk.made_s, int(keep is not None and keep.until_used),
-    )  # fmt: skip

@@ -4,9 +4,8 @@ A get takes from the arena what is there, and fetches the rest. To a fetch, the 
 measured rate, a price and a deadline, and beside the peers that have the same chunks. `DiskTier` is to it what a
 transport is to a peer (`start`, `backend`). A chunk that is read goes into the arena, and stays on disk.
 
-An eviction from memory cannot wait for a disk. So chunks are written ahead of it, the coldest first, until all that is
-to be written is written. What is evicted before is lost, and counted. With ``--disk-write asked`` only chunks that two
-requests have asked for are written, and those that are pinned or kept for a time; with ``all`` all of them.
+With ``--disk-write asked`` only chunks that two requests have asked for are written, and those that are pinned or kept
+for a time; with ``all`` all of them. `offloader` writes them. A node without a disk has a tier without any.
 
 Runs on the agent's loop.
 """
@@ -17,27 +16,26 @@ import asyncio
 import functools
 import itertools
 import logging
-import time
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
 
 from kvmesh.disk import OWN_DISK
 from kvmesh.disk.asked import AskedKeys
-from kvmesh.disk.disk import DISK_END_S, Disk
+from kvmesh.disk.disk import Disk
+from kvmesh.disk.offloader import Offloader
 from kvmesh.keys.namespace import part_key
 from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.keeps import Keep
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Transport, Want
 
-COLDEST_LOOKED_AT: Final = 64
-SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors")
+SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors", "pinned_bytes")
 """The counters of a disk that are also summed up."""
 TOLD_AT_ONCE: Final = 2000
 """Chunks that peers are told in one turn of the loop, after a start."""
+ROOM_WAIT_S: Final = 0.01
+"""How long a read for a peer pauses if memory is full of chunks in use. The transport then asks again."""
 
 log = logging.getLogger(__name__)
 
@@ -85,31 +83,28 @@ class DiskTier:
         *,
         writes_all: bool,
         on_change: Callable[[Sequence[Chunk], bool], None],
-        on_space: Callable[[str, Any], object],
     ) -> None:
         """`store`: what is in memory, in `arena`. `on_change` is called for chunks that are on disk from now on, or no
-        longer, and `on_space` for each namespace that was there at the start."""
+        longer."""
+        self.disks = disks
+        self.offloader = Offloader(disks, arena, store)
         self._on_change = on_change
-        self._on_space = on_space
         for disk in disks:
             disk.on_change = on_change
         self._bringing: dict[bytes, asyncio.Task[None]] = {}
-        self._disks = disks
         self._arena = arena
         self._store = store
-        self._asked = None if writes_all else AskedKeys()
-        self._to_write: dict[bytes, None] = {}
-        """Chunks in memory that are to be written, the oldest first."""
-        self._wake = asyncio.Event()
-        self._writing: set[asyncio.Task[bool]] = set()
-        self._lost = 0
+        self._retention = store.retention
+        self._asked = AskedKeys() if disks and not writes_all else None
+        if disks:
+            store.retention.tiers.append(self)
 
     def stats(self) -> dict[str, Any]:
         """What is not written yet, the sums over all disks, and the state of each."""
-        disks = [disk.stats() for disk in self._disks]
+        disks = [disk.stats() for disk in self.disks]
         return {
-            "unwritten_chunks": len(self._to_write),
-            "lost_chunks": self._lost,
+            "unwritten_chunks": len(self.offloader),
+            "lost_chunks": self.offloader.lost,
             **{name: sum(disk[name] for disk in disks) for name in SUMS},
             "disks": disks,
         }
@@ -134,152 +129,103 @@ class DiskTier:
         """See `Transport.start`."""
         read = _Read(landed, ended, self._take_over)
         for index, want in enumerate(wants):
-            read.begin(index, want, self._disk_of(want.key) or self._disks[0])
+            read.begin(index, want, self._disk_of(want.key) or self.disks[0])
         return read.cancel
 
     def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """See `BringingSource.bring`."""
-        tasks = [task for key in keys if (task := self._bring_soon(key)) is not None]
-        return asyncio.gather(*tasks, return_exceptions=True) if tasks else None
+        tasks = [task for key in keys if (task := self._bring_soon(key)) is not None] if self.disks else []
+        if not tasks:
+            return None
+        self._store.touch(keys)  # the others are not to make room for these
+        return asyncio.gather(*tasks, return_exceptions=True)
 
     def describe(self, space_id: str, description: Any) -> None:
         """A namespace whose chunks may come: nodes are told its fields, after a restart, too."""
-        for disk in self._disks:
+        for disk in self.disks:
             disk.describe(space_id, description)
 
     # --- what happens in memory ------------------------------------------------------------------------------------
     def admitted(self, chunk: Chunk) -> None:
         """A chunk is in memory."""
-        if not chunk.is_part and (self._asked is None or chunk.pinned or self._asked.is_wanted(chunk.key)):
-            self._write_soon(chunk.key)
+        if self.disks and not chunk.whole and self._is_wanted(chunk.key):
+            self.offloader.add(chunk.key)
 
     def evicted(self, chunk: Chunk) -> None:
         """A chunk is not in memory any more."""
-        if chunk.key in self._to_write:
-            del self._to_write[chunk.key]
-            self._lost += 1
+        if self.disks and self.offloader.discard(chunk.key) and not chunk.doomed:
+            self.offloader.lost += self._disk_of(chunk.key) is None
 
     def asked(self, keys: Iterable[bytes]) -> None:
         """An engine has asked for these chunks, for one request."""
-        if self._asked is not None:
-            for key in self._asked.add(keys):
-                if self._store.get(key) is not None:
-                    self._write_soon(key)
-
-    def keep(self, keys: Iterable[bytes], keep: Keep) -> None:
-        """Somebody will come back for these chunks: those in memory are written, and all are evicted after others."""
-        keys = list(keys)
-        for disk in self._disks:
-            disk.keep([key for key in keys if disk.index.get(key) is not None], keep)
-        for key in keys:
-            if self._store.get(key) is not None:
-                self._write_soon(key)
-
-    def keep_of(self, key: bytes) -> Keep | None:
-        """For how long a chunk is kept on disk, if it is kept for a time."""
-        disk = self._disk_of(key)
-        return None if disk is None else disk.index.keep_of(key)
-
-    def got(self, chain: Sequence[bytes]) -> None:
-        """As `Store.got`."""
-        for disk in self._disks:
-            disk.got(chain)
+        for key in self._asked.add(keys) if self._asked is not None else ():
+            self.offloader.add(key)
 
     def touch(self, chain: Sequence[bytes]) -> None:
         """An engine has got these chunks, perhaps from memory: they are in use on disk, too."""
-        for disk in self._disks:
+        for disk in self.disks:
             disk.touch(chain)
 
-    def prolong(self, key: bytes, *, pinned: bool, expires_s: float | None) -> bool:
-        """As `Store.prolong`. Pinned chunks of memory are written."""
-        if pinned and self._store.get(key) is not None:
-            self._write_soon(key)
-        return sum(disk.prolong(key, pinned=pinned, expires_s=expires_s) for disk in self._disks) > 0
+    # --- as a tier of the retention table ----------------------------------------------------------------------------
+    def holds(self, key: bytes) -> bool:
+        """See `Tier.holds`. A disk that does not answer counts."""
+        return any(disk.index.holds(key) for disk in self.disks)
 
-    def unpin(self, key: bytes) -> bool:
-        """Let a chunk be evicted from its disk again. False if no disk has it."""
-        return sum(disk.unpin(key) for disk in self._disks) > 0
+    def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
+        """See `Tier.retain`."""
+        for disk in self.disks:
+            disk.retain(keys)
+        for key in filter(self._is_wanted, keys):
+            self.offloader.add(key)
 
-    def delete(self, key: bytes) -> bool:
-        """Remove a chunk from its disk, before it is removed from memory. False if no disk has it. Two have it if one
-        did not answer for a while."""
-        self._to_write.pop(key, None)
-        return sum(disk.delete(key) for disk in self._disks) > 0
-
-    def sweep(self, now: float) -> None:
-        """Remove chunks that have expired."""
-        for disk in self._disks:
-            disk.sweep(now)
+    def delete(self, keys: Collection[bytes]) -> set[bytes]:
+        """See `Tier.delete`."""
+        return set().union(*[disk.delete(keys) for disk in self.disks])
 
     # --- its life --------------------------------------------------------------------------------------------------
-    async def run(self) -> None:
-        """Load what the disks have, then write. Does not end."""
-        await asyncio.gather(*map(self._run, self._disks))
+    async def load(self, on_loaded: Callable[[Disk], Awaitable[None]]) -> None:
+        """Load what the disks have, and tell peers."""
 
-    async def _run(self, disk: Disk) -> None:
-        try:
-            await disk.load()
-            await self._tell(disk)
-            for key in [key for key in self._to_write if disk.index.get(key) is not None]:
-                del self._to_write[key]  # what was said of it meanwhile counts there, too
-                if (chunk := self._store.get(key)) is not None:
-                    disk.prolong(key, pinned=chunk.pinned, expires_s=chunk.expires_s)
-                if (keep := self._store.keep_of(key)) is not None:
-                    disk.keep([key], keep)
-            await self._write_all(disk)
-        except Exception:
-            log.exception("internal error: offloading to disk has stopped")
+        async def load(disk: Disk) -> None:
+            try:
+                await disk.load()
+                if not disk.is_out:
+                    await on_loaded(disk)
+                    await self._tell(disk)
+            except Exception:
+                log.exception("internal error: --disk %s was not loaded", disk.path)
+
+        await asyncio.gather(*map(load, self.disks))
 
     async def _tell(self, disk: Disk) -> None:
         """Tell peers what a disk has from before."""
-        for space_id, description in disk.spaces.items():
-            self._on_space(space_id, description)
         chunks = disk.index.hottest()
         for start in range(0, len(chunks), TOLD_AT_ONCE):
             here = [one for one in chunks[start : start + TOLD_AT_ONCE] if disk.index.get(one.key) is one]
             self._on_change(here, True)
             await asyncio.sleep(0)
 
-    async def close(self, within_s: float) -> None:
-        """Write what was used last and is in memory alone, for at most `within_s` seconds, and end. Nobody waits for a
-        disk that does not answer."""
-        saving = asyncio.create_task(self._save_memory(within_s))
-        await asyncio.wait([saving], timeout=within_s + DISK_END_S)
-        saving.cancel()
-        self._touch_memory()  # the hottest were written first, and are to be evicted last after the next start
-        have_ended = await asyncio.gather(*(disk.close() for disk in self._disks))
-        if all(have_ended):
-            await asyncio.gather(*self._bringing.values(), *self._writing, return_exceptions=True)
-
-    async def _save_memory(self, within_s: float) -> None:
-        self._touch_memory()
-        until = time.monotonic() + within_s
-        chunks = deque(chunk.key for chunk in self._store.hottest() if not chunk.is_part)
-        refused: list[bytes] = []
-
-        async def save(disk: Disk) -> None:
-            while disk.takes_chunks and time.monotonic() < until and chunks:
-                key = chunks.popleft()
-                there = self._disk_of(key)
-                if there is None and await self._write(key, disk):
-                    there = disk
-                if there is None:
-                    refused.append(key)
-                else:  # the chunks after it are colder, and are not to evict it
-                    there.index.begin_copy(key)
-
-        await asyncio.gather(*map(save, self._disks))
-        for key, disk in itertools.product(refused, self._disks):  # another one may have room
-            if disk.takes_chunks and time.monotonic() < until and self._disk_of(key) is None:
-                await self._write(key, disk)
-                disk.index.begin_copy(key)
-        if time.monotonic() >= until and chunks:
+    async def save_memory(self, within_s: float) -> None:
+        """Write what was used last and is in memory alone, for at most `within_s` seconds."""
+        chunks = self._store.hottest() if self.disks else []
+        keys = [chunk.key for chunk in chunks if not chunk.whole and chunk.key not in self._retention.finished]
+        self.touch(keys)  # what was used last in memory was used last on disk
+        if not await self.offloader.finish(keys, within_s):
             log.warning("some chunks are lost: writing them to disk takes longer than --shutdown-s %g", within_s)
+        self.touch(keys)  # the hottest were written first, and are to be evicted last after the next start
+
+    async def close(self) -> None:
+        """Nobody waits for a disk that does not answer."""
+        if all(await asyncio.gather(*(disk.close() for disk in self.disks))):
+            await asyncio.gather(*self._bringing.values(), return_exceptions=True)
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _touch_memory(self) -> None:
-        """What was used last in memory was used last on disk."""
-        self.touch([chunk.key for chunk in self._store.hottest()])
+    def _is_wanted(self, key: bytes) -> bool:
+        """Whether a chunk is worth writing."""
+        table = self._retention
+        if key in table.pinned or (key in table.kept and any(disk.index.kept.room_bytes for disk in self.disks)):
+            return True
+        return key not in table.finished and (self._asked is None or self._asked.is_wanted(key))
 
     def _bring_soon(self, key: bytes) -> asyncio.Task[None] | None:
         """Read a chunk into memory for a peer. None if it is there, or on no disk."""
@@ -298,10 +244,12 @@ class DiskTier:
             return
         self._store.add_owner(owner)
         try:
+            # The peer needs each chunk only while it is sent, so the front of a long prompt may make room for its end.
             offset = self._store.reserve(
-                owner, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True
+                owner, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, spares_front=False
             )
             if offset < 0:
+                await asyncio.sleep(ROOM_WAIT_S)
                 return
             landed: asyncio.Future[tuple[Outcome, int]] = asyncio.get_running_loop().create_future()
             want = Want(key, self._arena.view(offset, chunk.size_bytes))
@@ -314,69 +262,14 @@ class DiskTier:
             self._store.drop_owner(owner)
 
     def _take_over(self, want: Want) -> None:
-        """In memory, a chunk that was read is as old as on disk, expires with it, and is kept for as long."""
-        disk = self._disk_of(want.key)
-        held = disk.index.get(want.key) if disk is not None else None
+        """In memory, a chunk that was read is as old as on disk."""
+        held = self.get(want.key)
         chunk = self._store.get(want.key if want.part is None else part_key(want.key, want.part))
-        if disk is None or held is None or chunk is None:
-            return
-        chunk.made_s, chunk.maker = held.made_s, held.maker
-        if held.expires_s is not None:
-            self._store.expire(chunk.key, held.expires_s)
-        if want.part is None and (keep := disk.index.keep_of(want.key)) is not None:
-            self._store.keep([want.key], keep)
+        if held is not None and chunk is not None:
+            chunk.made_s, chunk.maker = held.made_s, held.maker
 
     def _disk_of(self, key: bytes) -> Disk | None:
-        return next((disk for disk in self._disks if disk.index.get(key) is not None and disk.gives_chunks), None)
-
-    def _write_soon(self, key: bytes) -> None:
-        if self._disk_of(key) is None:
-            self._to_write[key] = None
-            self._wake.set()
-
-    async def _write_all(self, disk: Disk) -> None:
-        refused = b""
-        while True:
-            if not self._to_write:
-                self._wake.clear()
-                await self._wake.wait()
-                continue
-            if not disk.takes_chunks:
-                await asyncio.sleep(0.1)
-                continue
-            coldest = (chunk.key for chunk in self._store.coldest(COLDEST_LOOKED_AT) if chunk.key != refused)
-            key = next((key for key in coldest if key in self._to_write), None) or next(iter(self._to_write))
-            del self._to_write[key]
-            refused = b""
-            if self._disk_of(key) is not None:
-                continue
-            if not await self._write(key, disk) and self._store.get(key) is not None:
-                self._to_write[key], refused = None, key  # others first
-                await asyncio.sleep(0.1)
-
-    async def _write(self, key: bytes, disk: Disk) -> bool:
-        """Write a chunk of memory to a disk. It goes on when this is cancelled: the disk's thread uses the chunk."""
-        task = asyncio.create_task(self._copy(key, disk))
-        self._writing.add(task)
-        task.add_done_callback(self._writing.discard)
-        return await asyncio.shield(task)
-
-    async def _copy(self, key: bytes, disk: Disk) -> bool:
-        """False if the disk did not take the chunk."""
-        chunk = self._store.begin_copy(key)
-        if chunk is None:
-            return True
-        try:
-            is_written = await disk.write(chunk, self._arena.view(chunk.offset, chunk.size_bytes))
-            if chunk.doomed:  # somebody has deleted it meanwhile
-                disk.delete(key)
-                return is_written
-            disk.follow(chunk)
-            if (keep := self._store.keep_of(key)) is not None:
-                disk.keep([key], keep)
-            return is_written
-        finally:
-            self._store.end_copy(chunk)
+        return next((disk for disk in self.disks if disk.has(key)), None)
 
 
 class WithDisk:

@@ -23,10 +23,14 @@ from typing import Any, Final
 
 from kvmesh.disk import record
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES as PAGE
+from kvmesh.transport import syscalls
 from kvmesh.transport.errors import SettingsError
-from kvmesh.transport.limits import GIB
+from kvmesh.transport.limits import GIB, KIB, MIB
 
 FOLDER: Final = "kvmesh"
+BYTES_PER_RECORD: Final = 64 * KIB
+"""Space for a record is reserved for each of these, which adds 0.4 %. With smaller chunks the table grows on demand."""
+ERASED_AT_ONCE_BYTES: Final = 4 * MIB
 
 
 class DiskInUseError(SettingsError):
@@ -44,18 +48,29 @@ class Volume:
         self.is_direct = False
         """Chunks go past the page cache."""
         self._files: list[int] = []
-        with self._explained():
+        with self.explained():
             self._open()
 
-    def load(self) -> bytes:
-        """Take its room, and return all records. Some file systems need minutes for it. Raises `SettingsError`."""
-        with self._explained():
-            self._take_room()
+    def load(self) -> tuple[bytes, int]:
+        """Take its room, which some file systems need minutes for. Returns all records, and the size that the data had.
+        Raises `SettingsError`."""
+        with self.explained():
+            old_bytes = os.fstat(self._data).st_size
+            self._take_room(old_bytes)
             size = os.fstat(self._records).st_size
             found = bytearray()
             while len(found) < size and (part := os.pread(self._records, size - len(found), len(found))):
                 found += part
-            return bytes(found)
+            return bytes(found), old_bytes
+
+    def cut(self) -> None:
+        """Give back what lies beyond its size. Raises `OSError`."""
+        if os.fstat(self._data).st_size > self.size_bytes:
+            os.ftruncate(self._data, self.size_bytes)
+
+    def is_removed(self) -> bool:
+        """Whether somebody has removed one of its files. Raises `OSError`."""
+        return not all(os.fstat(file).st_nlink for file in self._files)
 
     def read(self, offset: int, into: memoryview) -> None:
         """Fill `into`, which begins at a page, with what is at `offset`. Raises `OSError`."""
@@ -69,9 +84,23 @@ class Volume:
         """Write `chunk`, which begins at a page, to `offset`. Raises `OSError`."""
         end = len(chunk) // PAGE * PAGE if self.is_direct else 0
         _write(self._direct, offset, chunk[:end])
-        _write(self._data, offset + end, chunk[end:])
+        if end < len(chunk):  # to the end of the page, which may have bytes of an earlier chunk
+            _write(self._data, offset + end, chunk[end:])
+            _write(self._data, offset + len(chunk), memoryview(bytes(-len(chunk) % PAGE)))
         if not self.is_direct:
             os.posix_fadvise(self._data, offset, len(chunk), os.POSIX_FADV_DONTNEED)
+
+    def erase(self, offset: int, size_bytes: int) -> int:
+        """Overwrite the first part of a range with zeros. Returns how many bytes of it are done. Raises `OSError`."""
+        try:
+            if unwritten := (os.lseek(self._data, offset, os.SEEK_DATA) - offset) // PAGE * PAGE:
+                return unwritten
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # nothing was ever written from here on
+                return size_bytes
+        with mmap.mmap(-1, min(size_bytes, ERASED_AT_ONCE_BYTES)) as zeros, memoryview(zeros) as view:
+            self.write(offset, view)
+            return len(view)
 
     def write_record(self, number: int, packed: bytes) -> None:
         """Replace the record `number`. Raises `OSError`."""
@@ -112,9 +141,8 @@ class Volume:
         """A thread whose call the disk has not answered may be the last to have it."""
         self.close()
 
-    # --- inside ----------------------------------------------------------------------------------------------------
     @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
+    def explained(self) -> Iterator[None]:
         """After an error: close, and say why this disk cannot be used."""
         try:
             yield
@@ -124,6 +152,7 @@ class Volume:
             kind = type(error) if isinstance(error, SettingsError) else SettingsError
             raise kind(f"--disk {self.path}: {reason}") from None
 
+    # --- inside ----------------------------------------------------------------------------------------------------
     def _open(self) -> None:
         with contextlib.suppress(FileExistsError):
             os.mkdir(self.path / FOLDER, 0o700)
@@ -143,15 +172,16 @@ class Volume:
         if not found:
             _write(head, 0, memoryview(record.HEAD))
 
-    def _take_room(self) -> None:
+    def _take_room(self, old_bytes: int) -> None:
         """All of it at once, so that a full disk is known now and not in the middle of the night."""
-        if (old_bytes := os.fstat(self._data).st_size) != self.size_bytes:
+        if old_bytes < self.size_bytes:
             try:
                 os.posix_fallocate(self._data, 0, self.size_bytes)
             except OSError:
                 os.ftruncate(self._data, old_bytes)  # it may have taken a part of the room
                 raise
-            os.ftruncate(self._data, self.size_bytes)
+        with contextlib.suppress(OSError):  # a folder that fills its file system to the last byte must still open
+            syscalls.reserve_space(self._records, self.size_bytes // BYTES_PER_RECORD * record.RECORD_BYTES + PAGE)
         self._direct = self._data
         with contextlib.suppress(OSError):
             self._direct = self._file("data", os.O_DIRECT)

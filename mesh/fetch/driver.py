@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from kvmesh.fetch.events import (
     Action,
@@ -72,10 +73,14 @@ class FetchDriver:
             self._table.begin(flight)
         self._handle(FetchStarted())
 
-    def stop(self) -> None:
+    def brings(self, keys: Collection[bytes]) -> bool:
+        """Whether one of these chunks, or a slice of it, is still to land."""
+        return any(key in keys and not flight.is_done for key, flight in zip(self._keys, self._flights, strict=True))
+
+    def stop(self, reason: Reason = Reason.HOLDER_GONE) -> None:
         """End everything."""
         for flight in self._flights:
-            self._table.end(flight, Reason.HOLDER_GONE)
+            self._table.end(flight, reason)
         for read in self._open.values():
             read.drop(late=False)
         self._finish()
@@ -139,7 +144,7 @@ class FetchDriver:
         for index in action.chunks:
             flight = self._flights[index]
             flight.is_from_disk = read.is_from_disk
-            chunk = store.commit(read, flight.key, read.checksums[index])
+            chunk = store.commit(read, flight.key, read.checksums[index], time.time(), read.maker)
             if chunk is not None:
                 chunk.fetched_from = "disk" if read.is_from_disk else "peer"
             self._table.land(flight, chunk or store.get(flight.key))
@@ -181,7 +186,7 @@ class FetchDriver:
             request.size_bytes,
             parent=parent_of(self._keys[index]) if request.part is None else b"",
             speculative=True,
-            is_part=request.part is not None,
+            whole=b"" if request.part is None else self._keys[index],
             now=now,
         )
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -191,6 +191,12 @@ class Fetcher:
     def stats(self) -> dict[str, Any]:
         """Counters since the start, and the measured rates of the paths to peers."""
         return self.reads.stats() | {"flights": len(self.flights)}
+
+    def cancel(self, keys: Collection[bytes]) -> None:
+        """These chunks were deleted: end the fetches that would bring them back."""
+        for fetch in list(self._fetches):
+            if fetch.brings(keys):
+                fetch.stop(Reason.EVICTED)
 
     async def close(self) -> None:
         """End every flight, begin no new one, and wait until nothing writes to the arena any more."""

@@ -21,14 +21,18 @@ COMPARED = ("revision", "dtype", "layers", "kv_heads", "head_dim", "layout", "ch
 """Fields that must be equal on all nodes that serve one model for one tenant."""
 
 
+def tag_of(secret: str) -> str:
+    """Shows whether two tenants or salts are equal, without their text. Empty for none."""
+    return hashlib.blake2b(secret.encode(), digest_size=8, person=b"kvmesh-tag").hexdigest() if secret else ""
+
+
 def describe(space: Namespace) -> dict[str, Any]:
     """The public fields of a namespace, as a journal contains them (JSON)."""
-    tag = hashlib.blake2b(space.tenant.encode(), digest_size=8, person=b"kvmesh-tag").hexdigest()
     return {
         "model": space.model,
         **{name: getattr(space, name) for name in COMPARED},
         "shard": space.shard,
-        "tenant": tag if space.tenant else "",
+        "tenant": tag_of(space.tenant),
     }
 
 

@@ -28,6 +28,7 @@ A wrong byte in a cache is worse than a miss. So whatever changes the content of
 from __future__ import annotations
 
 import array
+import contextlib
 import hashlib
 import itertools
 import json
@@ -280,6 +281,15 @@ def salted(tenant: str, salt: str) -> str:
     """The tenant of a request that has a salt (``cache_salt`` of vLLM's API). Any client may choose a salt. So neither
     a salt nor a tenant alone can give the same text. An empty salt counts as none."""
     return f"salted {json.dumps([tenant, salt])}" if salt else tenant
+
+
+def unsalted(tenant: str) -> tuple[str, str]:
+    """The tenant and the salt that `salted` has joined."""
+    with contextlib.suppress(ValueError, TypeError, RecursionError):
+        base, salt = map(str, json.loads(tenant.removeprefix("salted ")))
+        if salted(base, salt) == tenant and f"{base}{salt}".encode():
+            return base, salt
+    return tenant, ""
 
 
 def part_key(key: bytes, part: Slice) -> bytes:

@@ -32,8 +32,9 @@ import msgspec
 from kvmesh.discovery import Journal
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.disk import OWN_DISK
-from kvmesh.disk.disk import Disk
+from kvmesh.disk.disk import DISK_END_S, Disk
 from kvmesh.disk.tier import DiskTier, WithDisk
+from kvmesh.disk.volume import FOLDER
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.descriptions import describe, mismatch_notes, namespace_from_json
@@ -46,11 +47,9 @@ from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol.messages import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
-from kvmesh.queries.labels import Labels
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.directory import Directory
-from kvmesh.sessions.held_chunks import HeldChunks
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
 from kvmesh.settings import AgentSettings, parse_disk, parse_url
@@ -59,8 +58,12 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.inspector import Inspector
-from kvmesh.store.source import BringingStoreSource, StoreSource
+from kvmesh.store.source import StoreSource
 from kvmesh.store.store import Store
+from kvmesh.tiers.fact_log import FactLog
+from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.tiers.labels import Labels
+from kvmesh.tiers.provenance import Provenance
 from kvmesh.transport import backends
 from kvmesh.transport.errors import NamespaceError, SettingsError
 from kvmesh.transport.limits import GIB
@@ -92,17 +95,24 @@ class Agent:
             on_admit=functools.partial(self._add_change, admitted=True),
             on_evict=functools.partial(self._add_change, admitted=False),
             keep_share=settings.keep_share,
+            copy=arena.copy,
         )
+        disks = [Disk(*parse_disk(disk), self.store.retention, settings.keep_share) for disk in settings.disks]
+        writes_all = settings.disk_write == "all"
+        self.disk = DiskTier(disks, arena, self.store, writes_all=writes_all, on_change=self._on_disk)
+        self._provenance = Provenance(
+            Labels(self.store),
+            lambda key: self.store.retention.holds(key) or bool(self.node.discovery.map.holders(key)),
+            lambda: {chunk.space_id for chunk in self.held.copies()},
+        )
+        self.held = HeldChunks(self.store, self.disk, self._provenance)
         self.inspector = Inspector(self.store, arena)
         self.leases = ClientLeaseTable(self.store)
-        self._labels = Labels(self.store)
         self.node: MeshProcess
         self._directory: Directory
         self.fetcher: Fetcher
         self.listener: Listener
         self.engine_events: EngineEvents
-        self.disk: DiskTier | None = None
-        self.held: HeldChunks | None = None
 
     def facts(self) -> dict[str, Any]:
         """What the agent prints when it is ready."""
@@ -125,27 +135,13 @@ class Agent:
                 "fallbacks": [{"pid": pid, "error": error} for pid, error in self._gpu_fallbacks.items()],
             },
             "gets": self.node.queries.usage.stats(),
-            **({} if self.disk is None else {"disk": self.disk.stats()}),
+            **({"disk": self.disk.stats()} if self.disk.disks else {}),
         }
 
     async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:
         """Listen to peers and to clients, and join the mesh."""
-        if self.settings.disks:
-            self.disk = DiskTier(
-                [Disk(*parse_disk(disk)) for disk in self.settings.disks],
-                self.arena,
-                self.store,
-                writes_all=self.settings.disk_write == "all",
-                on_change=self._on_disk,
-                on_space=lambda space_id, known: self._tell_space(bytes.fromhex(space_id), known),
-            )
-            # When nobody uses the arena any more.
-            stack.push_async_callback(self.disk.close, self.settings.shutdown_s)
-        source = (
-            StoreSource(self.store, self.arena, self.inspector)
-            if self.disk is None
-            else BringingStoreSource(self.store, self.arena, self.inspector, self.disk.bring)
-        )
+        stack.push_async_callback(self._close_disks)  # when nobody uses the arena any more
+        source = StoreSource(self.store, self.arena, self.inspector, self.disk.bring)
         await open_node(
             stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
@@ -153,7 +149,7 @@ class Agent:
             self.settings.engine_events, _space_in(self.settings.engine_space), self.node.queries.engines, self._in_gpu
         )
         stack.push_async_callback(self.inspector.close)
-        self.held = HeldChunks(self.store, self.disk, self._labels.tell)
+        await self._provenance.open(FactLog(self.settings.labels_file))
         context = AgentContext(
             node=self.settings.name,
             epoch=self.epoch,
@@ -166,7 +162,6 @@ class Agent:
             queries=self.node.queries,
             held=self.held,
             on_space=self._describe,
-            disk=self.disk,
             gpu_fallbacks=self._gpu_fallbacks,
         )
         self.listener = Listener(self.settings.socket, context, self.settings.socket_group)
@@ -184,11 +179,26 @@ class Agent:
         while True:
             await asyncio.sleep(EXPIRY_SWEEP_S)
             self.leases.expire(time.monotonic())
-            self.store.sweep(time.monotonic())
-            if self.disk is not None:
-                self.disk.sweep(time.monotonic())
+            self.held.sweep(time.monotonic())
+
+    async def load_disks(self) -> None:
+        """Learn what the disks have from before."""
+
+        async def on_loaded(disk: Disk) -> None:
+            file = FactLog(disk.path / FOLDER / "provenance", disk.writer)
+            await self._provenance.open(file, disk.index.order.chunks)
+            for space_id, description in disk.spaces.items():
+                self._tell_space(bytes.fromhex(space_id), description)
+                self._provenance.described(bytes.fromhex(space_id), description)
+
+        await self.disk.load(on_loaded)
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    async def _close_disks(self) -> None:
+        await self.disk.save_memory(self.settings.shutdown_s)
+        await self._provenance.flush(DISK_END_S)
+        await self.disk.close()
+
     def _attach(self, node: MeshProcess) -> LocalNode:
         """Make the parts that need the node's transport and discovery."""
         self.node = node
@@ -196,16 +206,16 @@ class Agent:
         self.fetcher = Fetcher(
             self.store,
             self.arena,
-            node.transport if self.disk is None else WithDisk(self.disk, node.transport),
+            WithDisk(self.disk, node.transport),
             self._directory,
             lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else node.discovery.reach(name),
             node=self.settings.name,
             shuffle=random.shuffle,
         )
         urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
-        return LocalNode(
-            self.store, self.disk, self.journal, self.fetcher, self._labels, urls, self._prefetch, self._paths
-        )
+        self.held.on_delete = self.fetcher.cancel
+        labels = self._provenance.shown
+        return LocalNode(self.held, self.journal, self.fetcher, labels, urls, self._prefetch, self._paths)
 
     def _prefetch(self, query: PrefetchQuery) -> int:
         space = namespace_from_json(query.space)
@@ -226,11 +236,8 @@ class Agent:
 
     def _add_change(self, chunk: Chunk, *, admitted: bool) -> None:
         """Write the change to the journal soon. The waiters for the chunk come first."""
-        if self.disk is not None:
-            (self.disk.admitted if admitted else self.disk.evicted)(chunk)
-        if admitted and self.held is not None:
-            self.held.admitted(chunk.key)
-        if not chunk.is_part:
+        (self.held.admitted if admitted else self.disk.evicted)(chunk)
+        if not chunk.whole:
             if not self._unwritten:
                 asyncio.get_running_loop().call_soon(self._write_journal)
             self._unwritten.append((chunk, admitted))
@@ -252,7 +259,7 @@ class Agent:
                 self.journal.admit_all([chunk.key for chunk in alike], space_id, size_bytes, "disk")
             return
         for chunk in chunks:
-            if self.disk is None or self.disk.get(chunk.key) is None:  # two disks may have it
+            if self.disk.get(chunk.key) is None:  # two disks may have it
                 self.journal.evict(chunk.key, "disk")
 
     def _in_gpu(self, change: GpuChange) -> None:
@@ -272,6 +279,7 @@ class Agent:
     def _describe(self, space: Namespace) -> list[str]:
         """Tell peers the fields of a namespace. Returns why its chunks will not be found, if peers have other
         values."""
+        self._provenance.opened(space)
         if space.digest in self._described:
             return []
         if len(self._described) >= SPACES_MAX:
@@ -279,8 +287,7 @@ class Agent:
         self._described.add(space.digest)
         description = describe(space)
         self._tell_space(space.id_bytes, description)
-        if self.disk is not None:
-            self.disk.describe(space.id, description)
+        self.disk.describe(space.id, description)
         theirs = [known.description for known in self.node.discovery.map.summary().namespaces]
         return mismatch_notes(space, theirs)
 
@@ -365,7 +372,7 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         stack.callback(arena.close)
         agent = Agent(settings, arena)
         await agent.open(stack, open_transport)
-        work = [agent.sweep(), agent.engine_events.run(), *([] if agent.disk is None else [agent.disk.run()])]
+        work = [agent.sweep(), agent.engine_events.run(), agent.load_disks()]
         tasks = [asyncio.create_task(one) for one in work]
         try:
             yield agent

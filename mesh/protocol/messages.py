@@ -209,7 +209,7 @@ class KeepRequest(Message, frozen=True, tag="keep"):
 
 
 class DeleteRequest(Message, frozen=True, tag="delete"):
-    """Remove this node's copies; answered by `CountReply`."""
+    """Remove this node's copies; answered by `CountReply` when the disks have recorded it."""
 
     keys: bytes
 
@@ -225,6 +225,7 @@ class LoadReport(Message, frozen=True, tag="load"):
     url: Annotated[str, msgspec.Meta(max_length=URL_LENGTH_MAX)] = ""
     """Where it takes requests. Empty: the agent's settings say it."""
     open_requests: Count = 0
+    serves_all: bool = False
 
 
 class RequestReport(Message, frozen=True, tag="request"):
@@ -277,6 +278,8 @@ class CountReply(Message, frozen=True, tag="counted"):
     """The number of chunks to which a request applied."""
 
     chunks: int
+    disks_away: list[str] = []
+    """After a delete: the disks that may still have them."""
 
 
 class LookupReply(Message, frozen=True, tag="found"):

@@ -7,7 +7,7 @@ An agent takes them on its unix socket. Agents and controllers take them on the 
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Annotated, Final, Protocol, TypeVar
+from typing import Annotated, Final, Literal, Protocol, TypeVar
 
 import msgspec
 
@@ -20,6 +20,9 @@ from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S
 
 CALL_PREFIX = b"Q"
 ORDERED_DOCUMENTS_MAX: Final = 64
+PURGE_FEATURE: Final = "purge"
+"""In the meta of a node that takes a `PurgeQuery`."""
+PURGE_STEP_S: Final = 7.0
 
 AnswerT = TypeVar("AnswerT")
 
@@ -110,6 +113,13 @@ class LoadQuery(_Query, frozen=True, tag="load"):
     """How busy the engines of this node are."""
 
 
+class EngineQuery(_Query, frozen=True, tag="engine"):
+    """The namespaces of the engine at this URL (`EngineLoads.served_at`). Only a client sends it, to its agent."""
+
+    url: str
+    is_loopback: bool
+
+
 class PeersRateQuery(_Query, frozen=True, tag="peers_rate"):
     """The prefill rate of other nodes that hold chunks of this namespace. Only a client sends it, to its agent."""
 
@@ -143,6 +153,40 @@ class KeysQuery(_Query, frozen=True, tag="keys"):
     key: Annotated[bytes, msgspec.Meta(max_length=max(KEY_SIZES))] = b""
 
 
+class PurgeQuery(_Query, frozen=True, tag="purge"):
+    """One step of a purge (`kvmesh.client.purge`) on the agent `node`, to which any other node passes it on. It goes
+    only to agents that advertise `PURGE_FEATURE`."""
+
+    by: Literal["model", "tenant", "salt", "label", "all"]
+    value: str
+    unattributed: bool = False
+    """Chunks that cannot be attributed count as matches."""
+    node: str = ""
+    step: Literal["find", "count", "delete", "erase", "wait", "forget"] = "count"
+    served: list[tuple[str, str, str]] = []
+    """Name, model and revision of all that any node's engines have served."""
+    keys: bytes = b""
+    """Chunks to which any node has given the label. With an empty label: those whose labels are lost."""
+    offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)] = 0
+
+
+class PurgeAnswer(msgspec.Struct):
+    """The result of a step."""
+
+    chunks: int = 0
+    size_bytes: int = 0
+    unattributed: int = 0
+    is_busy: bool = False
+    """It has more to delete or to erase."""
+    away: list[str] = []
+    """Disks and files that it has not reached."""
+    epoch: int = 0
+    keys: bytes = b""
+    served: list[tuple[str, str, str]] = []
+    models: list[str] = []
+    """Of its namespaces."""
+
+
 ClusterQuery = (
     NodesQuery
     | MapQuery
@@ -155,11 +199,13 @@ ClusterQuery = (
     | UsageQuery
     | TopQuery
     | LoadQuery
+    | EngineQuery
     | PeersRateQuery
     | PrefetchQuery
     | StatsQuery
     | ChangesQuery
     | KeysQuery
+    | PurgeQuery
 )
 _decoder: msgspec.msgpack.Decoder[ClusterQuery] = msgspec.msgpack.Decoder(ClusterQuery)
 

@@ -100,7 +100,7 @@ class Explainer:
             return Estimate(found, Reason.ABSENT if found < len(keys) else None, range(len(keys)))
         estimate = self._local.fetcher.estimate(keys, wanted)
         coming = [index for index in estimate.missing if index < estimate.chunks]
-        room = self._local.store.room_bytes() // page_aligned(wanted.size_bytes) - (estimate.chunks - len(coming))
+        room = self._local.held.room_bytes() // page_aligned(wanted.size_bytes) - (estimate.chunks - len(coming))
         if len(coming) > room:
             estimate = estimate._replace(chunks=coming[max(0, room)], reason=Reason.NO_ROOM)
         return estimate

@@ -7,20 +7,18 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from kvmesh.discovery import ClusterMap, Journal
-from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import PrefetchQuery
-from kvmesh.queries.labels import Labels
-from kvmesh.store.store import Store
+from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.tiers.labels import Labels
 
 
 class LocalNode(NamedTuple):
     """The agent in this process."""
 
-    store: Store
-    disk: DiskTier | None
+    held: HeldChunks
     journal: Journal
     fetcher: Fetcher
     labels: Labels
@@ -40,11 +38,9 @@ class LocalNode(NamedTuple):
             for space in cluster.summary().namespaces
         }
         now, rows = time.time(), []
-        keys = chain or self.labels.chain_of(label)
+        keys = chain or list(self.held.provenance.labels.get(label, ()) if label else ())
         for key, known in zip(keys, self.labels.of(keys), strict=True):
-            in_memory, on_disk = self.store.get(key), None if self.disk is None else self.disk.get(key)
-            chunk, tier = (in_memory, "ram") if in_memory is not None else (on_disk, "disk")
-            keeps = [place.keep_of(key) for place in (self.store, self.disk) if place is not None]
+            chunk, tier = self.held.get(key), "ram" if self.held.is_in_memory(key) else "disk"
             row: dict[str, Any] = {"key": key.hex(), "label": known, "tier": None}
             if chunk is not None:
                 fields = spaces.get(chunk.space_id, {})
@@ -57,8 +53,9 @@ class LocalNode(NamedTuple):
                     "recipe": recipe_of(str(fields.get("revision", ""))),
                     "reads": chunk.reads,
                     "saved_s": chunk.reads * tokens / prefill_tokens_per_s if prefill_tokens_per_s else None,
-                    "pinned": chunk.pinned or (on_disk is not None and on_disk.pinned),
-                    "kept": any(keeps),
+                    "pinned": key in self.held.retention.pinned,
+                    "kept": self.held.is_kept(key),
+                    "unwritten": self.held.is_unwritten(key),
                 }
             rows.append(row)
         return rows

@@ -1,8 +1,8 @@
 """Answers the queries about the cluster, for `kvmesh nodes`, `map`, `locate`, `route`, `explain`, `top` and `keys`.
 
 Agents and controllers answer in the same way. An answer is a JSON document. Programs rely on its fields: add some, but
-rename none. An answer is a hint, made from what this process knows: only a node itself knows what it holds. Three
-queries need other nodes: `RouteQuery`, `TopQuery` and `KeysQuery`. The last one may also change something.
+rename none. An answer is a hint, made from what this process knows: only a node itself knows what it holds. Some
+queries need other nodes. `KeysQuery` and `PurgeQuery` also change them.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage, Usage
 from kvmesh.routing.loads import EngineLoads, NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.route import RouteQueryHandler
+from kvmesh.tiers import purge
 from kvmesh.transport.errors import CallerError
 
 RATE_PEERS_MAX: Final = 5
@@ -63,6 +64,7 @@ class QueryHandler:
         self._explainer = Explainer(discovery, self.misses, local)
         self._discovery = discovery
         self._local = local
+        self._call = call
 
     def answer(self, body: bytes) -> bytes | Later:
         """The JSON document that answers `body`, or a function that gets it from other nodes. Raises `ProtocolError` if
@@ -91,6 +93,8 @@ class QueryHandler:
                 return functools.partial(_document, self.top.document)
             case queries.LoadQuery():
                 return msgspec.json.encode(self.load()) if self._local is not None else self._all_models
+            case queries.EngineQuery():
+                document = {"serves": self.engines.served_at(query.url, query.is_loopback, time.monotonic())}
             case queries.PeersRateQuery():
                 return functools.partial(_document, functools.partial(self._peers_rate, query.space_id))
             case queries.PrefetchQuery():
@@ -101,6 +105,8 @@ class QueryHandler:
                 document = self.changes(protocol.unpack_keys(query.keys), query.epoch, query.seq)
             case queries.KeysQuery():
                 return functools.partial(_document, functools.partial(self._keys, query))
+            case queries.PurgeQuery():
+                return functools.partial(_document, functools.partial(self._purge, query))
         return msgspec.json.encode(document)
 
     def nodes(self) -> dict[str, Any]:
@@ -217,6 +223,19 @@ class QueryHandler:
 
     async def _keys(self, query: queries.KeysQuery) -> dict[str, Any]:
         return keys_document(await self._discovery.keys(query.operation, query.key))
+
+    async def _purge(self, query: queries.PurgeQuery) -> dict[str, Any]:
+        """The answer of the node that the query names; empty if there is none."""
+        member = next((one for one in self._discovery.members() if one.name == query.node), None)
+        answer = None
+        if query.node == self._discovery.identity.name:
+            answer = await purge.answer(self._agent().held, query)
+            answer.epoch = self._discovery.identity.epoch
+        elif member is not None and queries.PURGE_FEATURE in member.meta:
+            answer = await queries.ask_peer(
+                self._call, member.address, query, queries.PurgeAnswer, queries.PURGE_STEP_S
+            )
+        return {} if answer is None else msgspec.structs.asdict(answer)
 
     def map(self) -> dict[str, Any]:
         """Totals by namespace and by node."""

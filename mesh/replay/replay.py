@@ -33,7 +33,7 @@ from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
-from kvmesh.store.keeps import Keep
+from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.transport.limits import KEY_BYTES
 
@@ -216,7 +216,7 @@ class Replay:
             if not job.has_leased:
                 job.has_leased = True
                 node.store.add_owner(job)
-                node.store.got(job.keys)
+                node.store.retention.used(job.keys)
                 job.have = len(node.store.lease_all(job, job.keys[: node.store.prefix_length(job.keys)], self.now))
                 self._local += job.have
                 node.disk.asked(job.keys)
@@ -268,9 +268,9 @@ class Replay:
         self._go_on(node)
 
     def _done(self, node: Node, job: Job) -> None:
-        node.store.sweep(self.now)
+        node.store.retention.sweep(self.now)
         if job.keeps:
-            node.store.keep(job.keys, Keep(self.now + KEEP_S, until_used=True))
+            node.store.retention.keep(job.keys, Keep(self.now + KEEP_S, until_used=True))
             for key in job.keys:
                 if node.store.get(key) is not None:
                     node.disk.write(key)

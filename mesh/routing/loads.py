@@ -71,6 +71,7 @@ class EngineLoads:
         self._rates: dict[int, tuple[float, float]] = {}  # process → tokens a second, time
         self._serves: dict[int, tuple[dict[str, str], float]] = {}
         self._told_urls: dict[int, tuple[str, float]] = {}
+        self._serves_all: dict[int, tuple[bool, float]] = {}
         self._ended: set[int] = set()
         """Processes that have no connection any more."""
 
@@ -84,13 +85,14 @@ class EngineLoads:
         rate: float | None = None,
         serves: dict[str, str] | None = None,
         url: str = "",
+        serves_all: bool = False,
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
-        where it takes requests. None: not in this report."""
+        where it takes requests. None: not in this report. `serves_all`: see `Mesh.tell_load`."""
         queue = None if queue_tokens is None else (queue_tokens, open_requests)
         tables: tuple[tuple[dict[int, tuple[Any, float]], Any], ...] = (
             (self._queues, queue), (self._rates, rate), (self._serves, serves or None),
-            (self._told_urls, url or None),
+            (self._told_urls, url or None), (self._serves_all, serves_all if serves else None),
         )  # fmt: skip
         self._ended.discard(engine)
         for table, value in tables:
@@ -135,6 +137,24 @@ class EngineLoads:
         """The same for each engine, first its own model, then adapters: of those that run, if there are any."""
         fresh = self._fresh(now)
         return [served for engine, served in fresh.items() if engine not in self._ended] or list(fresh.values())
+
+    def served_at(self, url: str, is_loopback: bool, now: float) -> dict[str, str]:
+        """The namespaces of the engine at `url`, by model name, where they certainly have all of its chunks.
+
+        An engine that reports no URL may be the one at ``--engine``, or without that flag at any loopback URL. Then all
+        engines that serve a name must agree on its namespace.
+        """
+        running = {engine: served for engine, served in self._fresh(now).items() if engine not in self._ended}
+        told = {engine: one.rstrip("/").removesuffix("/v1") for engine, (one, _) in self._told_urls.items()}
+        possible = rivals = [engine for engine in running if told.get(engine) == url]
+        if not possible and (url in self.urls if self.urls else is_loopback):
+            possible, rivals = [engine for engine in running if engine not in told], list(running)
+        return {
+            name: space
+            for engine in possible
+            for name, space in running[engine].items()
+            if all(running[one][name] == space and self._serves_all[one][0] for one in rivals if name in running[one])
+        }
 
     def _fresh(self, now: float) -> dict[int, dict[str, str]]:
         fresh = {engine: served for engine, (served, at) in self._serves.items() if now - at < SERVED_KEPT_S}

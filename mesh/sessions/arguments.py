@@ -5,6 +5,8 @@ from __future__ import annotations
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol import messages as protocol
+from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.tiers.provenance import Served
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.interface import Slice
 from kvmesh.transport.limits import SLICE_RUNS_MAX
@@ -18,9 +20,10 @@ def chain_of(blob: bytes) -> tuple[bytes, ...]:
     return keys
 
 
-def checked_space(space: bytes) -> str:
-    """A namespace as text for other nodes, which is valid."""
-    spaces.namespace_from_json(space)
+def served_space(held: HeldChunks, name: str, space: bytes) -> str:
+    """The namespace that an engine serves under `name`, as valid text for other nodes. A purge learns the name."""
+    checked = spaces.namespace_from_json(space)
+    held.provenance.serves(Served(name, checked.model, checked.revision))
     return space.decode()
 
 

@@ -7,16 +7,15 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from kvmesh.disk.tier import DiskTier
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.sessions.directory import Directory
-from kvmesh.sessions.held_chunks import HeldChunks
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
 from kvmesh.store.store import Store
+from kvmesh.tiers.held_chunks import HeldChunks
 
 
 @dataclass(slots=True)
@@ -35,7 +34,6 @@ class AgentContext:
     held: HeldChunks
     on_space: Callable[[Namespace], list[str]]
     """Called for each namespace that a session opens. Returns what will keep its chunks from being found."""
-    disk: DiskTier | None = None
     connections: Counter[int] = field(default_factory=Counter)
     """By the client's process."""
     gpu_fallbacks: dict[int, str] = field(default_factory=dict)

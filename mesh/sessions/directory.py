@@ -38,7 +38,7 @@ class _Located(msgspec.Struct):
 class Directory:
     """A `HolderMap` over the agent's own map and the answers of controllers."""
 
-    def __init__(self, discovery: Discovery, call: Call, disk: DiskTier | None = None) -> None:
+    def __init__(self, discovery: Discovery, call: Call, disk: DiskTier) -> None:
         """`disk`: the node's own disks, which are a holder, too."""
         self._disk = disk
         self._own = discovery.map
@@ -50,7 +50,7 @@ class Directory:
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
         """See `ClusterMap.runs`."""
         found = self._own.runs(keys, start, exclude=exclude)
-        if self._disk is not None and OWN_DISK not in exclude and (chunks := self._disk.prefix_length(keys, start)):
+        if self._disk.disks and OWN_DISK not in exclude and (chunks := self._disk.prefix_length(keys, start)):
             found.append(Run(OWN_DISK, chunks, "disk", 0))
         answer = self._answers.get(keys[start]) if self._answers and start < len(keys) else None
         if not answer:
@@ -85,10 +85,11 @@ class Directory:
         return [reached[0] for reached in found if reached is not None]
 
     @asynccontextmanager
-    async def asking(self, keys: Sequence[bytes], controllers: Sequence[str]) -> AsyncIterator[None]:
+    async def asking(self, keys: Sequence[bytes], controllers: Sequence[str], within_s: float) -> AsyncIterator[None]:
         """Ask one of the controllers. Within the block `runs` uses its answer, if there was one."""
         address = random.choice(controllers)  # noqa: S311
-        answer = await ask_peer(self._call, address, LocateQuery(pack_keys(keys)), _Located, ASK_TIMEOUT_S)
+        timeout_s = min(ASK_TIMEOUT_S, within_s) if within_s > 0 else 0.0  # NaN is not > 0
+        answer = await ask_peer(self._call, address, LocateQuery(pack_keys(keys)), _Located, timeout_s)
         holders = answer.holders if answer is not None else []
         shared = [(one, one.run_chunks if one.shared_chunks is None else one.shared_chunks) for one in holders]
         self._answers[keys[0]] = [

@@ -79,7 +79,7 @@ def progress_message(
         fetched,
         moved,
         [(miss.reason, miss.chunks) for miss in misses],
-        [] if part is None else [chunk.offset for chunk in chunks if not chunk.is_part],
+        [] if part is None else [chunk.offset for chunk in chunks if not chunk.whole],
     )
 
 

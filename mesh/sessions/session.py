@@ -20,6 +20,8 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, cast
 
+from msgspec.structs import replace
+
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace, with_parents
@@ -27,7 +29,7 @@ from kvmesh.limits import AGENT_HELLO_TIMEOUT_S, AGENT_PROTOCOL_VERSION
 from kvmesh.protocol import messages as protocol
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import GetRecord
-from kvmesh.sessions.arguments import chain_of, checked_space, slice_of
+from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, lease_local, progress_message
 from kvmesh.sessions.requests import count_request
@@ -51,6 +53,7 @@ OWNED_CHUNKS_MAX: Final = 1_000_000
 SESSION_BACKLOG_BYTES_MAX: Final = 16 * MIB
 """Answers that wait because the client does not read them. Beyond it the connection is closed."""
 
+ChainRequest = protocol.GetRequest | protocol.LookupRequest | protocol.PrefetchRequest
 
 log = logging.getLogger(__name__)
 
@@ -114,11 +117,6 @@ class Session(asyncio.Protocol):
             self._send(protocol.failure(0, error))
             self._transport.close()
 
-    @property
-    def maker(self) -> str:
-        """Who stores chunks on this connection."""
-        return f"process {self._engine}"
-
     def close(self) -> None:
         """End the connection, and take back all that the client has."""
         self._transport.abort()
@@ -162,10 +160,7 @@ class Session(asyncio.Protocol):
             self._transport.abort()
 
     def _handle(self, request: protocol.Request) -> None:
-        if (
-            isinstance(request, protocol.GetRequest | protocol.LookupRequest | protocol.PrefetchRequest)
-            and not self._is_busy
-        ):
+        if isinstance(request, ChainRequest) and not self._is_busy:
             held, directory = self._context.store.get, self._context.directory
             if directory.is_short:
                 missing = [key for key in protocol.unpack_keys(request.keys) if not held(key)]
@@ -174,9 +169,11 @@ class Session(asyncio.Protocol):
                     return
         self._handle_now(request)
 
-    async def _handle_later(self, request: protocol.Request, missing: list[bytes], controllers: list[str]) -> None:
-        async with self._context.directory.asking(missing, controllers):
-            self._handle_now(request)
+    async def _handle_later(self, request: ChainRequest, missing: list[bytes], controllers: list[str]) -> None:
+        """The wait for a controller is a part of the request's deadline."""
+        began_s = time.monotonic()
+        async with self._context.directory.asking(missing, controllers, request.deadline_s):
+            self._handle_now(replace(request, deadline_s=request.deadline_s - (time.monotonic() - began_s)))
 
     def _handle_now(self, request: protocol.Request) -> None:
         try:
@@ -230,12 +227,13 @@ class Session(asyncio.Protocol):
                 return self._lookup(request)
             case protocol.PinRequest():
                 keys = protocol.unpack_keys(request.keys)
-                change = functools.partial(held.prolong, pinned=True) if request.pinned else held.unpin
-                return protocol.CountReply(request.id, sum(map(change, keys)))
+                change = functools.partial(held.retention.prolong, pinned=True) if request.pinned else held.unpin
+                return protocol.CountReply(request.id, change(keys))
             case protocol.KeepRequest():
                 return protocol.CountReply(request.id, held.keep(protocol.unpack_keys(request.keys), request))
             case protocol.DeleteRequest():
-                return protocol.CountReply(request.id, sum(map(held.delete, protocol.unpack_keys(request.keys))))
+                self._spawn_checked(self._confirm, request.id, held.delete(protocol.unpack_keys(request.keys)))
+                return None
             case protocol.LoadReport():
                 self._context.queries.engines.tell(
                     self._engine,
@@ -243,8 +241,9 @@ class Session(asyncio.Protocol):
                     queue_tokens=request.queue_tokens,
                     open_requests=request.open_requests,
                     rate=request.prefill_tokens_per_s,
-                    serves={name: checked_space(space) for name, space in request.serves.items()},
+                    serves={name: served_space(held, name, space) for name, space in request.serves.items()},
                     url=request.url,
+                    serves_all=request.serves_all,
                 )
                 return None
             case protocol.RequestReport():
@@ -254,9 +253,7 @@ class Session(asyncio.Protocol):
                 answer = self._context.queries.answer(request.body)
                 if isinstance(answer, bytes):
                     return protocol.QueryReply(request.id, answer)
-                if self._is_busy:
-                    raise CallerError("this connection has too many requests open: wait for some to finish")
-                self._spawn(self._answer_later(request.id, answer))
+                self._spawn_checked(self._answer_later, request.id, answer)
                 return None
             case protocol.Hello():
                 raise ProtocolError("the client sent hello twice")
@@ -289,17 +286,13 @@ class Session(asyncio.Protocol):
             store.reserve, self, space_id=request.space_id, size_bytes=space.chunk_bytes, pinned=request.pinned,
             expires_s=expires_s, now=now,
         )  # fmt: skip
-        offsets = [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
-        if self._context.disk is not None:
-            for key in keys:  # what is on disk already is not written again
-                self._context.disk.prolong(key, pinned=request.pinned, expires_s=expires_s)
-        return offsets
+        return [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
 
     def _commit(self, request: protocol.CommitRequest) -> int:
         keys = protocol.unpack_keys(request.keys)
         sums = protocol.unpack_checksums(request.checksums, len(keys))
-        store = self._context.store
-        stored = sum(store.commit(self, key, checksum) is not None for key, checksum in zip(keys, sums, strict=True))
+        store, made = self._context.store, (time.time(), f"process {self._engine}")
+        stored = sum(store.commit(self, key, sum_, *made) is not None for key, sum_ in zip(keys, sums, strict=True))
         store.touch(keys)
         return stored
 
@@ -325,9 +318,8 @@ class Session(asyncio.Protocol):
         node = "" if request.node == self._context.node else request.node
         found = self._context.fetcher.estimate(keys, wanted, node)
         if request.decides:
-            self._context.held.got(keys)
-            if self._context.disk is not None:
-                self._context.disk.asked(keys[found.chunks :])  # a get asks for the others
+            self._context.held.retention.used(keys)
+            self._context.held.served(keys[found.chunks :], ())  # a get asks for the others
             misses = self._context.queries.misses.find(keys, found.chunks, found.reason, wanted.space_id)
             took_s = time.monotonic() - now
             found_by = GetRecord(
@@ -336,18 +328,12 @@ class Session(asyncio.Protocol):
             )  # fmt: skip
             self._context.queries.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
-        if not node and (disk := self._context.disk) is not None:  # it has chunks, too, which are not in memory
-            while local < len(keys) and (self._context.store.get(keys[local]) or disk.get(keys[local])):
-                local += 1
+        local = local if node else self._context.held.prefix_length(keys, local)  # with those on disk
         fetch_s = self._context.fetcher.fetch_times(keys, found.missing, wanted, node) if request.each else []
         return protocol.LookupReply(request.id, local, found.chunks, fetch_s)
 
     def _fetch_request(
-        self,
-        request: protocol.GetRequest | protocol.LookupRequest | protocol.PrefetchRequest,
-        space: Namespace,
-        now: float,
-        part: Slice | None = None,
+        self, request: ChainRequest, space: Namespace, now: float, part: Slice | None = None
     ) -> FetchRequest:
         """What to fetch for a request. The request also says how fast its engine computes, and nothing else does."""
         rate = self._context.queries.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
@@ -366,6 +352,14 @@ class Session(asyncio.Protocol):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def _spawn_checked(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: Any) -> None:
+        if self._is_busy:
+            raise CallerError("this connection has too many requests open: wait for some to finish")
+        self._spawn(work(*arguments))
+
+    async def _confirm(self, id_: int, deleted: int) -> None:
+        self._send(protocol.CountReply(id_, deleted, await self._context.held.confirm()))
+
     async def _answer_later(self, id_: int, answer: Callable[[], Coroutine[Any, Any, bytes]]) -> None:
         try:
             self._send(protocol.QueryReply(id_, await answer()))
@@ -382,7 +376,7 @@ class Session(asyncio.Protocol):
             raise CallerError("this connection has too many hits open: release some before requesting more")
         now = time.monotonic()
         wanted = self._fetch_request(request, space, now, part)
-        context.held.got(keys)
+        context.held.retention.used(keys)
         lease = context.leases.open(self._number, request.id, request.lease_s, now)
         held = lease_local(context.store, lease, keys, part)
         complete = len(held) == len(keys)
@@ -433,9 +427,7 @@ class Session(asyncio.Protocol):
         misses: Sequence[Miss] = (),
     ) -> None:
         """Count a get that is over. The client has its answer already."""
-        if self._context.disk is not None:
-            self._context.disk.asked(() if is_reported else keys)  # a request counts once
-            self._context.disk.touch(keys[:found])
+        self._context.held.served(() if is_reported else keys, keys[:found])  # a request counts once
         if is_reported:
             self._context.queries.usage.count_chunks(found, fetched)
             return

@@ -75,6 +75,10 @@ class Arena:
         assert 0 <= offset <= self.size_bytes - size_bytes
         return self._bytes[offset : offset + size_bytes]
 
+    def copy(self, source: int, target: int, size_bytes: int) -> None:
+        """Copy bytes from one offset to another."""
+        self._map.move(target, source, size_bytes)
+
     def map_pages(self, offset: int, size_bytes: int) -> None:
         """Map the pages of an extent before they are written. The first write to each takes a page fault, which costs
         four times as much as copying the page. A read maps its neighbours too."""

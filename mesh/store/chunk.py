@@ -28,13 +28,16 @@ class Chunk(msgspec.Struct, eq=False):
     size_bytes: int
     checksum: int = 0
     """Of a held chunk."""
-    pinned: bool = False
-    expires_s: float | None = None
-    """On the monotonic clock; None for never."""
     parent: bytes = b""
     """The key before it in its chain; empty if it is unknown."""
-    is_part: bool = False
-    """A part of a chunk. Only this node can use it, so it is not in the journal."""
+    whole: bytes = b""
+    """Of a slice: the key of its chunk. Only this node can use a slice, so it is not in the journal."""
+    pinned: bool = False
+    """A pin of the `RetentionTable` holds this copy. One that was read back from a disk needs none."""
+    is_kept: bool = False
+    """A retention hint protects this copy, within the store's share."""
+    copies: int = 0
+    """How many copies to other places are under way."""
     made_s: float = 0.0
     """When it came here, in seconds since 1970."""
     maker: str = ""
@@ -44,6 +47,7 @@ class Chunk(msgspec.Struct, eq=False):
     reads: int = 0
     leases: int = 0
     doomed: bool = False
+    """It was deleted, has expired or is corrupt."""
     corrupt: bool = False
     """Its bytes do not match its checksum."""
 
@@ -61,6 +65,7 @@ class StoreStats:
     leases: int
     """Two readers of one chunk count as two."""
     pinned_chunks: int
+    pinned_bytes: int
     reserved_chunks: int
     quarantined_bytes: int
     """In extents that are not used because the bytes of a chunk changed there."""

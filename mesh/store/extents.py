@@ -10,7 +10,7 @@ Knows numbers only: no memory, no keys. Runs on the agent's loop.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 
@@ -77,6 +77,26 @@ class ExtentAllocator:
             size += right_size
         self._add_hole(offset, size)
 
+    def holes(self) -> list[tuple[int, int]]:
+        """The free extents, (offset, size) each."""
+        return list(self._free.items())
+
+    def window(self, start: int, size_bytes: int) -> list[tuple[int, bool]]:
+        """The extents from `start` on that cover `size_bytes`: the offset of each, and whether it is free. Empty if no
+        extent begins at `start`, or if they would pass the end."""
+        found, at = [], start
+        while at < start + size_bytes and (size := self._free.get(at) or self._used.get(at)):
+            found.append((at, at in self._free))
+            at += size
+        return found if at >= start + size_bytes else []
+
+    def claim(self, offset: int) -> int:
+        """Allocate the whole hole at `offset`, and return that."""
+        size = self._used[offset] = self._free[offset]
+        self._remove_hole(offset, size)
+        self.free_bytes -= size
+        return offset
+
     def _add_hole(self, offset: int, size: int) -> None:
         self._free[offset] = size
         self._free_ends[offset + size] = offset
@@ -88,11 +108,9 @@ class ExtentAllocator:
         del self._sizes[bisect_left(self._sizes, (size, offset))]
 
 
-def largest_gap(capacity_bytes: int, taken: list[tuple[int, int]]) -> int:
-    """The largest hole if only the extents `taken`, (offset, size) each, were left: the most room that eviction could
-    make."""
-    largest = at = 0
-    for offset, size in sorted(taken):
-        largest = max(largest, offset - at)
+def gaps(capacity_bytes: int, taken: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """The ranges, (start, end) each, between the extents `taken`, (offset, size) each."""
+    at = 0
+    for offset, size in sorted([*taken, (capacity_bytes, 0)]):
+        yield at, offset
         at = offset + page_aligned(size)
-    return max(largest, capacity_bytes - at)

@@ -16,6 +16,11 @@ class Reservation:
     front: bytes
     """The last held chunk before it in its chain, when it was reserved. It must not be evicted for the chunks behind
     it."""
+    pinned: bool = False
+    expires_s: float | None = None
+    """What its writers ask for: this enters the `RetentionTable` with the commit."""
+    is_void: bool = False
+    """The chunk was deleted meanwhile, and is not admitted."""
 
 
 class OwnerState:
@@ -30,3 +35,9 @@ class OwnerState:
         together, so they are counted by chunk only when one of them is looked up."""
         self.counted: dict[int, tuple[Chunk, int]] = {}
         """All other leases: offset → chunk and number of leases."""
+
+    def count(self) -> None:
+        """Move the leases of `together` into `counted`."""
+        for chunk in self.together:
+            self.counted[chunk.offset] = (chunk, self.counted.get(chunk.offset, (chunk, 0))[1] + 1)
+        self.together = []

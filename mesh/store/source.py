@@ -21,10 +21,17 @@ from kvmesh.transport.interface import Region
 
 
 class StoreSource:
-    """The store as a transport's source of chunks: `kvmesh.transport.interface.ChunkSource`."""
+    """The store as a transport's source of chunks: `kvmesh.transport.interface.BringingSource`."""
 
-    def __init__(self, store: Store, arena: Arena, inspector: Inspector) -> None:
+    def __init__(
+        self,
+        store: Store,
+        arena: Arena,
+        inspector: Inspector,
+        bring: Callable[[Sequence[bytes]], asyncio.Future[Any] | None],
+    ) -> None:
         """Make it on the loop that it runs on."""
+        self.bring = bring
         self._store = store
         self._arena = arena
         self._inspector = inspector
@@ -55,20 +62,6 @@ class StoreSource:
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed: so is the store
             self._loop.call_soon_threadsafe(self._store.release, self, chunk)
-
-
-class BringingStoreSource(StoreSource):
-    """The same for a node that also has chunks on disk."""
-
-    def __init__(
-        self,
-        store: Store,
-        arena: Arena,
-        inspector: Inspector,
-        bring: Callable[[Sequence[bytes]], asyncio.Future[Any] | None],
-    ) -> None:
-        super().__init__(store, arena, inspector)
-        self.bring = bring
 
 
 class StoreLoan:

@@ -1,7 +1,8 @@
 """One soak from start to end: nodes, clients and weather; then calm, and the account.
 
 A seed decides what is done and in which order; what comes of it depends on the machine, so a run is not replayed
-exactly. A finding is one of: a wrong byte, a get that was late, an error of a node that was in order, something that is
+exactly. A finding is one of: a wrong byte, a deleted chunk that is back,
+a get that was late, an error of a node that was in order, something that is
 not back when all is calm, a line of ERROR in a log, a process that was left behind.
 """
 
@@ -18,6 +19,7 @@ from pathlib import Path
 
 from tests.soak import account
 from tests.soak.clients import CHAINS, CHUNKS_MAX, SPACES, Client, Seat, Tally
+from tests.soak.deleter import Deleter
 from tests.soak.faults import Weather
 from tests.support.content import chain_of
 from tests.support.plane import Node, Plane
@@ -84,6 +86,7 @@ def soak(
         seats = {name: Seat(name, plane.nodes[name].process.socket) for name in names}
         weather = Weather(plane, seats, rng, memory, disks)
         threads = [Client(number, list(seats.values()), tally, seed) for number in range(clients)]
+        threads.append(Deleter(list(seats.values()), tally, seed))
         began = time.monotonic()
         try:
             for thread in threads:
@@ -163,6 +166,8 @@ def _account(plane: Plane) -> list[str]:
         for space in SPACES:
             for seed in range(CHAINS):
                 node.mesh.delete(chain_of(space, seed, CHUNKS_MAX))
+    next(iter(plane.nodes.values())).mesh.purge(all=True)  # what the deleter has left
+    for node in plane.nodes.values():
         store = node.stats("store")
         if store["chunks"] or store["used_bytes"] != store["quarantined_bytes"]:
             findings.append(f"{node.name} was emptied, and has {store}")

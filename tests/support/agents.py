@@ -68,7 +68,7 @@ class LocalAgents:
             memory_bytes=memory,
             socket=self.directory / f"{name}.sock",
             map_entries=map_entries,
-            **{"http_port": "off", **more},
+            **{"http_port": "off", "state_dir": self.directory, **more},
         )
         return self._enter(name, open_agent(settings, self._opens(name)))
 

@@ -107,10 +107,13 @@ class LeaseServer:
         if sum(run_count(part) for _, _, part in wanted) > LEASE_RUNS_MAX:
             self._counters.malformed += 1
             raise ProtocolError(f"parts of more than {LEASE_RUNS_MAX} runs are not lent")
-        if (bringing := bring(self._source, [key for key, _, _ in wanted])) is not None:
+        keys = [key for key, _, _ in wanted]
+        if (bringing := bring(self._source, keys)) is not None:
             await asyncio.shield(bringing)
             if self._closed:
                 raise ProtocolError("this node is closing")
+            if bring(self._source, keys) is not None:  # the reader falls back to a stream, which needs little room
+                raise ProtocolError("this node has no room to lend all these chunks at once")
         lease = self.table.lease(message.reader, number, wanted, lease_s, self._loop.time())
         if isinstance(lease, str):
             self._counters.refused += 1

@@ -49,6 +49,8 @@ EXTRACT_ON_LOOP_BYTES_MAX: Final = 1 * MIB
 
 BRING_AHEAD: Final = 3
 """Chunks that are brought into the arena while the one before them is sent."""
+BRING_TRIES_MAX: Final = 200
+"""For one chunk. The source may have no room until earlier ones are sent, or may evict it again meanwhile."""
 
 
 @dataclass(slots=True)
@@ -102,8 +104,8 @@ class Packer:
         self._extracting: asyncio.Future[_Sending | None] | None = None
         self._sending: _Sending | None = None
         self._bringing: asyncio.Future[Any] | None = None
-        self._brought = -1
-        """The last want whose chunk was asked for."""
+        self._tries = 0
+        """How often the source was asked to bring the current want's chunk."""
 
     @property
     def complete(self) -> bool:
@@ -175,7 +177,7 @@ class Packer:
     def _advance(self, key: bytes) -> None:
         """Go to the next want. Forget the chunk if that wants another one."""
         self._index += 1
-        self._sending = None
+        self._sending, self._tries = None, 0
         if self._index == self.count or self._wanted[self._index][0] != key:
             self._chunk = None
 
@@ -184,7 +186,7 @@ class Packer:
         with the reason."""
         chunk = self._chunk
         if chunk is None:
-            if self._brought < self._index and self._bring(key):
+            if self._tries < BRING_TRIES_MAX and self._bring(key):
                 return None
             loan = lend(self._source, key)
             if loan is None:
@@ -206,7 +208,7 @@ class Packer:
 
     def _bring(self, key: bytes) -> bool:
         """Have the source bring the chunk of the current want. Whether to wait for it."""
-        self._brought = self._index
+        self._tries += 1
         self._bringing = bring(self._source, [key])
         if self._bringing is None:
             return False

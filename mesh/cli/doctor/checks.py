@@ -248,8 +248,8 @@ def _check_fallback(fallback: dict[str, Any]) -> Finding:
 def _check_disk(disk: dict[str, Any]) -> Finding:
     what = f"{disk['path']}: {disk['chunks']} chunks; {disk['writes_a_day']:.2g} drive writes per day"
     if disk["state"] == "out of use":
-        advice = "check the agent's log and the drive's health (smartctl -a), then restart the agent"
-        return Finding("disk", "problem", f"{disk['path']}: disabled after I/O errors or corrupt chunks", advice)
+        reason = disk.get("reason") or f"{disk['path']}: not in use; see the agent's log"  # older agents have none
+        return Finding("disk", "problem", reason.removeprefix("--disk "), "fix that, then restart the agent")
     if disk["state"] == "hangs":
         advice = "check the kernel log (dmesg); the disk is used again once it responds"
         return Finding("disk", "problem", f"{disk['path']}: not responding", advice)

@@ -11,7 +11,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
@@ -65,14 +65,20 @@ class Reporter:
     """Sends the reports of one engine."""
 
     def __init__(
-        self, link: AgentLink, rate: PrefillRate, serves: Callable[[], dict[str, Namespace]], url: str
+        self,
+        link: AgentLink,
+        rate: PrefillRate,
+        serves: Callable[[], dict[str, Namespace]],
+        url: str,
+        *,
+        serves_all: bool,
     ) -> None:
         """For routers: `serves` gives the models of this engine by their names in requests, and `url` is where it takes
-        them."""
+        them. `serves_all`: see `Mesh.tell_load`."""
         self._link = link
         self._rate = rate
         self._serves = serves
-        self._url = url
+        self._about: dict[str, Any] = {"url": url, "serves_all": serves_all}
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
         self._load = EngineLoad(0)
         self._ask_peers_at = 0.0
@@ -114,7 +120,7 @@ class Reporter:
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))
             rate = self._rate.measured_tokens_per_s  # routers assume a current mean for an engine without one
-            mesh.tell_load(report.queue_tokens, rate, serves=served, url=self._url, open_requests=report.open_requests)
+            mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
         else:
             fields = report._asdict()
             slices = fields.pop("slices")()

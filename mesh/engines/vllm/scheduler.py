@@ -121,7 +121,8 @@ class MeshConnectorScheduler:
         self._report_load_at = 0.0
         self._late: PrefixLookup | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
-        self._reporter = Reporter(lookups.link, self._rate, serves, url)
+        serves_all = not ahead and {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
+        self._reporter = Reporter(lookups.link, self._rate, serves, url, serves_all=serves_all)
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:

@@ -174,8 +174,11 @@ class FakeMesh:
         self.pinned -= known
         return len(known)
 
-    def delete(self, chain: Sequence[bytes]) -> int:
-        return sum(self.chunks.pop(key, None) is not None for key in chain)
+    def count_retained(self, chain: Sequence[bytes]) -> int:
+        return len(self.pinned & set(chain))
+
+    def delete_checked(self, chain: Sequence[bytes]) -> tuple[int, list[str]]:
+        return sum(self.chunks.pop(key, None) is not None for key in chain), []
 
 
 class FakeHit:

@@ -199,7 +199,9 @@ def test_pin_unpin_and_evict(cli: Cli, prompt: Callable[..., list[str]], tmp_pat
     arguments = prompt(3)
     cli("put", tmp_path / "in.safetensors", *arguments)
     assert cli("pin", *arguments).out == "2 of 3 chunks pinned on n1\n"
-    assert cli("pin", *arguments, "--keep", "10m", "--label", "handbook").code == 0
+    ran = cli("pin", *arguments, "--keep", "10m", "--label", "handbook")
+    assert ran.code == 2
+    assert "only 2 of 3 chunks are retained: the others are not on this node" in ran.err
     assert (mesh.told["keep_s"], mesh.told["label"]) == (600.0, "handbook")
     assert "--keep 'soon' is not a duration: write for example 90s" in cli("pin", *arguments, "--keep", "soon").err
     key = next(iter(mesh.chunks)).hex()

@@ -132,7 +132,7 @@ def test_the_disks_of_all_nodes(cli: Cli, agents: LocalAgents, tmp_path: Path) -
         ran = cli(*command, env={"COLUMNS": str(columns)})
         assert max(map(len, ran.out.splitlines())) <= columns
         assert " of 20.0 KiB" in ran.out
-        assert ran.out.splitlines()[0].split()[:4] == ["node", "state", "used", "written"]
+        assert ran.out.splitlines()[0].split()[:4] == ["node", "state", "used", "pinned"]
     (_, node) = json.loads(cli(*command, "--json").out)["nodes"]
     assert (node["disk"]["unwritten_chunks"], node["disk"]["disks"][0]["state"]) == (0, "used")
 

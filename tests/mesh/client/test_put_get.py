@@ -123,7 +123,7 @@ def test_a_view_outlives_even_the_mesh(agents: LocalAgents) -> None:
     with mesh.get(SPACE, chain) as hit:
         view = hit[0]
     mesh.close()
-    agents.do(lambda: a.store.delete(chain[0]))
+    agents.do(lambda: a.store.retention.delete({chain[0]}))
     other = agents.mesh("a")
     put(other, SPACE, chain_of(SPACE, 100, first=900))
     assert torch.equal(view, want)

@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import kvmesh
 from kvmesh import aio
 from kvmesh.client import warm as warming
 from kvmesh.client.mesh import Mesh
+from kvmesh.keys.descriptions import namespace_to_json
 from tests.mesh.cli.fakes import Cli
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
@@ -53,6 +55,11 @@ class Engine(StubEngine):
         return [document for path, document, _ in self.asked if path.startswith("/v1/") and path != "/v1/models"]
 
 
+@pytest.fixture(autouse=True)
+def no_settling(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(warming, "WARM_SETTLE_S", 0.0)
+
+
 @pytest.fixture
 def engine(agents: LocalAgents) -> Iterator[Engine]:
     engine = Engine()
@@ -69,10 +76,25 @@ def mesh(agents: LocalAgents) -> Mesh:
     return mesh
 
 
-def stored(mesh: Mesh, engine: Engine, first: int = 0) -> None:
+def stored(mesh: Mesh, engine: Engine, first: int = 0, space: kvmesh.Namespace = SPACE) -> None:
     """What an engine with the connector would have stored."""
     for document in engine.requests()[first:]:
-        mesh.put(SPACE, dict.fromkeys(SPACE.chain(tokens_of(document)), lambda view: view.zero_()))
+        mesh.put(space, dict.fromkeys(space.chain(tokens_of(document)), lambda view: view.zero_()))
+
+
+def connect(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From now on the engine stores and retains each prompt, as with the connector."""
+    ask = warming.Engine.ask
+
+    def storing(self: warming.Engine, path: str, body: Any = None, **more: Any) -> bytes:
+        if path.endswith("completions"):
+            chain = SPACE.chain(tokens_of(body))
+            mesh.put(SPACE, dict.fromkeys(chain, lambda _: None))
+            mesh.keep(chain, body["kv_transfer_params"]["kvmesh"].get("keep_s"), until_used=False)
+        return ask(self, path, body, **more)
+
+    monkeypatch.setattr(warming.Engine, "ask", storing)
+    monkeypatch.setattr(warming, "WARM_AT_ONCE_MAX", 1)
 
 
 def join_requests() -> None:
@@ -122,6 +144,93 @@ def test_an_engine_keeps_what_another_node_has(mesh: Mesh, engine: Engine, monke
     assert not engine.requests()
     done = mesh.warm(engine.url, texts(1), keep_s=60)
     assert (done.computed, done.skipped, done.tokens, len(engine.requests())) == (0, 1, 0, 1)
+
+
+@pytest.mark.parametrize("tells_url", [False, True])
+def test_a_new_model_is_warmed_beside_the_old_one(
+    mesh: Mesh, engine: Engine, agents: LocalAgents, tells_url: bool
+) -> None:
+    mesh.warm(engine.url, texts(2))
+    stored(mesh, engine)
+    new, loads = replace(SPACE, revision="new"), agents.entered["a"].node.queries.engines
+    url = engine.url if tells_url else ""
+    agents.do(
+        lambda: loads.tell(1, time.monotonic(), serves={"m": namespace_to_json(new).decode()}, url=url, serves_all=True)
+    )
+    mesh.tell_load(0, serves={"m": SPACE})  # the old one reports last
+    assert mesh.warm(engine.url, texts(2)).computed == 2
+    stored(mesh, engine, space=new)
+    assert mesh.warm(engine.url, texts(2)).skipped == (2 if tells_url else 0)
+
+
+def test_nothing_is_skipped_for_a_hybrid_model(mesh: Mesh, engine: Engine) -> None:
+    """Its attention layers may have all chunks of a document, while no recurrent state is stored at its end."""
+    mesh.tell_load(0, serves={"m": SPACE}, serves_all=False)
+    mesh.warm(engine.url, texts(1))
+    stored(mesh, engine)
+    assert mesh.warm(engine.url, texts(1)).computed == 1
+
+
+def test_a_document_is_skipped_only_if_all_shards_are_cached(mesh: Mesh, engine: Engine) -> None:
+    shards = [replace(SPACE, shard=(rank, 2), tensors={}) for rank in range(2)]
+    mesh.tell_load(0, serves={"m": shards[0]})
+    for space in shards:
+        assert mesh.warm(engine.url, texts(1)).computed == 1
+        stored(mesh, engine, space=space)
+    assert mesh.warm(engine.url, texts(1)).skipped == 1
+
+
+def test_the_system_prompt_is_sent_as_the_file_has_it(
+    mesh: Mesh, engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "a.txt").write_bytes(b" You help.\r\n\n")
+    assert (
+        Cli(capsys, monkeypatch)("warm", "--engine", engine.url, "--agent", mesh.socket, "--system", file, file).code
+        == 0
+    )
+    assert engine.requests()[0]["messages"][0]["content"] == " You help.\r\n\n"
+
+
+def test_the_command_reports_what_is_really_retained(
+    agents: LocalAgents,
+    engine: Engine,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    agents.start("a", keep_share=10 * SPACE.chunk_bytes / (16 << 20))
+    mesh, cli = agents.mesh("a"), Cli(capsys, monkeypatch)
+    connect(mesh, monkeypatch)
+    for name, text in texts(12).items():
+        (tmp_path / name).write_text(text)
+    command = ("warm", "--engine", engine.url, "--agent", mesh.socket, "--keep", "24h")
+    ran = cli(*command, tmp_path / "0.txt")
+    assert (ran.code, "retained" in ran.out, "cannot verify that 1 document" in ran.err) == (0, False, True)
+    mesh.tell_load(0, serves={"m": SPACE})
+    ran, chunks = cli(*command, tmp_path / "0.txt"), mesh.stats()["store"]["kept_chunks"]
+    assert (ran.code, ran.err, ran.out.splitlines()[-1]) == (0, "", f"{chunks} of {chunks} chunks retained")
+    ran = cli(*command, "--json", *tmp_path.glob("*.txt"))
+    done = json.loads(ran.out)
+    assert (ran.code, done["unverified"]) == (1, 0)
+    assert 0 < done["kept_chunks"] == mesh.stats()["store"]["kept_chunks"] < done["asked_chunks"]
+
+
+def test_retention_that_follows_the_response_is_counted(
+    mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count = mesh.count_retained
+
+    def late(chain: Sequence[bytes], **more: Any) -> int:
+        found = count(chain, **more)
+        stored(mesh, engine)
+        mesh.keep(chain, 60)
+        return found
+
+    monkeypatch.setattr(mesh, "count_retained", late)
+    monkeypatch.setattr(warming, "WARM_SETTLE_S", 30.0)
+    monkeypatch.setattr(warming, "WARM_POLL_S", 0.0)
+    done = mesh.warm(engine.url, texts(1), keep_s=60)
+    assert done.kept_chunks == done.asked_chunks > 0
 
 
 def test_requests_from_a_log_may_be_odd(mesh: Mesh, engine: Engine) -> None:
@@ -267,11 +376,12 @@ def test_the_command(
     (tmp_path / "log.jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n\n")
     command = ("warm", "--engine", f"{engine.url}/v1", "--agent", mesh.socket, "--keep", "24h")
     cli = Cli(capsys, monkeypatch)
+    connect(mesh, monkeypatch)
     assert "Unauthorized" in cli(*command, tmp_path / "a.txt").err
     ran = cli(*command, tmp_path / "a.txt", tmp_path / "log.jsonl", env=key)
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith("3 documents prefilled: ")
-    assert ran.out.endswith("; 0 already cached\n")
+    assert "; 0 already cached\n" in ran.out
     assert all(one["kv_transfer_params"]["kvmesh"]["keep_s"] == 86_400 for one in engine.requests())
     assert not any("stream" in one for one in engine.requests())
     stored(mesh, engine)

@@ -11,6 +11,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from kvmesh.disk.record import HEAD, Record, pack, unpack_all
 from kvmesh.disk.volume import Volume
 from kvmesh.node.agent import Agent
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.retention import RetentionTable
 from kvmesh.store.store import Store
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
@@ -326,10 +328,13 @@ def test_a_chunk_that_is_deleted_while_it_is_written_is_deleted(
     monkeypatch.setattr(Volume, "write", wait)
     put(node.mesh, SPACE, chain[:1])
     assert begun.wait(10)
-    assert node.mesh.delete(chain[:1]) == 1
-    goes_on.set()
-    node.wait(lambda stats: stats["disks"][0]["written"] == 1)
-    node.wait_written(0)
+    with ThreadPoolExecutor(1) as pool:
+        deleted = pool.submit(node.mesh.delete_checked, chain[:1])
+        agents.wait_for(lambda: node.agent.store.get(chain[0]) is None)
+        goes_on.set()
+        assert deleted.result() == (1, [])
+    agents.wait_for(lambda: not node.agent.store.stats().leases)
+    assert node.stats()["disks"][0]["chunks"] == 0
     assert read(node.mesh, chain, []) == 0
 
 
@@ -422,7 +427,7 @@ def test_a_changed_chunk_is_never_given_out(
     node = Node(agents, folder)
     chains = prompts(3)
     tensors = node.fill(chains)
-    [disk] = node.agent.disk._disks
+    [disk] = node.agent.disk.disks
     offset = agents.do(lambda: disk.index.get(chains[0][6]).offset)
     with (folder / "kvmesh/data").open("r+b") as data:
         data.seek(offset + 100)
@@ -534,7 +539,7 @@ def test_the_end_of_a_prompt_is_evicted_first_although_it_was_written_last(folde
     first, second = ([f"{name}{number}" for number in range(10)] for name in "ab")
 
     async def scene() -> None:
-        disk = Disk(folder, 15 * 4096)
+        disk = Disk(folder, 15 * 4096, RetentionTable())
         await disk.load()
         for chain in (first, second):
             for parent, name in zip(["", *chain], chain, strict=False):
@@ -542,7 +547,7 @@ def test_the_end_of_a_prompt_is_evicted_first_although_it_was_written_last(folde
                     name.ljust(32).encode(), b"s" * 16, 0, 4096, checksum(page), parent=parent.ljust(32).encode()
                 )
                 assert await disk.write(chunk, page)
-            disk.sweep(time.monotonic())
+            disk.sweep()
         held = {chunk.key.decode().strip() for chunk in disk.index.hottest()}
         await disk.close()
         assert held == {*first[:5], *second}
@@ -555,7 +560,7 @@ def test_no_flipped_bit_gets_through(folder: Path, rng: Any) -> None:
     size = 5000  # its end does not fill a page
 
     async def scene() -> None:
-        disk = Disk(folder, 1 << 20)
+        disk = Disk(folder, 1 << 20, RetentionTable())
         await disk.load()
         page, room = memoryview(mmap.mmap(-1, 8192))[:size], memoryview(mmap.mmap(-1, 8192))[:size]
         page[:] = rng.randbytes(size)
@@ -659,7 +664,7 @@ def test_a_disk_of_the_first_format_opens(agents: LocalAgents, folder: Path) -> 
     chain = SPACE.chain(range(32))
     with node.mesh.get(SPACE, chain, deadline_s=5) as hit:
         assert [view.unique().tolist() for view in hit] == [[1.0], [2.0]]
-    assert agents.do(lambda: [chunk.pinned for chunk in node.agent.disk._disks[0].index.hottest()]) == [True, True]
+    assert agents.do(lambda: [chunk.pinned for chunk in node.agent.disk.disks[0].index.hottest()]) == [True, True]
 
 
 def test_keys_are_counted_to_two(rng: Any) -> None:

@@ -90,7 +90,7 @@ def test_evicted_between_locate_and_read_corrects_the_map(agents: LocalAgents) -
 
     def evict_unheard() -> None:
         a.journal.on_change.clear()  # nobody hears of it, so b's map is stale when it reads
-        a.store.delete(chain[1])
+        a.store.retention.delete({chain[1]})
 
     agents.do(evict_unheard)
     with agents.mesh("b").get(SPACE, chain, deadline_s=5) as hit:

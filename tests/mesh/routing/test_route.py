@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvmesh.aio
+from kvmesh.disk import OWN_DISK
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.routing import loads
@@ -187,3 +188,48 @@ def test_from_asyncio(agents: LocalAgents, tmp_path: Path) -> None:
             return (await mesh.route(SPACE, []))["node"]
 
     assert asyncio.run(ask()) == "a"
+
+
+def test_locate_counts_the_chunks_that_need_no_disk(agents: LocalAgents) -> None:
+    node, chain = agents.start("a").node, SPACE.chain(list(range(3 * SPACE.chunk_tokens)))
+    local = node.queries._agent()
+    agents.do(lambda: [local.journal.admit(key, bytes(16), 1, "disk" if key == chain[2] else "ram") for key in chain])
+    assert agents.mesh("a").locate(chain)["holders"] == [
+        {"node": "a", "run_chunks": 3, "tier": "disk", "fast_chunks": 2}
+    ]
+
+
+def test_the_rate_of_a_peers_disk_is_not_reported_as_that_of_its_memory(
+    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handler = agents.start("a").node.queries
+    rows = [("b", "ram", 9e9, 2.0), ("b", "disk", 1e8, 1.0), (OWN_DISK, "disk", 2e8, 1.0)]
+    paths = [dict(zip(("peer", "tier", "bytes_per_s", "age_s"), row, strict=True)) for row in rows]
+    monkeypatch.setattr(handler, "_local", handler._agent()._replace(paths=lambda: paths))
+    assert agents.do(handler.load).paths == {"b": 9e9, OWN_DISK: 2e8}
+
+
+@pytest.mark.parametrize(
+    ("flag", "engines", "is_loopback", "found"),
+    [
+        ((), [("old", "")], True, "old"),
+        ((), [("old", "")], False, None),  # it may be on another node
+        (("http://it",), [("old", "")], False, "old"),
+        (("http://other",), [("old", "")], True, None),
+        ((), [("old", "http://other")], True, None),
+        ((), [("old", ""), ("old", "")], True, "old"),
+        ((), [("new", ""), ("old", "")], True, None),
+        ((), [("new", ""), ("old", "http://other")], True, None),
+        ((), [("new", "http://it/v1/"), ("old", "")], False, "new"),
+    ],
+)
+def test_the_engine_at_a_url_is_known_for_certain_or_not_at_all(
+    flag: tuple[str, ...], engines: list[tuple[str, str]], is_loopback: bool, found: str | None
+) -> None:
+    loads = EngineLoads(flag)
+    for process, (space, url) in enumerate(engines):
+        loads.tell(process, 0.0, serves={"m": space}, url=url, serves_all=True)
+    assert loads.served_at("http://it", is_loopback, 1.0).get("m") == found
+    for process in range(len(engines)):
+        loads.ended(process)
+    assert loads.served_at("http://it", is_loopback, 1.0) == {}

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvmesh.store.extents import ExtentAllocator, largest_gap, page_aligned
+from kvmesh.store.extents import ExtentAllocator, gaps, page_aligned
 
 PAGE = 4096
 
@@ -48,7 +48,7 @@ def test_extents_never_overlap_and_nothing_is_lost(steps: list[tuple[bool, int, 
     for give, size, pick in steps:
         if give or not used:
             offset = extents.allocate(size)
-            gap = largest_gap(extents.capacity_bytes, list(used.items()))
+            gap = max(end - start for start, end in gaps(extents.capacity_bytes, list(used.items())))
             assert (offset is not None) == (gap >= page_aligned(size))
             assert offset is not None or largest_hole(extents) == gap
             if offset is not None:
@@ -65,6 +65,6 @@ def test_extents_never_overlap_and_nothing_is_lost(steps: list[tuple[bool, int, 
 
 
 def test_the_largest_gap_lies_between_before_or_after_what_is_taken() -> None:
-    assert largest_gap(10 * PAGE, []) == 10 * PAGE
-    assert largest_gap(10 * PAGE, [(0, 1)]) == 9 * PAGE
-    assert largest_gap(10 * PAGE, [(6 * PAGE, PAGE), (2 * PAGE, PAGE)]) == 3 * PAGE
+    assert max(end - start for start, end in gaps(10 * PAGE, [])) == 10 * PAGE
+    assert max(end - start for start, end in gaps(10 * PAGE, [(0, 1)])) == 9 * PAGE
+    assert max(end - start for start, end in gaps(10 * PAGE, [(6 * PAGE, PAGE), (2 * PAGE, PAGE)])) == 3 * PAGE

@@ -7,11 +7,11 @@ import time
 import pytest
 
 import kvmesh
-from kvmesh.queries.labels import Labels
-from kvmesh.sessions import held_chunks
 from kvmesh.store.chunk import ReserveRefusal
-from kvmesh.store.keeps import Keep, KeptChunks
+from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
+from kvmesh.tiers import held_chunks
+from kvmesh.tiers.labels import Labels
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, put
 from tests.support.waiting import wait_until
@@ -42,7 +42,7 @@ class Memory:
         return "".join(key for key in chain if self.store.get(key.encode()))
 
     def keep(self, chain: str, until_s: float = 100.0, *, until_used: bool = False, label: str = "") -> int:
-        return self.store.keep(keys(chain), Keep(until_s, until_used, label))
+        return self.store.retention.keep(keys(chain), Keep(until_s, until_used, label))
 
 
 def keys(chain: str) -> list[bytes]:
@@ -63,9 +63,9 @@ def test_a_keep_ends_after_its_time() -> None:
     memory = Memory(8)
     memory.put("abc")
     memory.keep("abc", until_s=10.0)
-    memory.store.sweep(9.9)
+    memory.store.retention.sweep(9.9)
     assert memory.store.stats().kept_chunks == 3
-    memory.store.sweep(10.0)
+    memory.store.retention.sweep(10.0)
     assert memory.store.stats().kept_chunks == 0
     for other in ("defgh", "ijklm"):
         memory.put(other)
@@ -109,8 +109,8 @@ def test_pinned_and_leased_chunks_stay_when_kept_ones_give_way() -> None:
     memory.put("ab")
     memory.put("cd")
     memory.keep("abcd")
-    memory.store.pin(b"a", pinned=True)
-    memory.store.pin(b"b", pinned=True)
+    memory.store.retention.prolong([b"a"], pinned=True)
+    memory.store.retention.prolong([b"b"], pinned=True)
     memory.put("xy")
     assert memory.held("abcdxy") == "abxy"
     assert memory.store.stats().refused == 0
@@ -121,25 +121,11 @@ def test_the_next_turn_ends_the_keep_of_a_request_but_not_that_of_a_document() -
     memory.put("abcd")
     memory.keep("ab")
     memory.keep("abcd", until_used=True)
-    memory.store.got(keys("abcdef"))
+    memory.store.retention.used(keys("abcdef"))
     assert memory.store.stats().kept_chunks == 2
-    memory.store.end_keep(b"a")
-    memory.store.end_keep(b"b")
+    memory.store.retention.unpin([b"a"])
+    memory.store.retention.unpin([b"b"])
     assert memory.store.stats().kept_for == {}
-
-
-def test_what_is_over_goes_first_but_not_what_others_share() -> None:
-    memory = Memory(8)
-    memory.put("abcd")
-    memory.put("abxy")
-    memory.put("ef")
-    assert memory.store.evict_first(keys("abcd")) == 2
-    memory.put("g")
-    assert memory.evicted == ["d"]
-    memory.put("h")
-    assert memory.evicted == ["d", "c"]
-    memory.keep("xy")
-    assert memory.store.evict_first(keys("abxy")) == 0
 
 
 @pytest.mark.parametrize("is_kept", [False, True], ids=["copied", "kept"])
@@ -148,7 +134,7 @@ def test_a_new_chunk_never_evicts_those_before_it(is_kept: bool) -> None:
     memory.put("wxyz" if is_kept else "abcdefgh")
     if is_kept:
         for key in keys("wxyz"):
-            memory.store.pin(key, pinned=True)
+            memory.store.retention.prolong([key], pinned=True)
         memory.put("abcd")
         memory.keep("abcd")
     else:
@@ -164,7 +150,7 @@ def test_nothing_is_given_up_if_that_makes_no_room() -> None:
     memory = Memory(8)
     memory.put("wxyz")
     for key in keys("wxyz"):
-        memory.store.pin(key, pinned=True)
+        memory.store.retention.prolong([key], pinned=True)
     memory.put("abcd")
     memory.keep("abcd")
     for new in (b"i", b"j"):
@@ -177,8 +163,8 @@ def test_a_long_chain_is_not_walked_for_each_chunk_behind_it(monkeypatch: pytest
     memory.put(many[:200])
     memory.put(many[400:600])
     touched: list[bytes] = []
-    touch = memory.store.touch
-    monkeypatch.setattr(memory.store, "touch", lambda found: (touched.extend(found), touch(found)))
+    touch = memory.store.order.used
+    monkeypatch.setattr(memory.store.order, "used", lambda found: (touched.extend(found), touch(found)))
     for index in range(200, 300):
         parent = many[index - 1].encode()
         assert memory.store.reserve("w", many[index].encode(), b"", PAGE, parent=parent) >= 0
@@ -197,7 +183,7 @@ def test_a_chain_that_goes_on_makes_room_elsewhere() -> None:
 def test_labels_of_chunks_that_follow_each_other_in_a_ring() -> None:
     memory = Memory(4)
     memory.put("ab")
-    memory.store.delete(b"a")
+    memory.store.retention.delete({b"a"})
     memory.store.reserve("w", b"a", b"", PAGE, parent=b"b")
     memory.store.commit("w", b"a", 0)
     assert Labels(memory.store).of([b"a"]) == [""]
@@ -219,12 +205,12 @@ def test_a_search_for_room_looks_at_each_chunk_once(monkeypatch: pytest.MonkeyPa
         memory.put(many[start : start + 40])
         if start < 200:
             for name in many[start : start + 40]:
-                memory.store.pin(name.encode(), pinned=True)
+                memory.store.retention.prolong([name.encode()], pinned=True)
         else:
             memory.keep(many[start : start + 40])
     touched: list[bytes] = []
-    touch = memory.store.touch
-    monkeypatch.setattr(memory.store, "touch", lambda found: (touched.extend(found), touch(found)))
+    touch = memory.store.order.used
+    monkeypatch.setattr(memory.store.order, "used", lambda found: (touched.extend(found), touch(found)))
     assert memory.store.reserve("w", b"new", b"", PAGE) >= 0
     assert len(touched) <= 20, "one for each prompt"
 
@@ -237,13 +223,13 @@ def test_a_long_chain_whose_front_is_the_coldest_is_walked_once(monkeypatch: pyt
         memory.store.commit("w", name.encode(), 0)
     memory.put("a")
     walks: list[list[bytes]] = []
-    touch = memory.store.touch
-    monkeypatch.setattr(memory.store, "touch", lambda found: (walks.append(list(found)), touch(found)))
+    touch = memory.store.order.used
+    monkeypatch.setattr(memory.store.order, "used", lambda found: (walks.append(list(found)), touch(found)))
     assert memory.store.reserve("w", b"b", b"", PAGE) >= 0
     assert memory.evicted == ["a"]
     assert len(walks) == 1, "and not one for each chunk"
     for name in many:
-        memory.store.pin(name.encode(), pinned=False)
+        memory.store.retention.unpin([name.encode()])
     memory.put("d")
     assert memory.evicted == ["a", many[-1]], "its end is the first to go now"
 
@@ -253,16 +239,8 @@ def test_a_kept_chunk_that_is_deleted_is_not_counted() -> None:
     memory.put("abc")
     memory.keep("abc", label="tool")
     assert memory.store.stats().kept_for == {"tool": 3 * PAGE}
-    memory.store.delete(b"c")
+    memory.store.retention.delete({b"c"})
     assert memory.store.stats().kept_for == {"tool": 2 * PAGE}
-
-
-def test_a_keep_does_not_add_up_all_labels(monkeypatch: pytest.MonkeyPatch) -> None:
-    kept = KeptChunks(2 * PAGE)
-    monkeypatch.setattr(kept.bytes_by_label, "total", None)
-    for number in range(5):
-        kept.keep(bytes([number]), PAGE, Keep(100.0, label=f"ticket {number}"))
-    assert kept.kept_bytes == sum(kept.bytes_by_label.values()) == 2 * PAGE
 
 
 def test_labels() -> None:
@@ -307,8 +285,7 @@ def test_a_client_keeps_a_chain(agents: LocalAgents) -> None:
     assert mesh.stats()["store"]["kept_chunks"] == 0
 
 
-def test_an_engine_keeps_what_it_is_still_storing(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_chunks, "STORED_LATE_S", 0.3)
+def test_an_engine_keeps_what_it_is_still_storing(agents: LocalAgents) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     assert mesh.keep(chain(1), 60, until_used=True) == 0
@@ -316,11 +293,34 @@ def test_an_engine_keeps_what_it_is_still_storing(agents: LocalAgents, monkeypat
     put(mesh, SPACE, chain(1))
     put(mesh, SPACE, chain(2))
     wait_until(lambda: mesh.stats()["store"]["kept_chunks"] == 3, 10, "the chunks are kept")
-    time.sleep(0.1)
     put(mesh, SPACE, chain(3))
     assert [mesh.lookup(SPACE, chain(number)).chunks for number in (1, 2, 3)] == [3, 2, 3], "the second is over"
     assert mesh.lookup(SPACE, chain(1), decides=True).chunks == 3
     assert mesh.stats()["store"]["kept_chunks"] == 0, "the next turn is there"
+
+
+def test_what_is_over_goes_first_but_not_what_others_share(agents: LocalAgents) -> None:
+    agents.start("a", memory=ROOM)
+    mesh, front = agents.mesh("a"), [0] * 2 * SPACE.chunk_tokens
+    over, other = (SPACE.chain([*front, *[number] * 2 * SPACE.chunk_tokens]) for number in (1, 2))
+    for one in (chain(9, 2), other, over):
+        mesh.put(SPACE, dict.fromkeys(one, lambda view: view.zero_()))
+    mesh.keep(over, 0)
+    for number, left in ((3, 3), (4, 2)):
+        put(mesh, SPACE, chain(number, 1))
+        assert [mesh.lookup(SPACE, one).chunks for one in (chain(9, 2), other, over)] == [2, 4, left]
+    mesh.keep(other, 60)
+    mesh.keep(other, 0)
+    put(mesh, SPACE, chain(5, 1))
+    assert mesh.lookup(SPACE, other).chunks == 4, "somebody else has it kept"
+
+
+def test_hints_that_wait_are_bounded(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(held_chunks, "AWAITED_MAX", 6)
+    a = agents.start("a", memory=ROOM)
+    for number in range(20):
+        agents.mesh("a").keep(chain(number), number % 2 * 60)
+    assert list(a.held._awaited) == [*chain(18), *chain(19)]
 
 
 def test_an_engine_may_take_long_to_store_them(agents: LocalAgents) -> None:
@@ -341,7 +341,7 @@ def test_the_longer_keep_counts_for_what_comes_late_too(agents: LocalAgents) -> 
         assert mesh.keep(chain(1), keep_s, until_used=until_used) == 0
     put(mesh, SPACE, chain(1))
     wait_until(lambda: mesh.stats()["store"]["kept_chunks"] == 3, 10, "they are kept")
-    keep = agents.do(lambda: a.store.keep_of(chain(1)[0]))
+    keep = agents.do(lambda: a.store.retention.kept[chain(1)[0]])
     assert keep.until_s > time.monotonic() + 1000
     assert not keep.until_used
 

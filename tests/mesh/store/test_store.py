@@ -132,7 +132,7 @@ def test_what_is_leased_or_pinned_stays_and_a_put_without_room_is_refused(keep: 
     if keep == "leased":
         r.store.drop_owner("you")
     else:
-        assert r.store.pin(key(1), False)
+        assert r.store.retention.unpin([key(1)])
     assert r.put(3) >= 0
     assert r.held() == [2, 3]
 
@@ -183,8 +183,8 @@ def test_a_deleted_chunk_that_is_leased_keeps_its_bytes_until_the_last_release()
     r.put(1, pinned=True)
     old = r.store.lease("you", key(1), 0.0)
     assert old is not None
-    assert r.store.delete(key(1))
-    assert not r.store.delete(key(1))
+    assert r.store.retention.delete({key(1)})
+    assert not r.store.retention.delete({key(1)})
     assert r.told[-1] == ("evict", 1)
     assert r.put(1) == PAGE, "the same key again goes elsewhere: the old bytes are still read"
     assert r.put(2) == 0 or r.held() == [2]
@@ -198,9 +198,9 @@ def test_chunks_expire() -> None:
     for number, expires in ((1, 10.0), (2, None)):
         r.store.reserve("me", key(number), SPACE, PAGE, expires_s=expires)
         r.store.commit("me", key(number), 0)
-    assert r.store.sweep(9.9) == 0
+    assert r.store.retention.sweep(9.9) == 0
     assert r.store.lease("me", key(1), 9.9) is not None
-    assert r.store.sweep(10.0) == 1
+    assert r.store.retention.sweep(10.0) == 1
     assert r.held() == [2]
     r.store.drop_owner("me")
     assert r.store.stats().used_bytes == PAGE
@@ -216,8 +216,8 @@ def test_a_lease_after_the_end_of_a_chunks_time_is_a_miss_even_before_the_sweep(
 
 def test_pin_and_delete_of_what_is_not_held_say_so() -> None:
     r = Recorder(1)
-    assert not r.store.pin(key(1), True)
-    assert not r.store.delete(key(1))
+    assert not r.store.retention.prolong([key(1)], pinned=True)
+    assert not r.store.retention.delete({key(1)})
 
 
 @given(st.lists(st.integers(0, 7), min_size=1, max_size=40))
@@ -268,7 +268,7 @@ def test_a_chunk_whose_time_is_over_keeps_nobody_from_writing_it_anew() -> None:
     assert r.store.reserve("you", key(1), SPACE, PAGE, expires_s=9.9, now=9.9) == ReserveRefusal.EXISTS
     assert r.store.reserve("you", key(1), SPACE, PAGE, now=10.0) >= 0
     assert r.store.commit("you", key(1), 8) is not None
-    assert r.store.sweep(11.0) == 0
+    assert r.store.retention.sweep(11.0) == 0
     assert r.told == [("admit", 1), ("evict", 1), ("admit", 1)]
 
 
@@ -300,7 +300,7 @@ def test_a_chunk_whose_bytes_changed_is_held_no_more_and_its_extent_is_not_used_
         assert r.put(number) != wrong.offset
     stats = r.store.stats()
     assert (stats.corrupt, stats.quarantined_bytes) == (1, PAGE)
-    r.store.delete(key(39))
+    r.store.retention.delete({key(39)})
     assert r.store.stats().used_bytes == 31 * PAGE
 
 
@@ -399,11 +399,12 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 9), pinned=st.booleans())
     def pin(self, number: int, pinned: bool) -> None:
-        self.store.pin(key(number), pinned)
+        table = self.store.retention
+        table.prolong([key(number)], pinned=True) if pinned else table.unpin([key(number)])
 
     @rule(number=st.integers(0, 9))
     def delete(self, number: int) -> None:
-        self.store.delete(key(number))
+        self.store.retention.delete({key(number)})
 
     @invariant()
     def leased_bytes_belong_to_one_chunk(self) -> None:
@@ -420,7 +421,7 @@ class StoreMachine(RuleBasedStateMachine):
         for owner in ("me", "you", *self.leases):
             self.store.drop_owner(owner)
         for number in range(10):
-            self.store.delete(key(number))
+            self.store.retention.delete({key(number)})
         stats = self.store.stats()
         assert stats.used_bytes == stats.quarantined_bytes <= PAGE
         assert stats.reserved_chunks == 0

@@ -87,13 +87,13 @@ def test_what_is_put_again_is_kept_as_long_as_asked() -> None:
     assert reserve("you", key(2), SPACE, PAGE, pinned=True) == ReserveRefusal.BUSY
     chunk = r.store.commit("me", key(2), 7)
     assert chunk is not None
-    assert (chunk.pinned, chunk.expires_s) == (True, None), "somebody else was writing it"
+    assert (chunk.pinned, r.store.retention.expiring) == (True, {}), "somebody else was writing it"
 
     reserve("me", key(3), SPACE, PAGE, expires_s=5.0)
     r.store.commit("me", key(3), 7)
     assert reserve("you", key(3), SPACE, PAGE, expires_s=9.0) == ReserveRefusal.EXISTS
-    assert r.store.sweep(8.0) == 0
-    assert r.store.sweep(9.0) == 1
+    assert r.store.retention.sweep(8.0) == 0
+    assert r.store.retention.sweep(9.0) == 1
 
     reserve("fetch", key(4), SPACE, PAGE, speculative=True)
     reserve("me", key(4), SPACE, PAGE, pinned=True)

@@ -68,7 +68,8 @@ def refuse(error: Exception) -> Callable[[Path], FakeMesh]:
         ({}, "ok", "/mnt: 7 chunks; 0.25 drive writes per day"),
         ({"writes_a_day": 3.0}, "warning", "3 drive writes per day"),
         ({"state": "read only"}, "warning", "read-only after an error"),
-        ({"state": "out of use"}, "problem", "corrupt chunks"),
+        ({"state": "out of use", "reason": "--disk /mnt returned 3 corrupt chunks"}, "problem", "3 corrupt chunks"),
+        ({"state": "out of use"}, "problem", "see the agent's log"),  # an older agent gives no reason
         ({"state": "hangs"}, "problem", "not responding"),
         ({"state": "loading"}, "ok", "/mnt: 7 chunks"),
         ({"state": "waits"}, "warning", "another agent uses it"),

@@ -41,6 +41,7 @@ class Shelf:
         self.puts: list[bytes] = []
         self.loads: list[int] = []
         """What the agent was told of the queue."""
+        self.serves_all: bool | None = None
         self.kept: list[tuple[tuple[bytes, ...], float | None, str]] = []
         self._rng = rng or random.Random(0)
 
@@ -82,6 +83,7 @@ class Shelf:
         """Its chunks are in ordinary memory."""
 
     def tell_load(self, queue_tokens: int, prefill_tokens_per_s: float | None, **more: Any) -> None:
+        self.serves_all = more["serves_all"]
         self.loads.append(queue_tokens)
 
     def report_request(self, space: Namespace | None, chains: Sequence[Sequence[bytes]], **report: Any) -> None:

@@ -208,6 +208,18 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
     engine.answer(text(50))
 
 
+@pytest.mark.parametrize(
+    ("changes", "serves_all"),
+    [({}, True), ({"tp": 2}, True), ({"stages": 2}, False), ({"ahead": 1}, False), ({"kinds": HYBRID}, False)],
+)
+def test_an_engine_reports_whether_one_namespace_and_its_shards_have_all_chunks(
+    start: Start, shelf: Shelf, changes: dict[str, Any], serves_all: bool
+) -> None:
+    start(**changes).planner._reporter.send(EngineLoad(0))
+    wait_until(lambda: shelf.loads, 10, "the agent is told")
+    assert shelf.serves_all is serves_all
+
+
 def test_one_load_serves_requests_with_the_same_beginning(start: Start, shelf: Shelf) -> None:
     a, b = start(), start()
     a.answer(text(50))

@@ -1,8 +1,8 @@
 """The names that people have given to prompts and documents, shown to those who look at the mesh.
 
 All chunks of a document have its label, and so has what follows them, such as a question about it. What several
-documents begin with has no label, unless it was labelled itself. Labels are not stored, and peers are told them only
-with the answers to queries. Runs on the agent's loop.
+documents begin with has no label, unless it was labelled itself. Peers are told them only with the answers to
+queries. `provenance` has all labels of a chunk, not only the one that is shown. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -44,9 +44,10 @@ class Labels:
         chunks = Counter(label for label, _ in self._labels.values() if label)
         return [{"label": label, "chunks": count, "held": held[label]} for label, count in chunks.most_common()]
 
-    def chain_of(self, label: str) -> list[bytes]:
-        """The chunks with this label, in their order."""
-        return [key for key, (one, _) in self._labels.items() if one == label]
+    def forget(self, label: str) -> None:
+        """Do not show this label any more."""
+        for key in [key for key, (one, _) in self._labels.items() if one == label]:
+            del self._labels[key]
 
     def of_prompt(self, chain: Sequence[bytes]) -> str:
         """The label of the longest labelled front of a prompt, wherever its chunks are; empty if there is none."""

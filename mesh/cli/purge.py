@@ -1,0 +1,86 @@
+"""``kvmesh purge``: deletes a model's, a tenant's, a salt's or a label's chunks on every node."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated, Any
+
+import typer
+
+from kvmesh.cli.options import ClusterFlags
+from kvmesh.cli.output import (
+    ERROR,
+    Column,
+    Document,
+    counted,
+    human_bytes,
+    human_count,
+    print_json,
+    print_line,
+    print_note,
+    print_table,
+    printable,
+)
+from kvmesh.transport.errors import SettingsError
+
+COLUMNS = (
+    Column("node", lambda node: node["name"], name=True),
+    Column("chunks", lambda node: human_count(node["chunks"]), number=True),
+    Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
+)
+
+
+def purge(
+    *,
+    model: Annotated[
+        str | None, typer.Option(metavar="NAME", help="A served model, with its LoRA adapters and encoder outputs.")
+    ] = None,
+    tenant: Annotated[str | None, typer.Option(metavar="NAME", help="A tenant, with all of its salts.")] = None,
+    salt: Annotated[str | None, typer.Option(metavar="TEXT", help="A cache_salt, in any tenant.")] = None,
+    label: Annotated[str | None, typer.Option(metavar="TEXT", help="The prompts that were given this label.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Every chunk.")] = False,
+    unattributed: Annotated[
+        bool, typer.Option("--unattributed", help="Also delete the chunks whose owner is not known.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for disks to be erased.")] = 3600,
+    cluster: ClusterFlags,
+) -> int:
+    """Delete chunks on every node, and erase them from disk.
+
+    Select them with one of --model, --tenant, --salt, --label and --all. Pinned chunks and shared prefixes are deleted
+    too. The exit code is 0 only if no node can still have a match. Engines' own GPU caches are not reached.
+    """
+    chosen: dict[str, Any] = {"model": model, "tenant": tenant, "salt": salt, "label": label, "all": everything or None}
+    chosen = {name: value for name, value in chosen.items() if value is not None}
+    if len(chosen) != 1:
+        raise SettingsError("select the chunks with exactly one of --model, --tenant, --salt, --label and --all")
+    if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
+        raise SettingsError("a purge cannot be undone: confirm it with --yes, or preview it with --dry-run")
+    with cluster.open() as client:
+        if dry_run or not yes:
+            preview = client.purge(**chosen, unattributed=unattributed, dry_run=True)
+            code = _show(preview, "would be deleted", as_json=cluster.as_json)
+            if dry_run:
+                return code
+            if input("Purge? This cannot be undone. [y/N] ").strip().lower() not in ("y", "yes"):
+                print_note("nothing was deleted")
+                return 1
+        done = client.purge(**chosen, unattributed=unattributed, timeout_s=timeout)
+    return _show(done, "deleted", as_json=cluster.as_json)
+
+
+def _show(document: Document, verb: str, *, as_json: bool) -> int:
+    if as_json:
+        print_json(document)
+    else:
+        print_table(COLUMNS, document["nodes"])
+        print_line(f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])}) {verb}")
+    for node in document["nodes"]:
+        if node["problem"]:
+            print_note(printable(f"{node['name']} may still have matches: {node['problem']}"))
+        if node["unattributed"]:
+            chunks = counted(node["unattributed"], "chunk")
+            print_note(printable(f"{node['name']} has {chunks} of unknown owner: --unattributed deletes them too"))
+    return 0 if document["complete"] else ERROR

@@ -1,0 +1,103 @@
+"""What a disk has from before: its records, checked, and fitted into its present size. Runs in the disk's writer
+thread."""
+
+from __future__ import annotations
+
+import bisect
+import logging
+import mmap
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvmesh.disk.record import RECORD_BYTES, Record, pack, unpack_all
+from kvmesh.disk.volume import Volume
+from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
+from kvmesh.store.extents import ExtentAllocator, page_aligned
+
+log = logging.getLogger(__name__)
+
+
+class Contents(NamedTuple):
+    """The valid records by their numbers, in the order of their offsets, and the length of their table."""
+
+    live: dict[int, Record]
+    dead: dict[int, Record]
+    """Deleted or expired: their bytes are still to be erased."""
+    table_length: int
+
+
+def load(volume: Volume) -> Contents:
+    """Read the records, and give the disk its size. Raises `SettingsError`."""
+    table, old_bytes = volume.load()
+    found, wall = dict(unpack_all(table)), time.time()
+    dead = {number: one for number, one in found.items() if 0 < one.expires_s <= wall}
+    live: dict[int, Record] = {}
+    keys: set[bytes] = set()
+    end = 0
+    for number, one in sorted(found.items(), key=lambda each: (each[1].offset, -each[1].used_s)):
+        is_misplaced = one.offset < end or one.offset % EXTENT_ALIGNMENT_BYTES or _end(one) > old_bytes
+        if not (is_misplaced or number in dead or not one.size_bytes or one.key in keys):
+            live[number], end = one, _end(one)
+            keys.add(one.key)
+    with volume.explained():
+        for number in found.keys() - live.keys() - dead.keys():  # else it would be believed with other bytes there
+            volume.clear_record(number)
+        if end > volume.size_bytes:
+            live = _shrink(volume, live, wall)
+        volume.cut()
+    return Contents(live, dead, len(table) // RECORD_BYTES)
+
+
+def to_erase(contents: Contents, extents: ExtentAllocator) -> Iterator[tuple[int, int, int]]:
+    """Offset, size and number of each dead record, as far as its range is free: it may be in use again."""
+    holes = sorted(extents.holes()) if contents.dead else []
+    for number, one in contents.dead.items():
+        start, size_bytes = holes[bisect.bisect(holes, (one.offset + 1,)) - 1] if holes else (0, 0)
+        is_free = start <= one.offset and not one.offset % EXTENT_ALIGNMENT_BYTES
+        yield one.offset, min(one.size_bytes, start + size_bytes - one.offset) if is_free else 0, number
+
+
+def _shrink(volume: Volume, records: dict[int, Record], wall: float) -> dict[int, Record]:
+    """Move pinned chunks, then kept ones, and their prefixes from beyond the new size to the place of others."""
+    numbers = {one.key: number for number, one in records.items()}
+    pinned = [number for number, one in records.items() if one.is_pinned]
+    wanted: dict[int, None] = {}
+    room_bytes = volume.size_bytes
+    for last in (*pinned, *(number for number, one in records.items() if one.kept_until_s > wall)):
+        line: dict[int, None] = {}
+        at: int | None = last
+        while at is not None and at not in wanted and at not in line:
+            line[at], at = None, numbers.get(records[at].parent)
+        for number in reversed(line):
+            if page_aligned(records[number].size_bytes) <= room_bytes:
+                room_bytes -= page_aligned(records[number].size_bytes)
+                wanted[number] = None
+    left = {number: one for number, one in records.items() if _end(one) <= volume.size_bytes}
+    extents = ExtentAllocator(volume.size_bytes)
+    extents.restore((one.offset, one.size_bytes) for one in left.values())
+    spare = sorted(left.keys() - wanted.keys(), key=lambda number: -left[number].used_s)
+    for number in [number for number in wanted if number not in left]:
+        one = records[number]
+        while (offset := extents.allocate(one.size_bytes)) is None and spare:
+            volume.clear_record(spare[-1])
+            extents.free(left.pop(spare.pop()).offset)
+        if offset is not None:
+            with mmap.mmap(-1, one.size_bytes) as buffer, memoryview(buffer) as view:
+                volume.read(one.offset, view)
+                volume.write(offset, view)
+            left[number] = one._replace(offset=offset)
+            volume.write_record(number, pack(left[number]))
+    dropped = [records[number] for number in records.keys() - left.keys()]
+    for number in records.keys() - left.keys():
+        volume.clear_record(number)
+    log.warning(
+        "--disk %s is smaller than before: %d of %d chunks were dropped, of which %d were pinned and %d retained",
+        volume.path, len(dropped), len(records), sum(one.is_pinned for one in dropped),
+        sum(one.kept_until_s > wall for one in dropped),
+    )  # fmt: skip
+    return dict(sorted(left.items(), key=lambda each: each[1].offset))
+
+
+def _end(record: Record) -> int:
+    return record.offset + page_aligned(record.size_bytes)

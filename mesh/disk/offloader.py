@@ -1,0 +1,183 @@
+"""Writes chunks from memory to the disks: which disk gets a chunk, and when.
+
+An eviction from memory cannot wait for a disk. So chunks are written ahead of it: the coldest prompt first, and of one
+prompt the front first. What is evicted before it is written is lost, and counted.
+
+A chunk goes to the disk of its parent, so a conversation stays on one disk and survives the loss of any other. Where a
+chain begins or branches, it goes to the disk that has been given least, counting the prefix that it would need there.
+That prefix is copied, so a shared system prompt is on each disk. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from kvmesh.disk.disk import DISK_END_S, Disk
+from kvmesh.store.arena import Arena
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import lineage
+from kvmesh.store.store import Store
+
+COLDEST_LOOKED_AT: Final = 64
+RETRY_S: Final = 0.1
+"""How often chunks that wait look for a disk that takes them."""
+
+log = logging.getLogger(__name__)
+
+
+class Offloader:
+    """The writes of one node."""
+
+    def __init__(self, disks: Sequence[Disk], arena: Arena, store: Store) -> None:
+        self.lost = 0
+        self._disks = disks
+        self._arena = arena
+        self._store = store
+        self._unplaced: dict[bytes, None] = {}
+        self._queues: dict[Disk, dict[bytes, None]] = {disk: {} for disk in disks}
+        self._writing: dict[Disk, bytes] = {}
+        self._refused_by: dict[bytes, set[Disk]] = {}
+        self._given_bytes: Counter[Disk] = Counter()
+        self._workers: dict[Disk, asyncio.Task[None]] = {}
+        self._timer: asyncio.Handle | None = None
+        self._ends_s: float | None = None
+        """When the agent stops: until then the rest of memory is written."""
+
+    def __len__(self) -> int:
+        return len(self._unplaced) + sum(map(len, self._queues.values()))
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._unplaced or any(self._is_due(key, disk) for disk in self._disks)
+
+    def add(self, key: bytes) -> None:
+        """Write a chunk of memory, unless a disk has it."""
+        if key not in self and not self._is_written(key) and self._store.get(key) is not None:
+            self._unplaced[key] = None
+            if self._timer is None:
+                self._timer = asyncio.get_running_loop().call_soon(self._place_all)
+
+    def discard(self, key: bytes) -> bool:
+        """Do not write a chunk. Returns whether it was waiting."""
+        self._refused_by.pop(key, None)
+        return sum(queue.pop(key, 0) is None for queue in (self._unplaced, *self._queues.values())) > 0
+
+    async def finish(self, keys: Sequence[bytes], within_s: float) -> bool:
+        """Write `keys`, the most valuable first, for at most `within_s` seconds. Returns whether the time sufficed."""
+        self._ends_s = time.monotonic() + within_s
+        for key in keys:
+            self.discard(key)
+        for key in keys:
+            for disk in self._disks:
+                disk.index.begin_copy(key)  # the chunks after it are colder, and are not to evict it
+            self.add(key)
+        while time.monotonic() < self._ends_s + DISK_END_S:  # a write is never cancelled: its thread uses the arena
+            self._place_all()
+            if not (workers := [task for disk, task in self._workers.items() if disk.takes_chunks]):
+                break
+            await asyncio.wait(workers, timeout=RETRY_S)
+        is_late, self._ends_s = time.monotonic() >= self._ends_s and len(self) > 0, 0.0
+        return not is_late
+
+    def _place_all(self) -> None:
+        """Give the waiting chunks to the disks, and have these write."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        usable = [disk for disk in self._disks if disk.takes_chunks]
+        for disk in self._queues.keys() - usable:
+            self._unplaced |= self._queues[disk]
+            self._queues[disk].clear()
+        is_loading = self._ends_s is None and any(disk.is_loading for disk in self._disks)  # it may have them
+        for key in list(self._unplaced) if usable and not is_loading else ():
+            for chunk in self._front_first(key, self._unplaced):
+                del self._unplaced[chunk.key]
+                self._place(chunk, [disk for disk in usable if disk not in self._refused_by.get(chunk.key, ())])
+        for disk in usable:
+            if self._queues[disk] and disk not in self._workers and self._may_write(disk):
+                self._workers[disk] = asyncio.create_task(self._work(disk))
+        if len(self) and self._ends_s is None and not all(disk.is_out for disk in self._disks):
+            self._timer = asyncio.get_running_loop().call_later(RETRY_S, self._place_all)
+
+    def _place(self, chunk: Chunk, disks: Sequence[Disk]) -> None:
+        if self._is_written(chunk.key) or not disks:
+            self.lost += not disks
+            self._refused_by.pop(chunk.key, None)
+            return
+        homes = [disk for disk in disks if self._has(chunk.parent, disk)]
+        stores = (self._store, *(disk.index for disk in self._disks))
+        is_branch = any(store.order.followers[chunk.parent] > (store is self._store) for store in stores)
+        choices = homes if homes and not is_branch else disks
+        lines = {disk: line for disk in choices if (line := self._line(chunk, disk))} or {disks[0]: [chunk]}
+        sizes = {disk: sum(one.size_bytes for one in line) for disk, line in lines.items()}
+        disk = min(lines, key=lambda one: (one.loaded_bytes + self._given_bytes[one] + sizes[one]) / one.size_bytes)
+        self._given_bytes[disk] += sizes[disk]
+        self._queues[disk].update(dict.fromkeys(one.key for one in reversed(lines[disk])))
+
+    def _line(self, chunk: Chunk, disk: Disk) -> list[Chunk]:
+        """`chunk`, and those before it that other disks have and this one would need. Empty if memory lacks some."""
+        line = [chunk]
+        for before in lineage(self._store.order.chunks, chunk.parent, {chunk.key}):
+            if self._has(before.key, disk) or not any(self._has(before.key, other) for other in self._disks):
+                return line
+            line.append(before)
+        parent = line[-1].parent
+        return line if self._has(parent, disk) or not self._is_written(parent) else []
+
+    async def _work(self, disk: Disk) -> None:
+        queue = self._queues[disk]
+        try:
+            while queue and self._may_write(disk):
+                coldest = itertools.islice(self._store.order.chunks, COLDEST_LOOKED_AT if self._ends_s is None else 0)
+                key = next((key for key in coldest if key in queue), None) or next(iter(queue))
+                for chunk in self._front_first(key, queue):
+                    if chunk.key in queue and self._may_write(disk):
+                        await self._write(chunk.key, disk)
+                if key in self._store.retention.kept:  # beyond the share, the end is to give way before the front
+                    line = [chunk.key for chunk in lineage(disk.index.order.chunks, key, set())]
+                    disk.index.retain(line[::-1])
+        except Exception:
+            log.exception("internal error: a write to --disk %s failed", disk.path)
+        finally:
+            del self._workers[disk]
+
+    async def _write(self, key: bytes, disk: Disk) -> None:
+        chunk = self._store.begin_copy(key)
+        assert chunk is not None
+        del self._queues[disk][key]
+        self._writing[disk] = key
+        try:
+            is_written = await disk.write(chunk, self._arena.view(chunk.offset, chunk.size_bytes))
+        finally:
+            del self._writing[disk]
+            self._store.end_copy(chunk)
+        if is_written or chunk.doomed:
+            self._refused_by.pop(key, None)
+            if self._ends_s is not None:
+                disk.index.begin_copy(key)
+            return
+        if disk.takes_chunks:  # it has no room for this one; after an error it may have later
+            self._refused_by.setdefault(key, set()).add(disk)
+        self.add(key)
+
+    def _front_first(self, key: bytes, among: dict[bytes, None]) -> list[Chunk]:
+        """The chunk `key` of memory and those before it, as far as they are `among` these."""
+        line = itertools.takewhile(lambda chunk: chunk.key in among, lineage(self._store.order.chunks, key, set()))
+        return list(line)[::-1]
+
+    def _may_write(self, disk: Disk) -> bool:
+        return disk.takes_chunks and (self._ends_s is None or time.monotonic() < self._ends_s)
+
+    def _is_due(self, key: bytes, disk: Disk) -> bool:
+        return key in self._queues[disk] or self._writing.get(disk) == key
+
+    def _has(self, key: bytes, disk: Disk) -> bool:
+        return disk.has(key) or self._is_due(key, disk)
+
+    def _is_written(self, key: bytes) -> bool:
+        return any(disk.has(key) for disk in self._disks)

@@ -1,0 +1,149 @@
+"""How long the chunks of a node stay: the one table of pins, expiry and retention hints, for memory and disks alike.
+
+| column | means | ends |
+|---|---|---|
+| `pinned` | it is not evicted | by `unpin` |
+| `kept` | it is evicted last, within each tier's share (`keeps`) | in time, by `unpin`, or with its next use |
+| `expiring` | it is deleted from all tiers at that time | by a put or a pin that asks for longer |
+| `finished` | nobody will come back for it, so it is evicted first and not offloaded | with its next use |
+
+The tiers read the table, and are told when it changes. A key has entries only while some tier has its chunk, or a slice
+of it. A disk's records are the table's saved copy.
+
+Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple, Protocol
+
+
+class Keep(NamedTuple):
+    """For how long a chunk is kept, and for whom."""
+
+    until_s: float
+    until_used: bool = False
+    """The next get of the chunk ends it, too."""
+    label: str = ""
+    """Text for people."""
+
+    def merged(self, other: Keep) -> Keep:
+        """Both of them hold for a chunk: the longer time counts."""
+        until_used = self.until_used and other.until_used
+        return Keep(max(self.until_s, other.until_s), until_used, other.label or self.label)
+
+
+class Tier(Protocol):
+    """Memory, or the disks."""
+
+    def holds(self, key: bytes) -> bool:
+        """Whether it has the chunk, or a slice of it."""
+
+    def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
+        """The entries of `keys` have changed. `pins`: somebody has just pinned them."""
+
+    def delete(self, keys: Collection[bytes]) -> set[bytes]:
+        """Remove these chunks, their slices, and what is being written of them. Returns those that it had."""
+
+
+class RetentionTable:
+    """The entries of one node, by chunk key. Change them by the methods only."""
+
+    def __init__(self) -> None:
+        self.tiers: list[Tier] = []
+        self.pinned: set[bytes] = set()
+        self.kept: dict[bytes, Keep] = {}
+        self.expiring: dict[bytes, float] = {}
+        self.finished: set[bytes] = set()
+
+    def holds(self, key: bytes) -> bool:
+        """Whether some tier has the chunk, or a slice of it."""
+        return any(tier.holds(key) for tier in self.tiers)
+
+    def begin(self, key: bytes, *, pinned: bool, expires_s: float | None) -> None:
+        """A tier is about to admit a chunk on these terms, and has not been told of them."""
+        if self.holds(key):
+            self.prolong([key], pinned=pinned, expires_s=expires_s)
+            return
+        if pinned:
+            self.pinned.add(key)
+        if expires_s is not None:
+            self.expiring[key] = expires_s
+
+    def prolong(self, keys: Iterable[bytes], *, pinned: bool, expires_s: float | None = None) -> int:
+        """Somebody wants these chunks for so long; None: without an end. The later time counts. Returns how many of
+        them are here."""
+        held = [key for key in keys if self.holds(key)]
+        shorter = [key for key in held if key in self.expiring and later(self.expiring[key], expires_s) == expires_s]
+        for key in shorter:
+            if expires_s is None:
+                del self.expiring[key]
+            else:
+                self.expiring[key] = expires_s
+        if pinned:
+            self.pinned.update(held)
+        self._tell(held if pinned else shorter, pins=pinned)
+        return len(held)
+
+    def keep(self, chain: Sequence[bytes], keep: Keep) -> int:
+        """Keep the chunks of `chain` for a time. Returns how many of them are here."""
+        held = [key for key in chain if self.holds(key)]
+        self.kept.update({key: self.kept.get(key, keep).merged(keep) for key in held})
+        self._tell(held)
+        return len(held)
+
+    def unpin(self, keys: Iterable[bytes]) -> int:
+        """End the pins and retention of these chunks. Returns how many of them are here."""
+        held = [key for key in keys if self.holds(key)]
+        for key in held:
+            self.pinned.discard(key)
+            self.kept.pop(key, None)
+        self._tell(held)
+        return len(held)
+
+    def used(self, chain: Sequence[bytes]) -> None:
+        """An engine asks for `chain`. This ends what was kept until then, and makes other hints the newest."""
+        if self.kept or self.finished:
+            changed = [key for key in chain if key in self.kept or key in self.finished]
+            for key in changed:
+                if key in self.kept and self.kept[key].until_used:
+                    del self.kept[key]
+            self._tell(changed)
+
+    def delete(self, keys: Collection[bytes]) -> int:
+        """Remove chunks from all tiers, pinned or not. Returns how many of them were here."""
+        return len(set().union(*[tier.delete(keys) for tier in self.tiers]))
+
+    def expire(self, keys: Iterable[bytes], now: float) -> int:
+        """Remove those of `keys` that have expired. Returns how many."""
+        over = {key for key in keys if self.expiring.get(key, now + 1) <= now}
+        return self.delete(over) if over else 0
+
+    def sweep(self, now: float) -> int:
+        """End what is over. Returns how many chunks have expired."""
+        over = [key for key, keep in self.kept.items() if keep.until_s <= now]
+        for key in over:
+            del self.kept[key]
+        self._tell(over)
+        return self.expire(self.expiring, now)
+
+    def dropped(self, key: bytes) -> None:
+        """A tier does not have the chunk any more."""
+        has_entry = key in self.pinned or key in self.kept or key in self.expiring or key in self.finished
+        if has_entry and not self.holds(key):
+            self.pinned.discard(key)
+            self.kept.pop(key, None)
+            self.expiring.pop(key, None)
+            self.finished.discard(key)
+
+    def _tell(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
+        if keys:
+            self.finished.difference_update(keys)
+            for tier in self.tiers:
+                tier.retain(keys, pins=pins)
+
+
+def later(one: float | None, other: float | None) -> float | None:
+    """The later of two ends. None means never."""
+    return None if one is None or other is None else max(one, other)

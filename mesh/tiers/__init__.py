@@ -1,0 +1,1 @@
+"""Joins memory and disks: retention, labels, deletes and purges of the chunks of one node."""

@@ -1,0 +1,121 @@
+"""An agent of this process with disks, which can be restarted or crashed, and disks that a test can hold up."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvmesh
+from kvmesh.disk.volume import Volume
+from tests.support import content
+from tests.support.agents import LocalAgents
+from tests.support.content import KIB, space_of
+
+SPACE = space_of(8 * KIB)
+
+
+def chain(seed: int, chunks: int = 4, space: kvmesh.Namespace = SPACE) -> list[bytes]:
+    return content.chain_of(space, seed, chunks)
+
+
+class Node:
+    """`disks` and `memory` are in chunks of `SPACE`."""
+
+    def __init__(self, agents: LocalAgents, name: str = "a", disks: Sequence[int] = (64,), **settings: Any) -> None:
+        self.agents, self.name, self.sizes = agents, name, disks
+        self.folders = [agents.directory / f"{name}-disk-{number}" for number in range(len(disks))]
+        self.settings = {"disk_write": "all", "memory": 16} | settings
+        self._crashes = itertools.count()
+        for folder in self.folders:
+            folder.mkdir()
+        self.start()
+
+    def start(self) -> None:
+        disks = [f"{folder}:{size * SPACE.chunk_bytes}" for folder, size in zip(self.folders, self.sizes, strict=True)]
+        memory = self.settings["memory"] * SPACE.chunk_bytes
+        self.agent = self.agents.start(self.name, **self.settings | {"disks": tuple(disks), "memory": memory})
+        self.mesh = self.agents.mesh(self.name)
+        self.agents.wait_for(lambda: all(disk.state != "loading" for disk in self.agent.disk.disks))
+
+    def stop(self) -> None:
+        self.mesh.close()
+        self.agents.stop(self.name)
+
+    def restart(self) -> None:
+        self.stop()
+        self.start()
+
+    def snapshot(self) -> list[Path]:
+        """The disks as ``kill -9`` would leave them now."""
+        crash = next(self._crashes)
+        unfinished = shutil.ignore_patterns(".provenance*")  # a temporary file: it may be renamed during the copy
+        return [
+            shutil.copytree(one, one.with_name(f"{self.name}-{crash}-{at}"), ignore=unfinished)
+            for at, one in enumerate(self.folders)
+        ]
+
+    def resume(self, snapshot: list[Path]) -> None:
+        """Start again on these disks."""
+        self.stop()
+        self.folders = snapshot
+        self.start()
+
+    def settle(self) -> None:
+        """Wait until the disks have done all that they are to do."""
+
+        def is_quiet() -> bool:
+            is_writing = len(self.agent.disk.offloader) or self.agent.store.stats().leases
+            return not is_writing and not self.agent.held.is_erasing
+
+        self.agents.wait_for(is_quiet)
+        self.agents.run(self.agent.held.confirm())
+
+    def put(self, keys: Sequence[bytes], space: kvmesh.Namespace = SPACE, **terms: Any) -> kvmesh.PutResult:
+        result = self.mesh.put(space, {key: content.fill(key) for key in keys}, **terms)
+        self.settle()
+        return result
+
+    def turn_over(self, chunks: int, first: int = 1000) -> None:
+        for seed in range(first, first + chunks // 4):
+            self.put(chain(seed))
+
+    def get(self, keys: Sequence[bytes], space: kvmesh.Namespace = SPACE) -> int:
+        return content.get(self.mesh, space, keys, 10)[0]
+
+    def count(self, keys: Sequence[bytes]) -> int:
+        """How many of these chunks, or slices of them, some tier has."""
+        return self.agents.do(lambda: sum(map(self.agent.held.retention.holds, keys)))
+
+    def disk(self, number: int = 0) -> dict[str, Any]:
+        return self.mesh.stats()["disk"]["disks"][number]
+
+    def readable(self, keys: Sequence[bytes]) -> int:
+        """Of how many of these chunks the files still have a page."""
+        data = b"".join((folder / "kvmesh/data").read_bytes() for folder in self.folders)
+        pages = [content.bytes_of(key, SPACE.chunk_bytes).tobytes() for key in keys]
+        return sum(one[:64] in data or one[-64:] in data for one in pages)
+
+
+@contextmanager
+def held_up(method: str) -> Iterator[threading.Event]:
+    """Calls of this method of `Volume` wait until the block ends. The event is set when one has begun."""
+    began, goes_on, real = threading.Event(), threading.Event(), getattr(Volume, method)
+
+    def wait(*arguments: Any) -> Any:
+        began.set()
+        assert goes_on.wait(20)
+        return real(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Volume, method, wait)
+        try:
+            yield began
+        finally:
+            goes_on.set()

@@ -1,0 +1,274 @@
+"""``kvmesh purge``: what it deletes on every node, and what it admits that it cannot know."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import kvmesh
+from kvmesh.client import purge
+from kvmesh.keys.namespace import salted, unsalted
+from kvmesh.protocol import queries
+from kvmesh.tiers import provenance
+from kvmesh.tiers import purge as node_purge
+from kvmesh.transport.errors import ProtocolError
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.support import content
+from tests.support.agents import LocalAgents
+
+
+@pytest.fixture
+def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
+    return Cli(capsys, monkeypatch)
+
+
+@pytest.fixture
+def nodes(agents: LocalAgents) -> tuple[Node, Node]:
+    a, b = Node(agents, "a", memory=64), Node(agents, "b", memory=64, join=("a",))
+    agents.wait_alive(a.agent, "b")
+    agents.wait_alive(b.agent, "a")
+    return a, b
+
+
+def share(a: Node, b: Node, keys: list[bytes], space: kvmesh.Namespace = SPACE, **terms: object) -> list[bytes]:
+    """`a` stores chunks, and `b` fetches them."""
+    a.put(keys, space, **terms)
+    a.agents.wait_for(lambda: all(map(b.agent.node.discovery.map.holders, keys)))
+    assert b.get(keys, space) == len(keys)
+    b.settle()
+    return keys
+
+
+def restart(a: Node, b: Node) -> None:
+    for node, other in ((a, "b"), (b, "a")):
+        node.settings["join"] = (other,)
+        node.restart()
+    a.agents.wait_for(lambda: all(one.epoch for one in a.agent.node.discovery.members()))
+    a.agents.wait_alive(a.agent, "b")
+    a.agents.wait_alive(b.agent, "a")
+
+
+def vllm(model: str, revision: str, **fields: str) -> kvmesh.Namespace:
+    return replace(SPACE, model=model, revision=revision, layout="vllm 0.32", **fields)
+
+
+SPACES = {
+    "chat": vllm("llama", "w1"),
+    "adapter": vllm("llama", "w1 lora x"),
+    "encoder": vllm("llama encoder", "w1 vllm 0.32"),
+    "other weights": vllm("llama", "w12"),
+    "acme": vllm("llama", "w12", tenant="acme"),
+    "acme's user": vllm("llama", "w12", tenant=salted("acme", "u1")),
+    "another's user": vllm("llama", "w12", tenant=salted("other", "u1")),
+    "own code": replace(SPACE, model="mine"),
+}
+
+
+@pytest.mark.slow  # two nodes restart
+@pytest.mark.parametrize(
+    ("selection", "gone"),
+    [
+        ({"model": "chat"}, {"chat", "adapter", "encoder"}),
+        ({"model": "sql"}, {"adapter"}),
+        ({"model": "mine"}, {"own code"}),
+        ({"tenant": "acme"}, {"acme", "acme's user"}),
+        ({"salt": "u1"}, {"acme's user", "another's user"}),
+        ({"all": True}, set(SPACES)),
+    ],
+    ids=lambda value: " ".join(map(str, *value.items())) if isinstance(value, dict) else "",
+)
+def test_a_purge_deletes_what_is_meant_on_every_node_also_after_a_restart(nodes, selection, gone) -> None:
+    a, b = nodes
+    chains = {name: share(a, b, chain(0, 2, space), space, pin=True) for name, space in SPACES.items()}
+    a.mesh.tell_load(0, serves={"chat": SPACES["chat"], "sql": SPACES["adapter"]})
+    for node in nodes:
+        node.mesh.tell_load(0, serves={"other": SPACES["other weights"]})
+        node.mesh.stats()
+    restart(a, b)
+    assert b.mesh.purge(**selection, dry_run=True)["chunks"] == 4 * len(gone)
+    done = b.mesh.purge(**selection)
+    assert done["complete"], done
+    assert [(node["name"], node["chunks"]) for node in done["nodes"]] == [("a", 2 * len(gone)), ("b", 2 * len(gone))]
+    for node in nodes:
+        assert {name for name, keys in chains.items() if not node.count(keys)} == gone
+        assert {name for name, keys in chains.items() if not node.readable(keys)} == gone
+
+
+@pytest.mark.slow  # two nodes restart
+@pytest.mark.parametrize("lost", ["nothing", "the state folder", "the disk"])
+def test_a_label_outlives_restarts_and_other_labels_and_reaches_the_copies_of_peers(nodes, lost: str) -> None:
+    a, b = nodes
+    mine, other = (SPACE.chain([7] * 8 + [number] * 8) for number in (1, 2))
+    share(a, b, mine, label="customer 17")
+    a.mesh.keep(mine, None, label="ticket 4711")
+    share(a, b, other, label="customer 18")
+    a.stop()
+    if lost == "the state folder":
+        (a.agents.directory / "a.provenance").unlink()
+    if lost == "the disk":
+        shutil.rmtree(a.folders[0] / "kvmesh")
+    a.start()
+    restart(a, b)
+    assert len(a.mesh.inspect(label="customer 17")["chunks"]) == 4
+    assert b.mesh.purge(label="customer 17")["complete"]
+    assert [a.count(mine), b.count(mine), b.readable(mine), b.count(other[2:])] == [0, 0, 0, 2]
+    files = list(a.agents.directory.rglob("*provenance"))
+    assert [b"customer 17" in file.read_bytes() for file in files] == [False] * 4
+
+
+def test_what_evicted_chunks_have_left_on_disk_is_erased(agents: LocalAgents) -> None:
+    node, large = Node(agents, disks=(8,)), content.space_of(5 * SPACE.chunk_bytes, tenant="acme")
+    node.put(keys := chain(0, 1, large), large)
+    node.put(chain(1))  # it evicts the large chunk, and overwrites only a part of it
+    data, tail = node.folders[0] / "kvmesh/data", content.bytes_of(keys[0], large.chunk_bytes).tobytes()[-64:]
+    assert tail in data.read_bytes()
+    assert node.mesh.purge(tenant="acme")["complete"]
+    assert tail not in data.read_bytes()
+    node.restart()
+    assert node.get(chain(1)) == 4
+
+
+def test_it_repeats_until_no_node_has_a_match(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    a, b = nodes
+    keys, step, copies = share(a, b, chain(0)), purge.Purge._step, [1]
+    monkeypatch.setattr(node_purge, "DELETED_AT_ONCE", 3)
+
+    def copy_back(self, node, name, **fields):
+        if (node.name, name) == ("b", "delete") and copies:  # a is done, and gets them again before b's turn
+            copies.pop()
+            content.put(a.mesh, SPACE, keys)
+        return step(self, node, name, **fields)
+
+    monkeypatch.setattr(purge.Purge, "_step", copy_back)
+    done = b.mesh.purge(all=True)
+    assert (done["complete"], done["chunks"], a.count(keys)) == (True, 12, 0)
+    copies += [1] * 100
+    a.put(keys)
+    assert "keep arriving" in b.mesh.purge(all=True)["nodes"][0]["problem"]
+
+
+@pytest.mark.parametrize("fault", ["has left", "does not respond", "too old", "cannot be reached"])
+def test_a_node_that_is_not_reached_is_named(nodes, cli: Cli, fault: str, monkeypatch) -> None:
+    a, b = nodes
+    keys = share(a, b, chain(0), label="x")
+    if fault == "has left":
+        b.stop()
+        a.agents.wait_for(lambda: a.agent.node.discovery.members()[1].state == "left")
+    elif fault == "does not respond":
+        b.agent.node.is_whole = False
+    elif fault == "too old":
+        real = a.agent.node.queries.nodes
+        old = lambda: {"nodes": [one | {"meta": {}} if one["name"] == "b" else one for one in real()["nodes"]]}  # noqa: E731
+        monkeypatch.setattr(a.agent.node.queries, "nodes", old)
+    else:
+        b.agent.disk.disks[0].reason = "it is not mounted"
+    ran = cli("purge", "--label", "x", "--yes", "--agent", a.mesh.socket)
+    assert ran.code == 2
+    assert "b may still have matches" in ran.err
+    assert fault in ran.err
+    assert a.count(keys) == 0
+    assert len(a.mesh.inspect(label="x")["chunks"]) == 4, "the label stays for the next try"
+
+
+@pytest.mark.parametrize("event", ["its disk is back", "it restarts"])
+def test_what_happens_to_a_node_between_two_steps_is_no_success(nodes, monkeypatch, event: str) -> None:
+    a, b = nodes
+    share(a, b, chain(0))
+    erase = purge.Purge._erase
+
+    def change_first(self, ends_s):
+        b.agent.disk.disks[0].reason = ""
+        if event == "it restarts":
+            b.restart()
+        erase(self, ends_s)
+
+    b.agent.disk.disks[0].reason = "it is not mounted" if event == "its disk is back" else ""
+    monkeypatch.setattr(purge.Purge, "_erase", change_first)
+    done = a.mesh.purge(all=True)
+    assert (done["complete"], [bool(node["problem"]) for node in done["nodes"]]) == (False, [False, True])
+
+
+@pytest.mark.parametrize("by", ["label", "tenant", "salt"])
+def test_chunks_of_an_earlier_release_cannot_always_be_attributed(agents: LocalAgents, cli: Cli, by: str) -> None:
+    node, space = Node(agents), replace(SPACE, tenant=salted("acme", "u1"))
+    node.put(keys := chain(0, 4, space), space)
+    node.stop()
+    (node.folders[0] / "kvmesh/provenance").unlink()
+    node.start()
+    node.restart()
+    command = ("purge", f"--{by}", "acme", "--yes", "--json", "--agent", node.mesh.socket)
+    ran = cli(*command)
+    assert (ran.code, json.loads(ran.out)["nodes"][0]["unattributed"], node.count(keys)) == (2, 4, 4)
+    assert "a has 4 chunks of unknown owner" in ran.err
+    assert (cli(*command, "--unattributed").code, node.count(keys)) == (0, 0)
+
+
+def test_a_model_that_nobody_knows_or_that_has_no_name_is_no_success(agents: LocalAgents) -> None:
+    node = Node(agents)
+    node.put(chain(0, 2, SPACES["other weights"]), SPACES["other weights"])
+    node.mesh.tell_load(0, serves={"chat": SPACES["chat"]})
+    with pytest.raises(kvmesh.CallerError, match=r"no node knows the model 'caht'.*'chat'"):
+        node.mesh.purge(model="caht")
+    done = node.mesh.purge(model="chat")
+    assert (done["complete"], done["nodes"][0]["unattributed"]) == (False, 2)
+
+
+def test_labels_are_bounded_and_one_with_its_own_chunks_stays(agents: LocalAgents, monkeypatch) -> None:
+    monkeypatch.setattr(provenance, "LABELLED_MAX", 40)
+    node = Node(agents, disks=())
+    node.put(chain(0), label="handbook", pin=True)
+    for number in range(100):
+        node.put(SPACE.chain([7] * 4 + [number] * 4), label=f"request {number}")
+    facts = node.agent.held.provenance
+    assert sum(map(len, facts.labels.values())) <= 40 + 1
+    assert node.mesh.purge(label="request 0")["nodes"][0]["unattributed"] == 1, "the system prompt may be its"
+    assert node.mesh.purge(label="handbook")["chunks"] == 4
+
+
+def test_the_command_shows_what_it_will_delete_and_asks(agents: LocalAgents, cli: Cli, monkeypatch) -> None:
+    node, keys = Node(agents), chain(0)
+    node.put(keys)
+    command = ("purge", "--all", "--agent", node.mesh.socket)
+    ran = cli(*command)
+    assert (ran.code, "--yes" in ran.err) == (2, True), "a script must say so"
+    assert cli(*command, "--label", "x", "--yes").code == cli(*command[:1], "--label", "", "--yes").code == 2
+    assert "4 chunks (32.0 KiB) would be deleted" in cli(*command, "--dry-run").out
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    for answer, code, left in (("", 1, 4), ("y", 0, 0)):
+        monkeypatch.setattr("builtins.input", lambda _, answer=answer: answer)
+        ran = cli(*command)
+        assert (ran.code, node.count(keys), "would be deleted" in ran.out) == (code, left, True)
+
+
+def test_a_read_only_key_cannot_purge(agents: LocalAgents) -> None:
+    node = Node(agents)
+    node.put(chain(0))
+    request = queries.CALL_PREFIX + queries.encode(queries.PurgeQuery("all", "", node="a", step="delete"))
+    with pytest.raises(ProtocolError, match="cluster key"):
+        agents.run(node.agent.node.handle_reader(request))
+    assert node.count(chain(0)) == 4
+
+
+@pytest.mark.parametrize("text", ["", "acme", "salted ", "salted [1, 2]", 'salted ["a", ""]', '["a", "b"]', "ab"])
+def test_only_what_salted_has_joined_is_taken_apart(text: str) -> None:
+    assert unsalted(text) == (text, "")
+    assert unsalted(salted(text, 'a "salt"')) == (text, 'a "salt"')
+
+
+def test_a_provenance_file_of_the_first_format_opens(agents: LocalAgents) -> None:
+    """``tests/compat/provenance-1`` is never written again. Its last line is torn."""
+    node = Node(agents)
+    node.stop()
+    shutil.copy(Path(__file__).parents[2] / "compat/provenance-1", node.folders[0] / "kvmesh/provenance")
+    node.start()
+    facts, space = node.agent.held.provenance, SPACES["acme's user"]
+    agents.wait_for(lambda: bool(facts.labels))
+    assert list(facts.labels["handbook"]) == chain(0, 2, space)
+    for by, value in (("tenant", "acme"), ("salt", "u1"), ("model", "llama")):
+        assert node_purge._matches(facts, space.id_bytes, queries.PurgeQuery(by, value))
+    assert list(facts.served) == [provenance.Served("chat", "llama", "w12")]

@@ -1,0 +1,135 @@
+"""Pins, TTLs and retention hints mean the same in memory and on disk, and what is reported of them is true."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from kvmesh.disk.record import unpack_all
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.support import content
+from tests.support.agents import LocalAgents
+
+
+@pytest.fixture
+def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
+    return Cli(capsys, monkeypatch)
+
+
+@pytest.mark.parametrize(("share", "kept"), [(0.0, 0), (0.125, 8), (0.5, 12)])
+def test_the_share_holds_on_disk_and_pin_says_what_is_kept(agents: LocalAgents, cli: Cli, share, kept) -> None:
+    node, keys = Node(agents, disk_write="asked", keep_share=share), chain(0, 12)
+    node.put(keys)
+    ran = cli("pin", "--keep=1h", "--json", "--agent", node.mesh.socket, *(f"--key={key.hex()}" for key in keys))
+    assert (json.loads(ran.out)["pinned"], ran.code) == (kept, 0 if kept == 12 else 2)
+    assert (f"only {kept} of 12 chunks are retained" in ran.err) == (kept < 12)
+    node.settle()
+    assert (node.disk()["kept_bytes"], node.disk()["written"]) == (kept * SPACE.chunk_bytes, 12 if share else 0)
+
+
+@pytest.mark.parametrize("hint", ["before", "after", "much later"])
+def test_a_batch_job_pushes_nobody_off_the_disk(agents: LocalAgents, hint: str) -> None:
+    node = Node(agents, disks=(24,))
+    node.turn_over(16, first=0)
+    for keys in map(chain, range(100, 112)):
+        if hint == "before":
+            node.mesh.keep(keys, 0)
+        content.put(node.mesh, SPACE, keys)
+        if hint == "much later":
+            node.settle()
+        if hint != "before":
+            node.mesh.keep(keys, 0)
+        node.settle()
+    assert agents.do(lambda: sum(bool(node.agent.disk.get(key)) for seed in range(4) for key in chain(seed))) == 16
+
+
+def test_a_finished_prompt_that_is_used_again_is_offloaded(agents: LocalAgents) -> None:
+    node, keys = Node(agents), chain(0)
+    node.mesh.keep(keys, 0)
+    node.put(keys)
+    assert node.disk()["chunks"] == 0
+    assert node.get(keys) == 4
+    node.settle()
+    assert node.disk()["chunks"] == 4
+
+
+def test_pins_on_disk_are_shown_and_do_not_fill_the_memory(
+    agents: LocalAgents, cli: Cli, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = Node(agents, disks=(16,))
+    node.put(chain(0, 16), pin=True)
+    node.restart()
+    assert node.get(chain(0, 16)) == 16
+    assert node.put(chain(1)).stored == 4
+    assert "16 of its 16 chunks are pinned" in caplog.text
+    heading, row = cli("top", "--by", "disk", "--once", "--agent", node.mesh.socket).out.splitlines()[:2]
+    assert row[: heading.index("pinned") + len("pinned")].split()[-2:] == ["128.0", "KiB"]
+
+
+def test_a_smaller_disk_keeps_pinned_and_kept_chunks_first(agents: LocalAgents, caplog) -> None:
+    node, pinned, kept = Node(agents), chain(0), chain(1)
+    node.turn_over(48)
+    node.put(pinned, pin=True)
+    node.put(kept)
+    node.mesh.keep(kept[-1:], 600)
+    for size, left, said in (
+        (16, 4, "40 of 56 chunks were dropped, of which 0"),
+        (6, 2, "0 were pinned and 1 retained"),
+    ):
+        node.sizes = (size,)
+        node.restart()
+        assert said in caplog.text
+        assert (node.folders[0] / "kvmesh/data").stat().st_size == size * SPACE.chunk_bytes
+        snapshot = node.snapshot()
+        assert (node.get(pinned), node.get(kept), node.disk()["pinned_chunks"]) == (4, left, 4)
+        node.resume(snapshot)
+
+
+def test_a_kept_conversation_keeps_the_system_prompt_that_others_share(agents: LocalAgents) -> None:
+    node = Node(agents, disks=(16, 16), memory=32)
+    mine, other = (SPACE.chain([7] * 16 + [number] * 16) for number in (1, 2))
+    node.put(mine)
+    node.mesh.keep(mine, 600, until_used=True)
+    node.get(other)
+    node.put(other)
+    node.restart()
+    node.turn_over(64)
+    assert node.get(mine) == 8
+
+
+def expiries(folder: Path) -> list[float]:
+    return [record.expires_s for _, record in unpack_all((folder / "kvmesh/records").read_bytes())]
+
+
+@pytest.mark.parametrize("is_noticed", [True, False], ids=["while it runs", "while it is down"])
+def test_a_clock_that_is_set_back_prolongs_no_ttl(agents: LocalAgents, monkeypatch, is_noticed: bool) -> None:
+    real = time.time
+    monkeypatch.setattr(time, "time", lambda: real() + 3600)
+    node, keys = Node(agents), chain(0)
+    node.put(keys, ttl_s=100)
+    agents.do(lambda: node.agent.held.sweep(time.monotonic()))
+    node.settle()
+    snapshot = node.snapshot()
+    monkeypatch.setattr(time, "time", real)
+    if is_noticed:
+        agents.do(lambda: node.agent.held.sweep(time.monotonic()))
+        node.settle()
+        assert max(expiries(node.folders[0])) <= real() + 100
+    node.resume(snapshot)
+    assert node.count(keys) == 4
+    agents.do(lambda: node.agent.held.sweep(time.monotonic() + 101))
+    assert node.count(keys) == 0
+
+
+def test_the_table_forgets_what_no_tier_has(agents: LocalAgents) -> None:
+    node = Node(agents, disks=(16,))
+    for seed in range(20):
+        node.put(chain(seed), ttl_s=1000)
+        node.mesh.keep(chain(seed), 600 * (seed % 2))
+    table = node.agent.held.retention
+    assert agents.do(lambda: all(map(table.holds, [*table.kept, *table.expiring, *table.finished])))
+    assert 16 <= len(table.expiring) <= 32
