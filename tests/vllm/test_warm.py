@@ -35,7 +35,7 @@ def test_a_hundred_documents_are_computed_once(
     wait_until(engine.idle, 60, "the engine is idle")
     there = admitted() - before
     assert DOCUMENTS // 2 <= there < DOCUMENTS
-    ran = subprocess.run(command, check=True, capture_output=True, text=True)
+    ran = subprocess.run(command, check=False, capture_output=True, text=True)
     found = json.loads(ran.stdout)
     assert found["skipped"] >= there
     assert (found["skipped"] + found["computed"], found["failed"]) == (DOCUMENTS, {})
@@ -43,5 +43,6 @@ def test_a_hundred_documents_are_computed_once(
     wait_until(lambda: admitted() - before >= DOCUMENTS, 60, "all of them are stored")
     wait_until(engine.idle, 60, "the engine is idle")
     assert admitted() - before == DOCUMENTS
-    # Half of the memory, which is all that can be kept, takes 91 of them.
+    # Half of the memory, which is all that can be kept, takes 91 of them, and the command says so.
+    assert (ran.returncode, found["asked_chunks"], found["kept_chunks"]) == (1, DOCUMENTS, 91)
     assert agent.stats("store", "kept_chunks") + agent.stats("store", "keeps_given_up") >= DOCUMENTS
