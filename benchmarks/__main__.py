@@ -29,8 +29,8 @@ SECTIONS = {
     "Router": ("router",),
     "Agent and cluster index": ("local", "keys", "map", "watching"),
 }
-ACCURACY = ("matching next tokens", "KL", "of ")
-"""How the rows begin that do not depend on the machine: docs/rag.md has them."""
+SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
+"""How the rows of splicing begin: docs/rag.md has them."""
 
 
 def subjects() -> list[str]:
@@ -76,7 +76,7 @@ def write(page: Path, text: str) -> None:
 def _is_shown(row: Mapping[str, Any]) -> bool:
     """Whether a row is a main result (it has a goal), or a whole section that was not measured (it has no unit)."""
     is_main = row["goal"] is not None or row["goal_ratio"] is not None
-    return (is_main and not row["name"].startswith(ACCURACY)) or not row["unit"]
+    return (is_main and not row["name"].startswith(SPLICING)) or not row["unit"]
 
 
 def _markdown_row(row: Mapping[str, Any]) -> str:
