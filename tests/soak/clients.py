@@ -123,7 +123,8 @@ class Client(threading.Thread):
         elif action < 0.93:
             self._tally.add(prefetches=1, chunks_prefetched=mesh.prefetch(space, chain, deadline_s=1.0))
         else:
-            self._tally.add(deletes=1, chunks_deleted=mesh.delete(chain[rng.randrange(len(chain)) :]))
+            deleted, _ = mesh.delete_checked(chain[rng.randrange(len(chain)) :])  # corrupted disks are often away
+            self._tally.add(deletes=1, chunks_deleted=deleted)
 
     def _get(self, mesh: kvmesh.Mesh, seat: Seat, space: kvmesh.Namespace, chain: list[bytes]) -> None:
         rng = self._rng

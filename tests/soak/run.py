@@ -165,7 +165,7 @@ def _account(plane: Plane) -> list[str]:
     for node in plane.nodes.values():
         for space in SPACES:
             for seed in range(CHAINS):
-                node.mesh.delete(chain_of(space, seed, CHUNKS_MAX))
+                node.mesh.delete_checked(chain_of(space, seed, CHUNKS_MAX))
     next(iter(plane.nodes.values())).mesh.purge(all=True)  # what the deleter has left
     for node in plane.nodes.values():
         store = node.stats("store")
