@@ -44,7 +44,9 @@ class FactLog:
 
     def write(self, lines: list[bytes], *, replaces: bool = False) -> None:
         """Add lines soon, or put them in place of all others."""
-        self._lines = list(lines) if replaces else [*self._lines, *lines]
+        if replaces:
+            self._lines = []
+        self._lines += lines
         self._replaces |= replaces
         self.saving = self.saving or asyncio.create_task(self._save())
 
