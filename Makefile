@@ -16,7 +16,7 @@ include setup.mk
 # The engines' own classes, in their environments, which find the files of kvmesh by their links.
 LINKS = $(shell cat .venv/lib/python3*/site-packages/__editable__.kvmesh-*.pth)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
-	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py)
+	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py)
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py
 
 .PHONY: help setup demo demo-conda hosts test coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \

@@ -112,7 +112,8 @@ class ClusterClient(ABC):
     def models(self) -> dict[str, Namespace]:
         """The namespace of each model served on this node (on all nodes, from a controller), by its name in requests.
         Only vLLM and engines that call `Mesh.tell_load` report their models."""
-        served: dict[str, str] = self._ask(queries.LoadQuery()).get("serves", {})
+        load = self._ask(queries.LoadQuery())
+        served: dict[str, str] = load.get("serves", {}) | load.get("serves_with_lookahead", {})
         return {name: namespace_from_json(space.encode()) for name, space in served.items()}
 
     def last_gets(self, count: int = 20) -> dict[str, Any]:

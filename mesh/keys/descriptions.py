@@ -78,11 +78,15 @@ class _SpaceFields(msgspec.Struct, forbid_unknown_fields=True):
     shard: tuple[int, int] = (0, 1)
     tenant: str = ""
     tensors: dict[str, TensorSpec] = {}
+    lookahead_tokens: int = 0
 
 
 def namespace_to_json(space: Namespace) -> bytes:
     """A namespace as JSON: its fields, by their names."""
-    return msgspec.json.encode({name: getattr(space, name) for name in _SpaceFields.__struct_fields__})
+    fields = {name: getattr(space, name) for name in _SpaceFields.__struct_fields__}
+    if not space.lookahead_tokens:
+        del fields["lookahead_tokens"]  # older nodes refuse it
+    return msgspec.json.encode(fields)
 
 
 def namespace_from_json(document: bytes) -> Namespace:

@@ -10,8 +10,11 @@ A key is the keyed BLAKE2b-256 of (namespace, parent key, tokens):
     named       = BLAKE2b-256(namespace | name, key=tenant_key, person="kvmesh-named")        for an engine's own hashes
     part        = BLAKE2b-256(key | offset | run | stride | count, person="kvmesh-part")      a slice, as a chunk
 
-where n is `chunk_tokens` and tokens are little-endian uint32. The canonical bytes of a namespace are a row of texts in
-UTF-8, each with its length as a little-endian uint32 in front, so no two different namespaces have the same bytes:
+where n is `chunk_tokens` and tokens are little-endian uint32. With `lookahead_tokens` a > 0, each chunk hashes the
+tokens a positions later, and the parent of key[0] is BLAKE2b-256(32 zero bytes | tokens[0:a], person="kvmesh-ahead").
+
+The canonical bytes of a namespace are a row of texts in UTF-8, each with its length as a little-endian uint32 in front,
+so no two different namespaces have the same bytes:
 
     "kvmesh namespace 1"
     name, value       for model, revision, dtype, layers, kv_heads, head_dim, layout, chunk_tokens, shard ("rank/size")
@@ -133,6 +136,9 @@ class Namespace:
     """(rank, size) of tensor parallelism."""
     tenant: str = ""
     tensors: Mapping[str, TensorSpec] = field(default_factory=dict, hash=False)
+    lookahead_tokens: int = 0
+    """How many tokens after a chunk change its content, too, since a draft model (EAGLE, MTP) has read them. The keys
+    cover these tokens, so a chunk is whole only if they follow it."""
 
     def __post_init__(self) -> None:
         for name in ("model", "revision", "dtype", "layout", "tenant"):
@@ -144,6 +150,8 @@ class Namespace:
             value = getattr(self, name)
             if not _is_size(value):
                 raise NamespaceError(f"namespace field {name!r} must be a positive integer, not {value!r}")
+        if type(self.lookahead_tokens) is not int or self.lookahead_tokens < 0:
+            raise NamespaceError(f"namespace field 'lookahead_tokens' must be 0 or more, not {self.lookahead_tokens!r}")
         if self.dtype not in DTYPE_BYTES:
             raise NamespaceError(f"namespace field 'dtype' is {self.dtype!r}: use one of {', '.join(DTYPE_BYTES)}")
         object.__setattr__(self, "shard", _shard(self.shard))
@@ -197,7 +205,7 @@ class Namespace:
         """The serialized namespace that `digest` hashes. It omits the tenant, with which that hash is keyed."""
         parts = [b"kvmesh namespace 1"]
         for item in fields(self):
-            if item.name in ("tenant", "tensors"):
+            if item.name in ("tenant", "tensors", "lookahead_tokens"):  # the keys of a lookahead have their own root
                 continue
             value = getattr(self, item.name)
             text = "{}/{}".format(*value) if item.name == "shard" else str(value)
@@ -253,6 +261,9 @@ class Namespace:
         if len(parent) != KEY_BYTES:
             raise NamespaceError(f"a parent chunk key has {KEY_BYTES} bytes, not {len(parent)}")
         view = token_bytes(token_ids)
+        if ahead := self.lookahead_tokens * 4:
+            parent = lookahead_root(np.frombuffer(view[:ahead], "<u4")) if parent == ROOT_KEY else parent
+            view = view[ahead:]
         step = self.chunk_tokens * 4
         if len(view) // step > CHAIN_CHUNKS_MAX:
             raise NamespaceError(f"the prompt has more than {CHAIN_CHUNKS_MAX} chunks of {self.chunk_tokens} tokens")
@@ -275,6 +286,11 @@ class Namespace:
         return hashlib.blake2b(
             self.digest + name, digest_size=KEY_BYTES, key=self._tenant_key, person=b"kvmesh-named"
         ).digest()
+
+
+def lookahead_root(token_ids: Tokens) -> bytes:
+    """What the first key of a chain with `Namespace.lookahead_tokens` follows. `token_ids`: so many first tokens."""
+    return hashlib.blake2b(ROOT_KEY + token_bytes(token_ids), digest_size=KEY_BYTES, person=b"kvmesh-ahead").digest()
 
 
 def salted(tenant: str, salt: str) -> str:

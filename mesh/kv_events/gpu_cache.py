@@ -237,14 +237,14 @@ class EngineCache:
             del self._blocks[name]
 
     def _find_chunks(self, block: _Block) -> None:
-        """Find the chunks that end in this block."""
+        """Find the chunks that end in this block, with their lookahead tokens."""
         space = block.family.space
         if space is None:
             return
         parent = self._blocks.get(block.parent)
         key = parent.last_key if parent is not None else ROOT_KEY if block.parent is None else None
-        first = block.start - block.start % space.chunk_tokens
-        if key is None or block.end - first < space.chunk_tokens:
+        first = max(0, block.start - space.lookahead_tokens) // space.chunk_tokens * space.chunk_tokens
+        if key is None or block.end - first < space.chunk_tokens + space.lookahead_tokens:
             block.last_key = key
             return
         row = [block]

@@ -92,7 +92,7 @@ class QueryHandler:
             case queries.TopQuery():
                 return functools.partial(_document, self.top.document)
             case queries.LoadQuery():
-                return msgspec.json.encode(self.load()) if self._local is not None else self._all_models
+                return self.load().encode() if self._local is not None else self._all_models
             case queries.EngineQuery():
                 document = {"serves": self.engines.served_at(query.url, query.is_loopback, time.monotonic())}
             case queries.PeersRateQuery():
@@ -154,9 +154,7 @@ class QueryHandler:
     async def _all_models(self) -> bytes:
         """A process without engines tells the models of all others."""
         agents = (await self.route.agents()).values()
-        return msgspec.json.encode(
-            NodeLoad(serves={name: one for agent in agents for name, one in agent.models.items()})
-        )
+        return NodeLoad(serves={name: one for agent in agents for name, one in agent.models.items()}).encode()
 
     async def _peers_rate(self, space_id: bytes) -> dict[str, Any]:
         """The median prefill rate of the nodes that hold most of a namespace."""

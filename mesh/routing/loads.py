@@ -8,6 +8,7 @@ candidate, and is not asked again for `SILENT_S`, so that prompts do not wait fo
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -59,6 +60,21 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     """The tokens that this process has sent there since the report. Reports do not have this field."""
     open_requests: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Requests that wait, prefill or decode. Older agents neither send nor read it."""
+    serves_with_lookahead: dict[str, str] = {}
+    """On the wire, the entries of `serves` with `lookahead_tokens`. Older nodes refuse such a namespace, and ignore
+    this field."""
+
+    def __post_init__(self) -> None:
+        if self.serves_with_lookahead:
+            self.serves, self.serves_with_lookahead = self.serves | self.serves_with_lookahead, {}
+
+    def encode(self) -> bytes:
+        """As JSON, for other processes."""
+        sent = copy.copy(self)
+        newer = {name: one for name, one in self.serves.items() if '"lookahead_tokens"' in one}
+        sent.serves = {name: one for name, one in self.serves.items() if name not in newer}
+        sent.serves_with_lookahead = newer
+        return msgspec.json.encode(sent)
 
 
 class EngineLoads:

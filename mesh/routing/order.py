@@ -42,6 +42,7 @@ def best_order(
     tail = list(front[len(chain) * space.chunk_tokens :])
     """The tokens behind the last whole chunk."""
     held, tries, size = run_of(chain), 0, space.chunk_tokens
+    needed = size + space.lookahead_tokens
     while left and held == len(chain):
         found: list[tuple[int, list[int], list[bytes], list[int]]] = []
         parent = chain[-1] if chain else ROOT_KEY
@@ -50,8 +51,8 @@ def best_order(
             before, tokens = starts.popleft()
             for index in (index for index in left if index not in before):
                 tries += bool(before)
-                start = [*tokens, *documents[index][: size - len(tokens)]]
-                if len(start) < size:
+                start = [*tokens, *documents[index][: needed - len(tokens)]]
+                if len(start) < needed:
                     starts.append(([*before, index], start))
                 elif run_of(space.extend(parent, start)):
                     more = space.extend(parent, whole := [*tokens, *documents[index]])

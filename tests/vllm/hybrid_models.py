@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors.torch import load_file, save_file
 from transformers import (
     Gemma3ForCausalLM,
     Gemma3TextConfig,
     GptOssConfig,
     GptOssForCausalLM,
+    Llama4ForCausalLM,
+    Llama4TextConfig,
+    LlamaConfig,
+    LlamaForCausalLM,
     Qwen3NextConfig,
     Qwen3NextForCausalLM,
 )
@@ -45,6 +51,62 @@ def qwen3_next() -> Any:
         max_position_embeddings=8192,
     )  # fmt: skip
     return Qwen3NextForCausalLM(config)
+
+
+def llama4() -> Any:
+    """Three layers that attend within chunks of 512 tokens, and one that sees all."""
+    config = Llama4TextConfig(
+        **COMMON, hidden_size=256, intermediate_size=256, intermediate_size_mlp=256, num_hidden_layers=4,
+        num_local_experts=2, attention_chunk_size=512, max_position_embeddings=4096, pad_token_id=0,
+    )  # fmt: skip
+    return Llama4ForCausalLM(config)
+
+
+def llama(layers: int = 2) -> Any:
+    """Full attention alone."""
+    config = LlamaConfig(
+        **COMMON, hidden_size=256, intermediate_size=256, num_hidden_layers=layers, max_position_embeddings=8192
+    )
+    return LlamaForCausalLM(config)
+
+
+def with_few_words(model: Any) -> Any:
+    """It says one of two tokens, so that a random draft is often right."""
+    with torch.no_grad():
+        model.lm_head.weight[2:] = 0
+        model.lm_head.weight[1] = -model.lm_head.weight[0]
+    return model
+
+
+def add_mtp(folder: Path) -> None:
+    """Give a saved Qwen3-Next an MTP module: a copy of its last layer."""
+    weights = load_file(folder / "model.safetensors")
+    last, norm = "model.layers.3.", weights["model.norm.weight"]
+    weights |= {name.replace(last, "mtp.layers.0."): one.clone() for name, one in weights.items() if last in name}
+    weights |= {f"mtp.{name}.weight": norm.clone() for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")}
+    weights["mtp.fc.weight"] = (torch.randn(len(norm), 2 * len(norm)) / 20).to(norm.dtype)
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
+    _configure(folder, num_nextn_predict_layers=1)
+
+
+def eagle3(target: Path, folder: Path) -> Path:
+    """An EAGLE-3 draft model for a saved model of width 256."""
+    weights = load_file(save(with_few_words(llama(1)), folder, torch.float32) / "model.safetensors")
+    weights = {name.removeprefix("model.").replace("layers.0.", "midlayer."): one for name, one in weights.items()}
+    for name in (f"midlayer.self_attn.{part}_proj.weight" for part in "qkv"):  # they read the embedding, too
+        weights[name] = weights[name].repeat(1, 2)
+    weights |= {"midlayer.hidden_norm.weight": torch.ones(256), "fc.weight": torch.randn(256, 3 * 256) / 20}
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
+    layers = json.loads((target / "config.json").read_text())["num_hidden_layers"]
+    _configure(
+        folder, architectures=["LlamaForCausalLMEagle3"], draft_vocab_size=COMMON["vocab_size"],
+        eagle_aux_hidden_state_layer_ids=list(range(layers - 3, layers)),
+    )  # fmt: skip
+    return folder
+
+
+def _configure(folder: Path, **fields: Any) -> None:
+    (folder / "config.json").write_text(json.dumps(json.loads((folder / "config.json").read_text()) | fields))
 
 
 def save(model: Any, folder: Path, dtype: torch.dtype) -> Path:

@@ -219,7 +219,8 @@ def _environment(core: int | str) -> dict[str, str]:
     package = Path(kvmesh.__path__[0]).resolve()  # the links of the editable install
     return {
         **{name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")},
-        "PYTHONPATH": str(package.parent),
+        "PYTHONPATH": os.pathsep.join(map(str, (package.parent, Path(__file__).parents[2]))),
+        "VLLM_ALLOW_CHUNKED_LOCAL_ATTN_WITH_HYBRID_KV_CACHE": "1",
         "VLLM_CPU_KVCACHE_SPACE": "1",
         "VLLM_CPU_OMP_THREADS_BIND": str(core),
         "VLLM_NO_USAGE_STATS": "1",

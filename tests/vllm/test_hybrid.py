@@ -1,4 +1,4 @@
-"""Models with layers of several kinds: sliding windows, also with attention sinks, and recurrent states.
+"""Models with layers of several kinds: sliding windows, also with sinks, chunked attention and recurrent states.
 
 vLLM's hybrid cache manager is on, as it is by default. Answers are compared by their log probabilities, too: a random
 model may keep its tokens when some of its cache is wrong.
@@ -42,6 +42,7 @@ class Case:
 CASES = {
     "gemma3": Case(hybrid_models.gemma3, torch.float32, 256, 1e-4),
     "gpt_oss": Case(hybrid_models.gpt_oss, torch.float32, 64, 1e-4, ("--block-size", "32")),
+    "llama4": Case(hybrid_models.llama4, torch.float32, 256, 1e-4),
     "qwen3_next": Case(hybrid_models.qwen3_next, torch.bfloat16, 384, 5e-3, states=3),
 }
 

@@ -16,8 +16,10 @@ not import vLLM, and are tested without it:
                 spaces.py       the namespaces, by tenant and adapter
                 identity.py     what a cache's bytes depend on
                 kinds.py        the kinds of layers, and what each needs of a prompt
+                weight_updates.py   names weights that were updated while the engine runs
     server      media.py        names images by their content, and not by the model's folder
     worker      worker.py       loads and saves, in threads of its own
+                forms.py        sorts the layers by the shape of their blocks
                 paged_cache.py  copies blocks between the engine's cache and chunks
     both        messages.py     what the two sides exchange
 

@@ -17,7 +17,6 @@ import contextlib
 import functools
 import inspect
 import logging
-import uuid
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -28,17 +27,16 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm import identity
+from kvmesh.engines.vllm import forms, identity, kinds
 from kvmesh.engines.vllm.events import BlockEvents
-from kvmesh.engines.vllm.kinds import LayerKind, alignment, kinds_of
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata, MeshWorkerMetadata
-from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
 from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler
 from kvmesh.engines.vllm.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
+from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.transport.errors import KVMeshError
 
@@ -72,7 +70,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     Settings, all optional, in ``kv_connector_extra_config``: `socket`, the agent's; `model`, `revision` and `tenant`,
     which name what is shared; `chunk_tokens`; `deadline_s`, the longest time that a load may take; `fixed_weights`, a
-    promise that this engine never gets other weights while it runs.
+    promise that this engine never gets other weights while it runs; `training_run`, with which engines share after
+    weight updates.
 
     It supports vLLM's hybrid cache manager, for layers of several kinds. `identity.unsupported_reason` says which
     caches are not shared.
@@ -95,7 +94,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._connector_scheduler: MeshConnectorScheduler | None = None
         self._events: BlockEvents | None = None
         self._is_refused = False
-        self._was_reset = False
+        self._weights = WeightUpdates(
+            self._settings.get("training_run", ""), self._is_cache_empty, self._rename_weights
+        )
         self._steps_left = ENGINE_ASKS_MAX
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
@@ -111,6 +112,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 self._refuse(reason)
             else:
                 self._keep_ends()
+                self._watch_weights()
 
     @safe(lambda: None)
     def _keep_ends(self) -> None:
@@ -119,12 +121,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         Sliding-window and recurrent layers release blocks while a request runs. By default vLLM reuses these blocks
         before all others, and nothing of them could be saved.
         """
-        config, kinds = self._kv_cache_config, kinds_of(self._kv_cache_config)
-        if any(kind.reach is not None for kind in kinds) and config.prefix_cache_retention_interval == 0:
-            config.prefix_cache_retention_interval = self._chunk_tokens(kinds)
+        config = self._kv_cache_config
+        slides = any(kind.reach is not None and not kind.restarts for kind in kinds.kinds_of(config))
+        if slides and config.prefix_cache_retention_interval == 0:  # vLLM keeps all of chunked attention
+            # For several MTP modules a window has extra tokens, which vLLM keeps only if it keeps all blocks.
+            is_dense = identity.lookahead_tokens(self._vllm_config) > 1
+            config.prefix_cache_retention_interval = kinds.alignment(config) if is_dense else self._chunk_tokens()
 
-    def _chunk_tokens(self, kinds: Sequence[LayerKind]) -> int:
-        return identity.chunk_tokens(alignment(kinds), self._settings.get("chunk_tokens"))
+    def _chunk_tokens(self) -> int:
+        return identity.chunk_tokens(kinds.alignment(self._kv_cache_config), self._settings.get("chunk_tokens"))
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -143,30 +148,13 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         try:
             if reason := identity.unsupported_reason(config, cache_config, vllm.__version__):
                 raise KVMeshError(reason)
-            caches, specs = dict[int, PagedCache](), list[WorkerCacheSpec]()
-            kinds = kinds_of(cache_config)
-            for number, kind in enumerate(kinds):
-                rows = kind.rows_of(cache_config.kv_cache_groups, kv_caches)
-                own = {(rows[name], kv_caches[name].data_ptr()): name for name in rows}  # layers may share a cache
-                if not own and len(cache_config.kv_cache_groups) > 1:
-                    continue  # they are in another stage of the pipeline
-                layers = [kv_caches[name] for name in own.values()]
-                cache = caches[number] = PagedCache(
-                    layers,
-                    cache_config.num_blocks,
-                    [row for row, _ in own],
-                    chunk_blocks=self._chunk_tokens(kinds) // kind.spec.block_size,
-                )
-                backend = identity.attention_backend(config, next(iter(own.values())))
-                specs.append(
-                    identity.worker_cache_spec(
-                        config, kind, cache, vllm.__version__, backend, number=number,
-                        replicas=getattr(cache_config, "kv_tp_replicas", 1), fp8_dtype=_fp8_dtype(cache),
-                    )
-                )  # fmt: skip
+            found = forms.worker_caches(
+                config, cache_config, kv_caches, vllm.__version__, chunk_tokens=self._chunk_tokens()
+            )
+            caches = {spec.kind: cache for spec, cache in found}
             self._connector_worker = MeshConnectorWorker(self._link, caches, config.parallel_config.rank)
             MeshConnectorMetadata.workers.add(self._connector_worker)
-            self._cache_specs = specs
+            self._cache_specs = [spec for spec, _ in found]
         except KVMeshError as error:
             self._cache_specs = str(error)
         except Exception as error:
@@ -283,7 +271,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             self._kv_cache_manager.get_block_ids,
         )
         caches = {spec.id: spec for spec in sorted(specs, key=lambda spec: spec.id)}
-        chunk_tokens = self._chunk_tokens(kinds_of(self._kv_cache_config))
+        chunk_tokens = self._chunk_tokens()
         revision = settings.get("revision")
         read = functools.partial(identity.model_revision, config, revision)
         self._spaces = CacheSpaces(
@@ -292,15 +280,16 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             revision=read if revision is None else read(),
             tenant=settings.get("tenant", ""),
             chunk_tokens=chunk_tokens,
+            lookahead_tokens=identity.lookahead_tokens(config),
         )
-        if self._was_reset:
-            self._change_revision()
+        self._spaces.change_revision(self._weights.name)
         self._connector_scheduler = MeshConnectorScheduler(
             LookupClient(self._link, caches),
             pool,
             list(caches.values()),
             chunk_tokens=chunk_tokens,
             num_blocks=self._kv_cache_config.num_blocks,
+            has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
             ahead=identity.lookahead_tokens(config),
             loads=self._kv_transfer_config.is_kv_consumer,
             saves=self._kv_transfer_config.is_kv_producer,
@@ -331,6 +320,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: None)
     def on_new_request(self, request: Any) -> None:
         """Ask the mesh early."""
+        self._weights.check_cache()
         if self._waits_for_caches:
             self._early[request.request_id] = request
         else:
@@ -348,7 +338,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         # The tokens of a session may be taken back, and embeddings have no tokens.
         if request.resumable or request.prompt_embeds is not None:
             return
-        spaces = self._spaces.of(request.cache_salt, request.lora_request)
+        # vLLM may still have the encoder's outputs of older weights.
+        change = self._weights.own_name if request.mm_features else None
+        spaces = self._spaces.of(request.cache_salt, request.lora_request, change)
         self._connector_scheduler.on_new_request(request, identity.media_marks(request.mm_features), spaces)
 
     @safe(lambda: (0, False))
@@ -376,6 +368,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: MeshConnectorMetadata(StepPlan(0, 0)))
     def build_connector_meta(self, scheduler_output: Any) -> MeshConnectorMetadata:
         """This step's plan for the workers."""
+        if scheduler_output.num_scheduled_tokens:
+            self._weights.forward_pass()
         if self._connector_scheduler is None:
             waits = self._waits_for_caches
             self._steps_left -= waits
@@ -432,20 +426,28 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: False)
     def reset_cache(self) -> bool:
-        """Use nothing that was stored before, since the weights may be others now.
+        """Use nothing that was stored before, since the weights may be others now: see `weight_updates`.
 
-        No other engine is known to have the same weights. So this one shares only with itself until it is started
-        again. vLLM also calls this before the engine sleeps; with the setting `fixed_weights` it changes nothing.
+        vLLM also calls this before the engine sleeps. With the setting `fixed_weights` it changes nothing.
         """
         if not self._settings.get("fixed_weights"):
-            self._was_reset = True
-            if self._connector_scheduler is not None:
-                self._connector_scheduler.reset_cache()
-                self._change_revision()
+            self._weights.cache_reset()
         return True
 
-    def _change_revision(self) -> None:
-        self._spaces.change_revision(f"reset {uuid.uuid4().hex}")
+    @safe(lambda: None)
+    def _watch_weights(self) -> None:
+        if not self._settings.get("fixed_weights") and not watch_engine(self._weights):
+            level = logging.WARNING if self._settings.get("training_run") else logging.DEBUG
+            log.log(level, "kvmesh cannot read this vLLM's weight version, and shares nothing after a weight update")
+
+    @safe(lambda: False)
+    def _is_cache_empty(self) -> bool:
+        return BlockPoolAdapter(self._kv_cache_manager.block_pool).is_empty
+
+    def _rename_weights(self) -> None:
+        if self._connector_scheduler is not None:
+            self._connector_scheduler.reset_cache()
+            self._spaces.change_revision(self._weights.name)
 
     @safe(lambda: None)
     def get_kv_connector_stats(self) -> MeshStats | None:
@@ -472,14 +474,6 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         for part in (self._events, self._connector_scheduler, self._connector_worker, self._link):
             if part is not None:
                 part.close()
-
-
-def _fp8_dtype(cache: PagedCache) -> str:
-    if cache.gpu is None:
-        return ""
-    from vllm.platforms import current_platform
-
-    return str(current_platform.fp8_dtype())
 
 
 # MultiConnector finds the classes of its connectors' statistics by their names.

@@ -92,7 +92,7 @@ class BareWorker:
     def load(self, chunks: HeadSlice) -> None:
         """Fill all blocks from these chunks. Raises `KVMeshError` if that fails."""
         part = LoadPart(self._chunks, self._blocks, False, {0: (chunks,)})
-        self._step(StepPlan(1, 1, loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, 1, JOB_TIMEOUT_S)]))
+        self._step(StepPlan(1, 1, loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, JOB_TIMEOUT_S)]))
         _wait(lambda: self._worker.take_finished_loads()[0] or None)
         if self._worker.take_invalid_block_ids():
             raise KVMeshError("chunks were not loaded")

@@ -88,11 +88,7 @@ def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
             return f"{name} is {getattr(parallel, name)}: context parallelism splits a block across workers"
     if getattr(config.cache_config, "calculate_kv_scales", False):
         return "calculate_kv_scales is on: the KV cache scales depend on the first request"
-    if reason := kinds.unsupported_reason(cache_config):
-        return reason
-    if lookahead_tokens(config) and any(kind.reach is not None for kind in kinds.kinds_of(cache_config)):
-        return "sliding-window or recurrent layers are not supported with a draft model: start vLLM without it"
-    return None
+    return kinds.unsupported_reason(cache_config)
 
 
 def lookahead_tokens(config: Any) -> int:
@@ -117,14 +113,15 @@ def worker_cache_spec(
     number: int,
     replicas: int = 1,
     fp8_dtype: str = "",
+    is_alone: bool = True,
 ) -> WorkerCacheSpec:
-    """Describes a worker's cache for layers of one kind, which has this `number`.
+    """Describes a worker's cache for layers of one form, which has this `number`.
 
     `backend`: the attention backend. `replicas`: how many workers hold the same heads of all layers, as vLLM counts.
-    `fp8_dtype`: what fp8 is on this platform. Raises `UnsupportedModelError`.
+    `fp8_dtype`: what fp8 is on this platform. `is_alone`: the kind has no other form. Raises `UnsupportedModelError`.
     """
     parallel, spec = config.parallel_config, kind.spec
-    replicas = max(replicas, _replicas(config, kind))
+    replicas = max(replicas, _replicas(config, kind, is_alone=is_alone))
     stage, tensor_rank = divmod(parallel.rank, parallel.tensor_parallel_size)
     dtype = str(getattr(spec, "dtype", "")).removeprefix("torch.")
     if spec.block_size <= 0 or cache.heads * cache.head_bytes > getattr(spec, "page_size_bytes", 1 << 62):
@@ -145,10 +142,12 @@ def worker_cache_spec(
         groups=kind.groups,
         reach=kind.reach,
         is_state=kind.is_state,
+        restarts=kind.restarts,
+        shards_max=getattr(spec, "max_tp_shards", None),
     )
 
 
-def _replicas(config: Any, kind: LayerKind) -> int:
+def _replicas(config: Any, kind: LayerKind, *, is_alone: bool) -> int:
     """How many consecutive ranks of tensor parallelism hold the same heads of these layers.
 
     vLLM says it only of MLA. Other attention is replicated if the model has fewer KV heads than ranks. The layers of
@@ -160,7 +159,8 @@ def _replicas(config: Any, kind: LayerKind) -> int:
         return 1
     if shards := getattr(kind.spec, "max_tp_shards", None):
         return max(1, size // int(shards))
-    if getattr(kind.spec, "num_kv_heads", None) != 1:
+    is_indexer = not is_alone and not getattr(kind.spec, "head_size_v", 0)  # its heads are not the model's KV heads
+    if getattr(kind.spec, "num_kv_heads", None) != 1 or is_indexer:
         return 1
     draft = getattr(getattr(config, "speculative_config", None), "draft_model_config", None)
     heads: list[Any] = []
@@ -205,7 +205,7 @@ def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, 
     if is_fp8 and machine == "cuda" and not kind.is_state:
         layout += f" {fp8_dtype}"  # torch calls ROCm "cuda", too, and MI300 has another fp8
     if kind.reach is not None:
-        layout += f" reach {kind.reach}"
+        layout += f" {'restart' if kind.restarts else 'reach'} {kind.reach + kind.restarts}"
     if hasattr(spec, "shapes"):  # of the tensors that a recurrent state has
         layout += f" states {[*zip(spec.shapes, spec.dtypes, strict=True)]}"
     return layout
@@ -219,11 +219,9 @@ def model_name(config: Any) -> str:
 
 
 def served_names(config: Any) -> list[str]:
-    """The names of the model in requests. Empty if routers cannot compute its keys (`lookahead_tokens`)."""
+    """The names of the model in requests."""
     model = config.model_config
     names = getattr(model, "served_model_name", None) or model.model
-    if lookahead_tokens(config):
-        return []
     return [names] if isinstance(names, str) else list(names)
 
 
@@ -300,7 +298,10 @@ def media_marks(features: Any) -> list[tuple[int, int, bytes]]:
 def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     """The connector's own settings, from ``kv_connector_extra_config``. Raises `ValueError`."""
     where = "kv_connector_extra_config"
-    found = check_settings(extra, COMMON | {"chunk_tokens": int, "fixed_weights": bool, "engine_url": str}, where)
+    own = {"chunk_tokens": int, "fixed_weights": bool, "training_run": str, "engine_url": str}
+    found = check_settings(extra, COMMON | own, where)
+    if found.get("fixed_weights") and found.get("training_run"):
+        raise ValueError(f"{where}: 'training_run' is for weights that change: remove it or 'fixed_weights'")
     if url := found.get("engine_url"):
         found["engine_url"] = parse_url(url, flag=f"engine_url in {where}")
     return found

@@ -1,14 +1,21 @@
 """The kinds of layers that a model has in vLLM's cache, and how far each looks back.
 
-vLLM puts layers into KV cache groups, and a request has a list of block ids for each group. Full attention reads all
-tokens, so its blocks stay until the request ends. A sliding window reads only the last tokens. A recurrent state
-summarizes all tokens, and takes one block. vLLM releases blocks that no later token needs while the request still runs,
-and puts the null block (id 0) into their place in the list.
+vLLM puts layers into KV cache groups, and a request has a list of block ids for each group. A group's *manager* says
+which blocks a prefix hit needs. vLLM releases the others while the request still runs, and puts the null block (id 0)
+into their place in the list.
 
-    layers              a hit of n chunks needs          `reach`
-    full attention      all n                            None
-    sliding window W    the last W-1 tokens of them      W-1
-    recurrent state     the state after the last one     1
+    manager                 a hit of n tokens needs              `reach`
+    full attention          all n                                None
+    sliding window W        the last W-1                         W-1
+    chunked attention A     those since the last multiple of A   A-1, and `restarts`
+    recurrent state         the state after the last one         1
+
+What a block contains does not matter here: heads, MLA's latent vectors, an indexer's keys or compressed tokens are all
+copied as bytes (`forms`). So a new model shares as long as it uses these managers. Any other manager is refused, also a
+subclass: it exists because its blocks follow other rules.
+
+Groups that vLLM's own prefix cache does without are left out. A ring buffer is empty at a block boundary, and vLLM
+recomputes a replayed window after each hit, ours included (``get_loaded_kv_cache_group_ids``).
 
 Layers of one kind are stored together, apart from those of other kinds. So an agent that needs room can evict windows
 alone: most of them are never the end of a hit.
@@ -19,31 +26,39 @@ This module reads vLLM's objects and never imports them, so that tests can repla
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
-_FULL = {"FullAttentionSpec", "MLAAttentionSpec", "AttentionSpec", "FullAttentionManager"}
-"""vLLM's classes for layers whose blocks depend only on the tokens so far, and stay until the request ends.
+_FULL: Final = "FullAttentionManager"
+_WINDOW: Final = "SlidingWindowManager"
+_CHUNKED: Final = "ChunkedLocalAttentionManager"
+_STATE: Final = "MambaManager"
 
-They are the layers' formats and, from vLLM 0.35 on, also the managers of their blocks."""
-_WINDOW = {"SlidingWindowSpec", "AttentionSpec", "SlidingWindowManager"}
-"""The same for sliding windows."""
-_STATE = {"MambaSpec", "MambaManager"}
-"""The same for recurrent states."""
+_MANAGER_OF_SPEC: Final = {
+    "FullAttentionSpec": _FULL,
+    "MLAAttentionSpec": _FULL,
+    "SlidingWindowSpec": _WINDOW,
+    "SlidingWindowMLASpec": _WINDOW,
+    "ChunkedLocalAttentionSpec": _CHUNKED,
+    "MambaSpec": _STATE,
+}
+"""Up to vLLM 0.34 a group does not name its manager: the class of its layers' format implies it."""
 
 
 @dataclass(frozen=True)
 class LayerKind:
-    """Layers of one kind."""
+    """Layers whose blocks follow the same rules."""
 
     groups: tuple[int, ...]
     """vLLM's KV cache groups of such layers."""
     spec: Any
-    """Their format."""
+    """The format of the first one. All have its block size."""
     reach: int | None
-    """How many of the tokens so far the next token needs; None: all."""
+    """How many of the tokens so far the next token needs at most; None: all."""
     is_state: bool
+    restarts: bool = False
+    """The window does not slide: it starts anew after every `reach` + 1 tokens."""
 
     def rows_of(self, all_groups: Sequence[Any], layers: Iterable[str]) -> dict[str, int]:
         """For each of `layers` that is of this kind, in their order, the index of its group in `groups`."""
@@ -54,65 +69,93 @@ class LayerKind:
 
 
 def kinds_of(cache_config: Any) -> list[LayerKind]:
-    """The kinds of layers of a model. Full attention comes first."""
-    found: list[tuple[Any, LayerKind]] = []
-    for number, group in enumerate(cache_config.kv_cache_groups):
-        form = (_specs(group), getattr(group, "manager_config", None))
-        for index, (other, kind) in enumerate(found):
-            if form == other:
-                found[index] = other, replace(kind, groups=(*kind.groups, number))
-                break
+    """The kinds of layers that are shared, the same in all stages of a pipeline. Full attention comes first."""
+    found: dict[int, tuple[Any, LayerKind]] = {}
+    for number, group in _shared_groups(cache_config):
+        specs, manager = _specs(group), _manager(group)
+        # Up to vLLM 0.34, a stage knows only its own layers of a mixed group. So these groups are not compared.
+        is_mixed = hasattr(getattr(group, "kv_cache_spec", None), "kv_cache_specs")
+        rules = number if is_mixed else (specs, getattr(group, "manager_config", None))
+        first = next((first for first, (other, _) in found.items() if other == rules), None)
+        if first is None:
+            found[number] = rules, LayerKind((number,), specs[0], _reach(group), manager == _STATE, manager == _CHUNKED)
         else:
-            found.append((form, LayerKind((number,), form[0][0], _reach(group), _class_names(group) <= _STATE)))
-    return sorted((kind for _, kind in found), key=lambda kind: kind.reach is not None)
+            kind = found[first][1]
+            found[first] = rules, replace(kind, groups=(*kind.groups, number))
+    return sorted((kind for _, kind in found.values()), key=lambda kind: kind.reach is not None)
 
 
-def alignment(kinds: Sequence[LayerKind]) -> int:
-    """The smallest number of tokens that is whole blocks of every kind."""
-    return math.lcm(*(kind.spec.block_size for kind in kinds))
+def alignment(cache_config: Any) -> int:
+    """The smallest number of tokens that is whole blocks of every group. vLLM's own hits end at its multiples, too."""
+    return math.lcm(*(_specs(group)[0].block_size for group in cache_config.kv_cache_groups))
+
+
+def replay_tokens(cache_config: Any) -> int:
+    """How many tokens vLLM recomputes after a hit, to rebuild windows that it does not cache."""
+    return max(int(_about(group, "prefix_replay_tokens", 0)) for group in cache_config.kv_cache_groups)
+
+
+def layer_specs(group: Any) -> Mapping[str, Any]:
+    """The format of each of a group's layers in this stage of a pipeline. Empty if they all have the group's."""
+    specs: Mapping[str, Any] = _about(group, "kv_cache_specs", {})
+    return specs
 
 
 def unsupported_reason(cache_config: Any) -> str | None:
     """Why the cache of this model's layers cannot be shared; None if it can."""
-    for group in cache_config.kv_cache_groups:
-        names = _class_names(group)
-        if not getattr(group, "prefix_cacheable", True):
-            return f"vLLM does not support prefix caching for {', '.join(sorted(names))}"
-        if names <= _STATE:
-            how = getattr(getattr(group, "manager_config", None), "params", _specs(group)[0])
+    groups = cache_config.kv_cache_groups
+    if any(getattr(one, "host_resident", False) or not getattr(one, "enable_kv_transfer", True) for one in groups):
+        return "vLLM keeps a part of the KV cache in host memory: start it without HiSparse"
+    shared = [group for _, group in _shared_groups(cache_config)]
+    if not shared:
+        return "vLLM's prefix cache reuses none of this model's layers"
+    for group in shared:
+        manager = _manager(group)
+        if manager not in (_FULL, _WINDOW, _CHUNKED, _STATE):
+            return f"kvmesh does not support the KV cache type {manager}"
+        if manager == _STATE:
+            how = _parameters(group)
             if getattr(how, "mamba_cache_mode", "align") != "align":
                 return f"mamba_cache_mode is {how.mamba_cache_mode!r}: start vLLM with --mamba-cache-mode align"
-            if how.num_speculative_blocks:
-                return "the recurrent state's blocks hold draft tokens: start vLLM without speculative decoding"
-        elif not names <= _FULL and not names <= _WINDOW:
-            return f"kvmesh does not support the KV cache type {', '.join(sorted(names))}"
+            if not getattr(how, "enable_prefix_caching", True):
+                return "vLLM's prefix cache does not keep this model's recurrent states"
     return None
 
 
-def _specs(group: Any) -> list[Any]:
-    """The different formats of a group's layers.
+def _shared_groups(cache_config: Any) -> Iterator[tuple[int, Any]]:
+    groups = enumerate(cache_config.kv_cache_groups)
+    return ((number, group) for number, group in groups if _about(group, "prefix_cacheable", default=True))
 
-    Up to vLLM 0.34 a group has one format. From then on, a stage of a pipeline may have none of the layers itself.
-    """
-    each = getattr(group, "kv_cache_specs", None)
-    specs = [group.kv_cache_spec] if each is None else list(each.values()) or list(group.unprojected_specs)
+
+def _about(group: Any, name: str, default: Any) -> Any:
+    """A property of a group. Up to vLLM 0.34 its format has it."""
+    return getattr(getattr(group, "kv_cache_spec", group), name, default)
+
+
+def _specs(group: Any) -> list[Any]:
+    """The different formats of a group's layers: in all stages of a pipeline, as far as vLLM tells them."""
+    specs = getattr(group, "unprojected_specs", ()) or list(layer_specs(group).values()) or [group.kv_cache_spec]
     return [spec for index, spec in enumerate(specs) if spec not in specs[:index]]
 
 
-def _class_names(group: Any) -> set[str]:
+def _manager(group: Any) -> str:
+    if (config := getattr(group, "manager_config", None)) is not None:
+        return str(config.manager_cls.__name__)
     names = {type(spec).__name__ for spec in _specs(group)}
-    if (manager := getattr(group, "manager_config", None)) is not None:
-        names.add(manager.manager_cls.__name__)
-    return names
+    return ", ".join(sorted({_MANAGER_OF_SPEC.get(name, name) for name in names}))
+
+
+def _parameters(group: Any) -> Any:
+    return getattr(getattr(group, "manager_config", None), "params", _specs(group)[0])
 
 
 def _reach(group: Any) -> int | None:
-    names = _class_names(group)
-    if names <= _FULL:
+    manager, how = _manager(group), _parameters(group)
+    if manager == _FULL:
         return None
-    if names <= _STATE:
+    if manager == _STATE:
         return 1
+    if manager == _CHUNKED:
+        return int(how.attention_chunk_size) - 1
     reach = getattr(group, "sliding_window_reach", None)  # vLLM 0.35
-    if reach is None:
-        reach = group.kv_cache_spec.sliding_window - 1 + group.kv_cache_spec.extra_retained_tokens
-    return max(1, int(reach))
+    return max(1, int(how.sliding_window - 1 + how.extra_retained_tokens if reach is None else reach))

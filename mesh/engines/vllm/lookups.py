@@ -25,7 +25,7 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading
-from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
+from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -54,8 +54,6 @@ class PrefixLookup:
     rate: PrefillRate
     wants_load: bool
     """If this is false, only the keys are needed."""
-    lookahead_tokens: int
-    """See `chain_of`."""
     asked_at: float
     prefetches: bool = False
     """The agent is to start fetching what can be loaded."""
@@ -77,7 +75,7 @@ class PrefixLookup:
     def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
         """The same question, with the namespaces and the keys that are known."""
         return PrefixLookup(
-            self.tokens, self.media, self.spaces, self.rate, self.wants_load, self.lookahead_tokens, now, prefetches,
+            self.tokens, self.media, self.spaces, self.rate, self.wants_load, now, prefetches,
             by_cache=self.by_cache, chains=dict(self.chains),
         )  # fmt: skip
 
@@ -123,7 +121,8 @@ class LookupClient:
         with self.link.use() as mesh:
             best = self._count_loadable(mesh, lookup, None)
             if best[0] < length:
-                sizes = self._other_tp_sizes(mesh, next(iter(spaces.values())))
+                split = [space for which, space in spaces.items() if self._caches[which].shards_max != 1]
+                sizes = self._other_tp_sizes(mesh, split[0]) if split else []
                 others = [self._count_loadable(mesh, lookup, size) for size in sizes]
                 best = max([best, *others], key=lambda found: found[0])
             lookup.loadable_chunks, lookup.local_chunks, lookup.writer_tp_size, lookup.reason = best
@@ -235,43 +234,30 @@ def _common_fields(field_of: Callable[[str], Any]) -> tuple[Any, ...]:
 def _chain(lookup: PrefixLookup, space: Namespace) -> list[bytes]:
     """The keys of a prompt in `space`, computed once: those of as many chunks as a chain may have."""
     if space.digest not in lookup.chains:
-        ahead = lookup.lookahead_tokens
-        tokens = lookup.tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens + ahead]
-        lookup.chains[space.digest] = chain_of(space, tokens, lookup.media, ahead=ahead)
+        tokens = lookup.tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens + space.lookahead_tokens]
+        lookup.chains[space.digest] = chain_of(space, tokens, lookup.media)
     return lookup.chains[space.digest]
 
 
 def chain_of(
-    space: Namespace,
-    tokens: Sequence[int],
-    media: Media = (),
-    *,
-    parent: bytes = ROOT_KEY,
-    first: int = 0,
-    ahead: int = 0,
+    space: Namespace, tokens: Sequence[int], media: Media = (), *, parent: bytes = ROOT_KEY, first: int = 0
 ) -> list[bytes]:
     """The keys of the whole chunks of `tokens`, which begin at token `first` of the prompt, after the chunk `parent`.
 
     The tokens of an image or a sound are all the same. So its identifier, and where in the chunk it begins, are hashed
     into the parent of each chunk that has some of these tokens.
-
-    A draft model with layers in the cache has read `ahead` tokens beyond the end of a chunk. So a chunk's key also
-    covers these tokens. The last `ahead` tokens of `tokens` belong to no chunk.
     """
-    step = space.chunk_tokens
-    if ahead:
-        if not first:
-            seen = bytes(token_bytes(tokens[:ahead]))
-            parent = hashlib.blake2b(parent + seen, digest_size=32, person=b"kvmesh-ahead").digest()
-        tokens = tokens[ahead:]
     if not media:
         return space.extend(parent, tokens)
+    step, ahead = space.chunk_tokens, space.lookahead_tokens
+    if ahead and not first:
+        parent = lookahead_root(tokens[:ahead])
     keys: list[bytes] = []
-    for start in range(0, len(tokens) - step + 1, step):
+    for start in range(0, len(tokens) - ahead - step + 1, step):
         at = first + start
         marks = [(begin - at, what) for begin, end, what in media if begin < at + step + ahead and end > at]
         if marks:
             parent = hashlib.blake2b(parent + repr(marks).encode(), digest_size=32, person=b"kvmesh-media").digest()
-        keys += space.extend(parent, tokens[start : start + step])
+        keys += space.extend(parent, tokens[start : start + step + ahead])
         parent = keys[-1]
     return keys

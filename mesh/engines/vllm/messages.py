@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
 
 CacheId = tuple[int, int]
-"""(kind of layers, rank of the worker). Most models have layers of one kind, number 0."""
+"""(form of layers, rank of the worker). Most models have layers of one form, number 0."""
 
 NULL_BLOCK_ID = 0
 """vLLM's null block: it stands in a list of block ids where the request has no block."""
@@ -22,7 +23,7 @@ NULL_BLOCK_ID = 0
 
 @dataclass(frozen=True, slots=True)
 class WorkerCacheSpec:
-    """The paged cache of one worker for layers of one kind: all that the bytes of a chunk depend on."""
+    """The paged cache of one worker for layers of one form: all that the bytes of a chunk depend on."""
 
     rank: int
     """The worker's, counted over the whole engine."""
@@ -43,13 +44,17 @@ class WorkerCacheSpec:
     sliceable: bool = True
     """The heads of a block are apart, so an engine of another tensor-parallel size can take some of them."""
     kind: int = 0
-    """The number of this kind of layers, the same in all workers."""
+    """The number of this form of layers (`forms`). In all workers it stands for the same `groups`."""
     groups: tuple[int, ...] = (0,)
     """vLLM's KV cache groups of these layers: indexes in a request's lists of block ids."""
     reach: int | None = None
     """See `kinds`."""
     is_state: bool = False
     """The layers are recurrent. vLLM reports which block holds a state."""
+    restarts: bool = False
+    """See `kinds`."""
+    shards_max: int | None = None
+    """At a larger tensor-parallel size, the heads are not split further; None: unknown."""
 
     @property
     def id(self) -> CacheId:
@@ -67,7 +72,14 @@ class WorkerCacheSpec:
 
     def needed_chunks(self, chunks: int, chunk_tokens: int) -> range:
         """The chunks that a hit of `chunks` chunks needs."""
-        return range(0 if self.reach is None else max(0, chunks - -(-self.reach // chunk_tokens)), chunks)
+        end = chunks * chunk_tokens
+        return range((end - self.needed_tokens(end)) // chunk_tokens, chunks)
+
+    def needed_tokens(self, tokens: int) -> int:
+        """How many of the last tokens a hit of `tokens` tokens needs."""
+        if self.reach is None:
+            return tokens
+        return tokens % (self.reach + 1) if self.restarts else min(tokens, self.reach)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +101,7 @@ class HeadSlice:
 
 @dataclass(frozen=True, slots=True)
 class LoadPart:
-    """The part of a load that is for layers of one kind."""
+    """The part of a load that is for layers of one form."""
 
     chunks: int
     block_ids: Sequence[Sequence[int]]
@@ -107,23 +119,26 @@ class LoadPart:
         return [block for row in self.block_ids for block in row[:end] if block != NULL_BLOCK_ID]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class LoadJob:
     """Fill the blocks of a request that waits for them."""
 
     request_id: str
     parts: dict[int, LoadPart]
-    """By kind of layers."""
+    """By form of layers."""
     reports_invalid_blocks: bool
     """After a partial load, vLLM continues at the first invalid block. If this is false, it discards the whole load."""
-    num_blocks: int
-    """The number of blocks that wait for this load."""
     deadline_s: float
+
+    @cached_property
+    def num_blocks(self) -> int:
+        """The number of blocks that wait for this load. The forms of a group have the same ones."""
+        return len({block for part in self.parts.values() for block in part.filled_block_ids(part.chunks)})
 
 
 @dataclass(frozen=True, slots=True)
 class SaveJob:
-    """Store whole chunks for one kind of layers, unless something else is written to their blocks.
+    """Store whole chunks for one form of layers, unless something else is written to their blocks.
 
     See `StepPlan.cancelled_saves`.
     """

@@ -47,7 +47,14 @@ class BlockPoolAdapter:
     """vLLM's block pool as a `saves.BlockPool`."""
 
     def __init__(self, pool: Any) -> None:
+        self._pool = pool
         self._blocks, self._touch, self._unpin = pool.blocks, pool.touch, pool.unpin_blocks
+
+    @property
+    def is_empty(self) -> bool:
+        """No request has a block, and none could find one in the prefix cache. The null block is never free."""
+        pool = self._pool
+        return bool(pool.get_num_free_blocks() == pool.num_gpu_blocks - 1 and not len(pool.cached_block_hash_to_block))
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         watched = [self._blocks[block] for block in blocks]

@@ -36,6 +36,8 @@ class RequestTracker:
     """Nothing more is loaded."""
     retried: bool = False
     """The chunks that did arrive in a partial load were offered once more."""
+    idle_offers: int = 0
+    """Offers in a row while the engine was idle."""
     offered_from: int = 0
     """The tokens that vLLM had itself at the last offer."""
     loaded_from: int | None = None

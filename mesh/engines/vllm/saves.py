@@ -12,6 +12,10 @@ These rules keep wrong bytes out of the mesh:
 - Sliding-window and recurrent layers release blocks while the request runs: as soon as vLLM has processed the output of
   the step that filled them. So these saves are recorded with that step, while the request still has the blocks. They
   start after its output.
+- A draft model's layers have read some tokens beyond a chunk, so its save also waits until these are accepted.
+- With speculative decoding, the block of a recurrent state holds drafts until vLLM has copied the accepted state there.
+  So states are never taken by position: vLLM names each one. It may do so after a step's output, and release the block
+  before we hear of it. A state counts only if the request still has its block.
 
 Runs in the scheduler's thread, and never waits.
 """
@@ -74,13 +78,15 @@ class SavePlanner:
         counts: Counter[str],
         *,
         chunk_tokens: int,
+        ahead: int = 0,
     ) -> None:
-        """`counts`: see `stats`."""
+        """`counts`: see `stats`. `ahead`: see `Namespace.lookahead_tokens`."""
         self._pool = pool
         self._savers = _savers(caches)
         self._rate = rate
         self._counts = counts
         self._chunk_tokens = chunk_tokens
+        self._ahead = ahead
         self._active: dict[int, _ActiveSave] = {}
         """By `job_id`."""
         self._readers: dict[int, list[int]] = {}
@@ -134,15 +140,26 @@ class SavePlanner:
         first = tracker.request.num_computed_tokens
         chunks = range(first // self._chunk_tokens, (first + tokens) // self._chunk_tokens)
         for cache, *_ in self._savers.values():
-            if cache.is_state:
-                self._add_states(tracker, cache, states)
-            elif cache.reach is not None and chunks:
-                self._add_pending(tracker, cache, chunks, self._chunk_block_ids(cache, chunks, block_ids_of()))
+            if cache.is_state and states:
+                self._add_states(tracker, cache, states, block_ids_of())
+            elif not cache.is_state and cache.reach is not None and chunks:
+                self._add_windows(tracker, cache, chunks, block_ids_of())
 
-    def _add_states(self, tracker: RequestTracker, cache: WorkerCacheSpec, states: BoundaryStates) -> None:
+    def _add_windows(self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds) -> None:
+        if self._chunk_block_ids(cache, chunks[:1], block_ids) is None:
+            chunks = chunks[1:]  # vLLM has released a part of it in an earlier step
+        # The last chunks may depend on drafts, or on tokens that never come. The others do not wait for them.
+        known = max(0, (tracker.request.num_tokens - self._ahead) // self._chunk_tokens - chunks.start)
+        for some in filter(None, (chunks[:known], chunks[known:])):
+            self._add_pending(tracker, cache, some, self._chunk_block_ids(cache, some, block_ids))
+
+    def _add_states(
+        self, tracker: RequestTracker, cache: WorkerCacheSpec, states: BoundaryStates, block_ids: BlockIds
+    ) -> None:
         by_tokens: dict[int, dict[int, int]] = {}
         for group, block, tokens in states:
-            by_tokens.setdefault(tokens, {})[group] = block
+            if block in block_ids[group]:
+                by_tokens.setdefault(tokens, {})[group] = block
         for tokens, blocks in by_tokens.items():
             if tokens % self._chunk_tokens == 0 and all(group in blocks for group in cache.groups):
                 end = tokens // self._chunk_tokens
@@ -174,7 +191,7 @@ class SavePlanner:
         computed = request.num_computed_tokens - request.num_in_flight_tokens
         if tracker.preemptions_at_start != request.num_preemptions or computed <= tracker.cached_tokens:
             return
-        chunks = min(computed, request.num_tokens - lookup.lookahead_tokens) // self._chunk_tokens
+        chunks = min(computed, request.num_tokens - self._ahead) // self._chunk_tokens
         chunks = min(chunks, CHAIN_CHUNKS_MAX)
         first = tracker.saved_chunks = max(tracker.saved_chunks, _held_chunks(tracker))
         if chunks > first:
@@ -234,13 +251,13 @@ class SavePlanner:
         lookup = tracker.lookup
         assert lookup is not None
         for cache_id in [cache.id for savers in self._savers.values() for cache in savers]:
-            space, ahead = lookup.by_cache[cache_id], lookup.lookahead_tokens
+            space = lookup.by_cache[cache_id]
             keys = tracker.keys.setdefault(cache_id, list(lookup.chains[space.digest]))
             first, last = len(keys) * self._chunk_tokens, chunks * self._chunk_tokens
             if last > first:
-                tokens = tracker.request.all_token_ids[first : last + ahead]
+                tokens = tracker.request.all_token_ids[first : last + self._ahead]
                 parent = keys[-1] if keys else ROOT_KEY
-                keys += chain_of(space, tokens, tracker.media, parent=parent, first=first, ahead=ahead)
+                keys += chain_of(space, tokens, tracker.media, parent=parent, first=first)
 
 
 def _held_chunks(tracker: RequestTracker) -> int:
@@ -253,7 +270,7 @@ def _held_chunks(tracker: RequestTracker) -> int:
 
 
 def _savers(caches: Iterable[WorkerCacheSpec]) -> dict[int, list[WorkerCacheSpec]]:
-    """The caches that are saved, by kind of layers. Of workers with the same heads of the same layers, only the first
+    """The caches that are saved, by form of layers. Of workers with the same heads of the same layers, only the first
     one saves."""
     first: dict[tuple[int, tuple[int, int], tuple[int, int]], WorkerCacheSpec] = {}
     for cache in sorted(caches, key=lambda cache: cache.id):

@@ -59,6 +59,9 @@ ENGINE_LOAD_INTERVAL_S: Final = 0.5
 """The time between two reports to the agent of how busy the engine is."""
 ENGINE_LOADS_SHARE: Final = 2
 """At most this fraction (1/n) of the cache's blocks may wait for loads."""
+ENGINE_IDLE_OFFERS_MAX: Final = 8
+"""How often vLLM may find no room for a request's load while nothing runs or loads. Then the request is computed: vLLM
+asks for more free blocks for a load than for a prefill, and would wait for them for ever."""
 
 _NO_STATES: Final[Mapping[str, BoundaryStates]] = {}
 
@@ -76,6 +79,7 @@ class MeshConnectorScheduler:
         *,
         chunk_tokens: int,
         num_blocks: int,
+        has_one_group: bool = True,
         ahead: int = 0,
         loads: bool = True,
         saves: bool = True,
@@ -85,7 +89,8 @@ class MeshConnectorScheduler:
         url: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`ahead`: see `chain_of`. `loads`, `saves`: whether this engine loads and saves. `add_candidate` gets each
+        """`has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
+        `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `add_candidate` gets each
         chunk of a request: its index and its key. `serves`, `url`: see `Reporter`."""
         self._lookups = lookups
         self._caches = caches
@@ -93,9 +98,7 @@ class MeshConnectorScheduler:
         self._kinds: dict[int, WorkerCacheSpec] = {}
         for cache in caches:
             self._kinds.setdefault(cache.kind, cache)
-        self._reports_invalid_blocks = [(cache.reach, len(cache.groups)) for cache in self._kinds.values()] == [
-            (None, 1)
-        ]
+        self._reports_invalid_blocks = has_one_group and {(one.reach, one.groups) for one in caches} == {(None, (0,))}
         self._num_blocks = num_blocks
         self._ahead = ahead
         self._wants_loads, self._wants_saves = loads, saves
@@ -104,7 +107,7 @@ class MeshConnectorScheduler:
         self._refresher = LookupRefresher(lookups.submit, len(caches))
         self.counts: Counter[str] = Counter()
         """See `stats`."""
-        self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens)
+        self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens, ahead=ahead)
         self._add_candidate = add_candidate
         self._clock = clock
         self._requests: dict[str, RequestTracker] = {}
@@ -116,12 +119,14 @@ class MeshConnectorScheduler:
         self._partial_loads: dict[str, int] = {}
         """For each load that some worker has ended early, by request: how many of its chunks are good."""
         self._step = 0
+        self._is_idle = True
+        """The last step computed nothing."""
         self._planned_at, self._waited_s = time.monotonic(), 0.0
         """When the last step was planned, and how long lookups were waited for since."""
         self._report_load_at = 0.0
         self._late: PrefixLookup | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
-        serves_all = not ahead and {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
+        serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
         self._reporter = Reporter(lookups.link, self._rate, serves, url, serves_all=serves_all)
 
     # --- loading ---------------------------------------------------------------------------------------------------
@@ -163,6 +168,10 @@ class MeshConnectorScheduler:
             return None
         if self._is_being_loaded(tracker, computed):
             return None
+        tracker.idle_offers = tracker.idle_offers + 1 if self._is_idle and not self._loads else 0
+        if tracker.idle_offers > ENGINE_IDLE_OFFERS_MAX:
+            tracker.bypass, tracker.load_reason = True, Reason.NO_ROOM
+            return 0
         tracker.offered_from = computed
         return tokens
 
@@ -170,7 +179,7 @@ class MeshConnectorScheduler:
         """How many blocks a load of `tokens` tokens fills."""
         return sum(
             len(cache.groups) * -(-min(tokens, cache.reach or tokens) // cache.block_tokens)
-            for cache in self._kinds.values()
+            for cache in {cache.groups: cache for cache in self._kinds.values()}.values()
         )
 
     def update_state_after_alloc(self, request: Any, block_ids: BlockIds, tokens: int) -> None:
@@ -184,26 +193,22 @@ class MeshConnectorScheduler:
         parts: dict[int, LoadPart] = {}
         for kind, cache in self._kinds.items():
             first_chunk = max(cache.needed_chunks(chunks, self._chunk_tokens).start, first // self._chunk_tokens)
+            if first_chunk == chunks:
+                continue  # chunked attention starts anew here
             indexes = cache.block_indexes(range(first_chunk, chunks), self._chunk_tokens)
             cached = first // cache.block_tokens  # vLLM has these blocks already, and other requests may use them
             filled = [
                 [block_ids[group][i] if i >= cached else NULL_BLOCK_ID for i in indexes] for group in cache.groups
             ]
             parts[kind] = LoadPart(chunks - first_chunk, filled, cache.reach is not None)
-        load = LoadJob(
-            request.request_id,
-            parts,
-            self._reports_invalid_blocks,
-            sum(len(part.filled_block_ids(part.chunks)) for part in parts.values()),
-            self._rate.deadline_s(tokens),
-        )
+        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, self._rate.deadline_s(tokens))
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
         self._new_loads.append(load)
         self.counts["loads"] += 1
         self._waiting.pop(request.request_id, None)
         tracker.loaded_from, tracker.load_reason = first, ""
-        for cache in self._caches:
+        for cache in (cache for cache in self._caches if cache.kind in parts):
             part = parts[cache.kind]
             part.slices[cache.rank] = tuple(
                 replace(source, keys=source.keys[chunks - part.chunks : chunks])
@@ -227,9 +232,7 @@ class MeshConnectorScheduler:
             end = min(end, chunks * self._chunk_tokens + self._ahead)
         tokens, now = request.all_token_ids[:end], self._clock()
         tracker.newer = None
-        tracker.lookup = PrefixLookup(
-            tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, self._ahead, now
-        )
+        tracker.lookup = PrefixLookup(tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, now)
         self._lookups.submit(tracker.lookup)
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
@@ -250,7 +253,7 @@ class MeshConnectorScheduler:
         return any(
             key in load.parts[cache.kind].slices[cache.rank][0].keys
             for request_id, load in self._loads.items()
-            if request_id != tracker.request.request_id
+            if request_id != tracker.request.request_id and cache.kind in load.parts
         )
 
     def reset_cache(self) -> None:
@@ -288,6 +291,7 @@ class MeshConnectorScheduler:
             self._report_load()
         self._step += 1
         tokens = sum(scheduled.values())
+        self._is_idle = not tokens
         if tokens:
             self._step_timer.planned(self._step, tokens, self._clock(), decoded=decoded)
         plan = StepPlan(self._step, tokens, self._new_loads, *self._saves.take_new())

@@ -24,7 +24,9 @@ PAGES = "pages"
 """The name of the one tensor in each of vLLM's chunks."""
 
 
-def space_of(cache: WorkerCacheSpec, model: str, revision: str, tenant: str, chunk_tokens: int) -> Namespace:
+def space_of(
+    cache: WorkerCacheSpec, model: str, revision: str, tenant: str, chunk_tokens: int, lookahead_tokens: int = 0
+) -> Namespace:
     """The namespace of the chunks that this worker stores."""
     stage, stages = cache.stage
     return Namespace(
@@ -39,6 +41,7 @@ def space_of(cache: WorkerCacheSpec, model: str, revision: str, tenant: str, chu
         shard=cache.shard,
         tenant=tenant,
         tensors={PAGES: _pages(cache.heads, cache, chunk_tokens)},
+        lookahead_tokens=lookahead_tokens,
     )
 
 
@@ -51,6 +54,7 @@ def source_shards(
     cannot be taken from there.
     """
     rank, own_size = cache.shard
+    tp_size = min(tp_size, cache.shards_max or tp_size)
     if tp_size == own_size:
         return [(space, (0, cache.heads), (0, cache.heads))]
     total = cache.heads * own_size

@@ -41,12 +41,14 @@ class CacheSpaces:
         revision: str | Callable[[], str],
         tenant: str,
         chunk_tokens: int,
+        lookahead_tokens: int = 0,
     ) -> None:
         """`revision`: that of the weights, or a function that finds it, which may raise `OSError`."""
         self._caches = caches
         self._model = model
         self._tenant = tenant
         self._chunk_tokens = chunk_tokens
+        self._lookahead_tokens = lookahead_tokens
         self._revision = RevisionReader(revision, str, log, "kv_connector_extra_config")
         self._change = ""
         self._known: dict[tuple[str, str], dict[CacheId, Namespace]] = {}
@@ -55,25 +57,26 @@ class CacheSpaces:
         called here."""
         self._seen: deque[Any] = deque(maxlen=ADAPTERS_TOLD_MAX)
 
-    def of(self, salt: str | None, adapter: Any) -> FindSpaces:
-        """A function that gives the namespaces for a request. `adapter`: its `LoRARequest`, if it has one."""
+    def of(self, salt: str | None, adapter: Any, change: str | None = None) -> FindSpaces:
+        """A function that gives the namespaces for a request. `adapter`: its `LoRARequest`, if it has one. `change`: in
+        place of that of `change_revision`."""
         tenant = salted(self._tenant, salt or "")
         if adapter is not None:
             with contextlib.suppress(ValueError):
                 self._seen.remove(adapter)  # vLLM takes all with one name for equal
             self._seen.append(adapter)
-        change = self._change
+        change = self._change if change is None else change
 
         def find() -> dict[CacheId, Namespace]:
             if self._revision.value is None:
                 raise UnsupportedModelError("the weights are still being read")
-            revision = self._revision.value + change
+            revision = f"{self._revision.value} {change}" if change else self._revision.value
             if adapter is not None:
                 revision += f" lora {self._adapter(adapter)}"
             spaces = self._known.get((tenant, revision))
             if spaces is None:
                 spaces = {
-                    which: space_of(cache, self._model, revision, tenant, self._chunk_tokens)
+                    which: space_of(cache, self._model, revision, tenant, self._chunk_tokens, self._lookahead_tokens)
                     for which, cache in self._caches.items()
                 }
                 if len(self._known) >= SPACES_MAX:
@@ -97,7 +100,7 @@ class CacheSpaces:
 
     def change_revision(self, change: str) -> None:
         """From now on the engine has other weights, which `change` names."""
-        self._change = f" {change}"
+        self._change = change
 
     def _adapter(self, adapter: Any) -> str:
         """The name of an adapter's content.

@@ -29,6 +29,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -50,7 +51,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 class MeshConnectorWorker:
-    """All transfers of one worker. `caches`: its cache, by kind of layers."""
+    """All transfers of one worker. `caches`: its cache, by form of layers."""
 
     def __init__(self, link: AgentLink, caches: Mapping[int, PagedCache], rank: int) -> None:
         self._link = link
@@ -170,16 +171,17 @@ class MeshConnectorWorker:
         counts: Counter[str] = Counter()
         good: dict[int, int] = {}
         try:
+            until, wanted = start + load.deadline_s, None
             for kind, part in load.parts.items():
-                if kind in self._caches:  # this stage of the pipeline has such layers
-                    until = start + load.deadline_s
-                    good[kind] = min(
-                        self._load_slice(load, kind, source, until, cancelled, wait_for_model, counts)
-                        for source in part.slices[self._rank]
-                    )
-                    counts["loaded_blocks"] += len(part.filled_block_ids(good[kind]))
-                    if good[kind] < part.chunks:
-                        break  # the other kinds would be of no use
+                if kind not in self._caches:  # another stage of the pipeline has such layers
+                    continue
+                if wanted is not None and (part.is_all_or_nothing or not wanted):
+                    break  # after a partial load, only the front of the other forms is of use
+                good[kind] = min(
+                    self._load_slice(load, kind, _front(source, wanted), until, cancelled, wait_for_model, counts)
+                    for source in part.slices[self._rank]
+                )
+                wanted = good[kind] if good[kind] < part.chunks else None
         except Exception:
             log.exception("internal error in kvmesh: a load failed; its tokens are recomputed")
         counts["load_us"] += round((time.monotonic() - start) * 1e6)
@@ -187,8 +189,11 @@ class MeshConnectorWorker:
         self._connect()
 
     def _end_load(self, load: LoadJob, good: dict[int, int], counts: Counter[str]) -> None:
-        """A load has ended. `good`: for each kind of layers, how many chunks are there, from the front."""
+        """A load has ended. `good`: for each form of layers, how many chunks are there, from the front."""
         parts = {kind: part for kind, part in load.parts.items() if kind in self._caches}
+        filled = {kind: set(part.filled_block_ids(good.get(kind, 0))) for kind, part in parts.items()}
+        invalid = {one for kind, part in parts.items() for one in {*part.filled_block_ids(part.chunks)} - filled[kind]}
+        counts["loaded_blocks"] += len(set().union(*filled.values()) - invalid)
         with self._lock:
             self._report.counts += counts
             self._report.load_s[load.request_id] = counts["load_us"] / 1e6
@@ -196,9 +201,7 @@ class MeshConnectorWorker:
                 front = [good.get(kind, 0) for kind, part in parts.items() if not part.is_all_or_nothing]
                 self._report.partial_loads[load.request_id] = min(front, default=0)
                 if load.reports_invalid_blocks:
-                    [(kind, part)] = parts.items()
-                    filled = len(part.filled_block_ids(good.get(kind, 0)))
-                    self._invalid_block_ids.update(part.filled_block_ids(part.chunks)[filled:])
+                    self._invalid_block_ids |= invalid
                 else:
                     self._failed.add(load.request_id)
             self._loaded.add(load.request_id)
@@ -234,7 +237,7 @@ class MeshConnectorWorker:
             source.space, source.keys, copy, deadline_s=deadline_s, part=source.part, is_reported=True
         )
         counts["fetched_bytes"] += loaded.bytes_moved
-        if loaded.count < part.chunks:
+        if loaded.count < len(source.keys):
             log.info("loaded %d of %d chunks from the mesh: %s", loaded.count, part.chunks, loaded.reason)
             with self._lock:
                 self._report.load_reasons[load.request_id] = loaded.missing or Reason.HOLDER_GONE
@@ -288,6 +291,10 @@ class MeshConnectorWorker:
                 counts["saved_bytes"] += result.bytes_stored
                 counts["known_chunks"] += result.existed
                 counts["dropped_chunks"] += result.refused
+
+
+def _front(source: HeadSlice, chunks: int | None) -> HeadSlice:
+    return replace(source, keys=source.keys[:chunks])
 
 
 def _chunk_block_ids(block_ids: Sequence[Sequence[int]], index: int, chunks: int) -> list[Sequence[int]]:

@@ -94,7 +94,7 @@ def test_no_get_asks_for_what_a_gpu_alone_has(agents: LocalAgents, publish: Call
         assert hit.count == 2 == len(tensors)
     assert a.journal.evicted_since(0) == []
     mesh_a.delete(CHAIN[:2])
-    agents.wait_for(lambda: a.journal.evicted_since(0) == CHAIN[:2])
+    agents.wait_for(lambda: set(a.journal.evicted_since(0)) == set(CHAIN[:2]))
     agents.wait(b, lambda: "a" not in {run.node for run in b.node.discovery.map.runs(CHAIN)})
     assert in_gpu(a) == set(CHAIN)
 

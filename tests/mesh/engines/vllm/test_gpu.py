@@ -73,7 +73,7 @@ class Worker:
 
     def load(self, blocks: list[int]) -> None:
         part = LoadPart(1, [blocks], False, {0: (self.slice,)})
-        self.step(loads=[LoadJob("r", {0: part}, True, 2, 5.0)])
+        self.step(loads=[LoadJob("r", {0: part}, True, 5.0)])
         wait_until(lambda: self.worker.take_finished_loads()[0])
 
     def values(self, blocks: list[int]) -> set[int]:

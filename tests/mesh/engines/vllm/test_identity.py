@@ -38,7 +38,7 @@ class MambaSpec(Fields):
     """The same."""
 
 
-class ChunkedLocalAttentionSpec(Fields):
+class RSWASpec(Fields):
     """The same."""
 
 
@@ -238,9 +238,9 @@ def test_random_weights_have_no_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "specs", "reason"),
     [
-        ({}, [attention(), ChunkedLocalAttentionSpec()], "not support the KV cache type ChunkedLocalAttentionSpec"),
+        ({}, [attention(), RSWASpec()], "not support the KV cache type RSWASpec"),
+        ({}, [attention(prefix_cacheable=False)], "reuses none of this model's layers"),
         ({}, [attention(), state(mamba_cache_mode="all")], "--mamba-cache-mode align"),
-        ({}, [attention(), state(num_speculative_blocks=1)], "without speculative decoding"),
         ({"cache_config__enable_prefix_caching": False}, [attention()], "prefix caching is off"),
         ({"model_config__is_prefix_caching_supported": False}, [attention()], "for this model or pooling type"),
         ({"cache_config__calculate_kv_scales": True}, [attention()], "first request"),
@@ -251,21 +251,13 @@ def test_caches_that_are_refused(tmp_path: Path, changes: dict[str, Any], specs:
     assert reason in str(identity.unsupported_reason(config_of(tmp_path, **changes), cache_config_of(*specs), VERSION))
 
 
-def test_draft_models_are_for_layers_that_keep_all_tokens(tmp_path: Path) -> None:
-    config = config_of(tmp_path)
-    config.num_prefill_lookahead_tokens = 1
-    assert identity.unsupported_reason(config, cache_config_of(attention()), VERSION) is None
-    assert "not supported with a draft model" in str(
-        identity.unsupported_reason(config, cache_config_of(attention(), window(64)), VERSION)
-    )
-
-
 def test_layers_of_one_kind_are_stored_together() -> None:
-    kinds = kinds_of(cache_config_of(window(64), window(64), attention(), state(), window(128)))
+    config = cache_config_of(window(64), window(64), attention(), state(), window(128))
+    kinds = kinds_of(config)
     assert [(kind.groups, kind.reach, kind.is_state) for kind in kinds] == [
         ((2,), None, False), ((0, 1), 63, False), ((3,), 1, True), ((4,), 127, False)
     ]  # fmt: skip
-    assert alignment(kinds) == 48
+    assert alignment(config) == 48
 
 
 @pytest.mark.parametrize(
@@ -303,10 +295,8 @@ def test_layers_of_vllm_035_are_told_apart_by_their_manager_too(tmp_path: Path) 
 
     assert refusal(FullAttentionManager, attention(), attention()) is None
     assert refusal(SlidingWindowManager, AttentionSpec()) is None
-    assert "KV cache type FullAttentionSpec, SinkManager" in str(refusal(SinkManager, attention()))
-    assert "FullAttentionSpec, SlidingWindowSpec" in str(
-        refusal(FullAttentionManager, attention(), SlidingWindowSpec())
-    )
+    assert "KV cache type SinkManager" in str(refusal(SinkManager, attention()))
+    assert refusal(FullAttentionManager, attention(), Fields()) is None, "the format does not matter"
 
 
 def test_a_release_that_lacks_something_is_not_the_models_fault(tmp_path: Path) -> None:
@@ -526,12 +516,12 @@ def test_routers_are_told_the_model_and_the_adapters_of_requests(weights: Callab
     assert served["poet"] == spaces.of(None, here)()[CACHE.id] != served["chat"] == served["other name"]
 
 
-def test_a_draft_model_is_not_told() -> None:
+def test_routers_are_told_the_names_of_a_model_with_a_draft_model_too() -> None:
     config = Fields(model_config=Fields(model="/m", served_model_name=["a", "b"]))
     assert identity.served_names(config) == ["a", "b"]
     assert identity.served_names(Fields(model_config=Fields(model="/m", served_model_name=None))) == ["/m"]
     config.num_prefill_lookahead_tokens = 1
-    assert identity.served_names(config) == []
+    assert identity.served_names(config) == ["a", "b"]
 
 
 def test_until_the_weights_are_read_nothing_has_a_name(caplog: pytest.LogCaptureFixture) -> None:

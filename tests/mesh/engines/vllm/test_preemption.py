@@ -6,7 +6,7 @@ import pytest
 
 from tests.mesh.engines.vllm import fixtures
 from tests.mesh.engines.vllm.fixtures import Start, text
-from tests.mesh.engines.vllm.pool import PLAIN, WINDOWS, Kind
+from tests.mesh.engines.vllm.pool import HYBRID, PLAIN, WINDOWS, Kind
 from tests.mesh.engines.vllm.shelf import Shelf
 from tests.mesh.engines.vllm.world import CHUNK, Engine
 from tests.support.waiting import wait_until
@@ -113,3 +113,17 @@ def test_what_the_mesh_still_has_is_not_saved_again(start: Start, shelf: Shelf, 
     preempt_when_saved(a, shelf)
     a.run()
     assert a.planner.take_counts()["computed_chunks"] == len(shelf.puts) == 79 // CHUNK * len(kinds)
+
+
+def test_a_state_whose_block_was_released_before_vllm_names_it_is_not_saved(start: Start, shelf: Shelf) -> None:
+    """With drafts, vLLM 0.32 names a state after its step's output. The next step may give the block to another."""
+    a = start(kinds=HYBRID, blocks=200, budget=8)
+    left, foreign = a._left, a.pool.take(1)
+    a._left = lambda request, tokens: [(group, foreign[0], end) for group, _, end in left(request, tokens)]
+    a.ask(text(40))
+    while a.requests or a.planner.has_active_saves:
+        a.step()
+    states = {f"test {number}" for number, kind in enumerate(HYBRID) if kind.is_state}
+    layouts = {space.layout for space in shelf.spaces.values()}
+    assert layouts
+    assert not layouts & states

@@ -57,7 +57,7 @@ class Hosts:
         client = LookupClient(link, caches)
         client.nodes |= self.nodes
         spaces = {which: space_of(cache, "m", "r", "", 256) for which, cache in caches.items()}
-        lookup = PrefixLookup(TOKENS, (), lambda: spaces, PrefillRate(tokens_per_s), True, 0, 0.0)
+        lookup = PrefixLookup(TOKENS, (), lambda: spaces, PrefillRate(tokens_per_s), True, 0.0)
         client.submit(lookup)
         assert lookup.done.wait(10)
         client.close()

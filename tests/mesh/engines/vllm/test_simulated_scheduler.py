@@ -210,7 +210,7 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
 
 @pytest.mark.parametrize(
     ("changes", "serves_all"),
-    [({}, True), ({"tp": 2}, True), ({"stages": 2}, False), ({"ahead": 1}, False), ({"kinds": HYBRID}, False)],
+    [({}, True), ({"tp": 2}, True), ({"stages": 2}, False), ({"ahead": 1}, True), ({"kinds": HYBRID}, False)],
 )
 def test_an_engine_reports_whether_one_namespace_and_its_shards_have_all_chunks(
     start: Start, shelf: Shelf, changes: dict[str, Any], serves_all: bool

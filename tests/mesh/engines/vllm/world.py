@@ -96,6 +96,7 @@ class Engine:
         """`replicas`: so many workers hold the same heads. `budget`: tokens a step. `ahead`: a draft model reads so
         many tokens more than the model has computed."""
         self.shelf, self.budget, self.asynchronous, self.name = shelf, budget, asynchronous, name
+        self.ahead = ahead
         blocks += 1  # the one that is none
         self.pool = Pool(blocks, shares, kinds)
         groups = tp // replicas
@@ -148,7 +149,7 @@ class Engine:
     def ask(self, tokens: Sequence[int], answer_tokens: int = 4, tenant: str = "", **more: Any) -> Request:
         """A new request."""
         request = Request(f"{self.name}{next(self._numbers)}", list(tokens), answer_tokens, **more)
-        spaces = {which: space_of(cache, "m", "r", tenant, CHUNK) for which, cache in self.ranks.items()}
+        spaces = {which: space_of(cache, "m", "r", tenant, CHUNK, self.ahead) for which, cache in self.ranks.items()}
         self.requests[request.request_id] = request
         self.planner.on_new_request(request, (), lambda: spaces)
         return request

@@ -1,0 +1,97 @@
+"""Sorts a worker's layers into forms: those of one kind whose blocks have the same shape.
+
+One KV cache group may hold layers of several forms, such as MLA beside the keys of a sparse-attention indexer, or a
+draft model with other heads. Each form has its own `PagedCache` and namespace. All forms of a group use its block ids,
+and a prefix counts only where all of them have it.
+
+A namespace describes the shape of a form, and two forms may look alike. So it also names the layers, wherever a kind
+has several forms or two kinds look alike. Other namespaces stay without: their chunks are on users' disks.
+
+This module reads vLLM's objects and never imports them, so that tests can replace them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from kvmesh.engines.vllm import identity, kinds
+from kvmesh.engines.vllm.kinds import LayerKind
+from kvmesh.engines.vllm.messages import WorkerCacheSpec
+from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.transport.errors import UnsupportedModelError
+
+FORMS_MAX: Final = 64
+"""Forms of one kind. Form f of kind k has the number ``k * FORMS_MAX + f``, so the stages of a pipeline agree on the
+rules of each number, even if they have different forms."""
+
+
+class _Form(NamedTuple):
+    number: int
+    kind: LayerKind
+    """With the format of these layers."""
+    layers: dict[str, int]
+    """By name, the index of each one's group in the kind."""
+    is_alone: bool
+    """Its kind has no other form in this worker."""
+
+
+def worker_caches(
+    config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor], vllm_version: str, *, chunk_tokens: int
+) -> list[tuple[WorkerCacheSpec, PagedCache]]:
+    """The cache of each form in this worker. `tensors`: by layer. Raises `UnsupportedModelError`."""
+    found: list[tuple[WorkerCacheSpec, PagedCache]] = []
+    spaces: set[bytes] = set()
+    replay = kinds.replay_tokens(cache_config)
+    for number, kind, layers, is_alone in _forms(config, cache_config, tensors):
+        cache = PagedCache(
+            [tensors[name] for name in layers], cache_config.num_blocks, list(layers.values()),
+            chunk_blocks=chunk_tokens // kind.spec.block_size,
+        )  # fmt: skip
+        spec = identity.worker_cache_spec(
+            config, kind, cache, vllm_version, identity.attention_backend(config, next(iter(layers))), number=number,
+            replicas=getattr(cache_config, "kv_tp_replicas", 1), fp8_dtype=_fp8_dtype(cache), is_alone=is_alone,
+        )  # fmt: skip
+        if replay:  # what follows a replayed window differs a little from a full prefill
+            spec = replace(spec, layout=f"{spec.layout} replay {replay}")
+        space = space_of(spec, "model", "", "", chunk_tokens).digest
+        if not is_alone or space in spaces:
+            names = hashlib.blake2b(" ".join(layers).encode(), digest_size=8).hexdigest()
+            spec = replace(spec, layout=f"{spec.layout} layers {names}")
+        spaces.add(space)
+        found.append((spec, cache))
+    if not found:
+        raise UnsupportedModelError("a worker has no KV cache to share")
+    return found
+
+
+def _forms(config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor]) -> Iterator[_Form]:
+    groups, size = cache_config.kv_cache_groups, config.parallel_config.tensor_parallel_size
+    for number, kind in enumerate(kinds.kinds_of(cache_config)):
+        rows = kind.rows_of(groups, tensors)  # none if they are in another stage of the pipeline
+        place = {name: (row, tensors[name].data_ptr(), tensors[name].shape) for name, row in rows.items()}
+        told = {name: spec for group in kind.groups for name, spec in kinds.layer_specs(groups[group]).items()}
+        specs = {place[name]: told[name] for name in rows if name in told}
+        forms: dict[Any, tuple[Any, dict[str, int]]] = {}
+        for name in {place[name]: name for name in rows}.values():  # layers may share a cache
+            tensor, spec = tensors[name], specs.get(place[name], kind.spec)
+            shards = min(size, getattr(spec, "max_tp_shards", None) or size)
+            form = (tensor.shape, tensor.stride(), tensor.dtype, shards, getattr(spec, "num_kv_heads", None))
+            forms.setdefault(form, (spec, {}))[1][name] = rows[name]
+        if len(forms) > FORMS_MAX:
+            raise UnsupportedModelError(f"its layers have more than {FORMS_MAX} KV cache layouts")
+        for index, (spec, layers) in enumerate(forms.values()):
+            yield _Form(number * FORMS_MAX + index, replace(kind, spec=spec), layers, len(forms) == 1)
+
+
+def _fp8_dtype(cache: PagedCache) -> str:
+    if cache.gpu is None:
+        return ""
+    from vllm.platforms import current_platform
+
+    return str(current_platform.fp8_dtype())

@@ -1,0 +1,124 @@
+"""Names the weights of an engine that gets new ones while it runs, as in reinforcement learning.
+
+The files that an engine started with do not describe updated weights. So an update gives the engine a random name, and
+it shares only with itself. Replicas share again if the user names the training run, and each update has a version
+(vLLM's ``weight_version``). The name is then (run, version), if all of this holds:
+
+- The engine has not had this version before, and it is not vLLM's default.
+- vLLM's own cache was empty at some time between setting the version and the next forward pass. Otherwise new requests
+  could continue from blocks of the old weights.
+- No update has begun since, and no reset has followed a forward pass. vLLM resets a connector when the weights may
+  change, which may be through a worker extension that we do not see.
+
+vLLM tells a connector neither of updates nor of versions. `watch_engine` learns of both from its engine core.
+
+Runs in the scheduler's thread, as the engine core's utility calls do.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+import json
+import logging
+import uuid
+from collections.abc import Callable
+from typing import Any, Final
+
+DEFAULT_VERSIONS: Final = ("", "default")
+NAME_CHARS_MAX: Final = 128
+"""A longer name is replaced by its digest."""
+UPDATE_CALLS: Final = (
+    "start_weight_update", "start_draft_weight_update", "update_weights", "finish_weight_update", "reload_weights",
+    "reset_weights",
+)  # fmt: skip
+"""The methods of vLLM's workers that change weights (``vllm/v1/worker/gpu_worker.py``)."""
+
+log = logging.getLogger("vllm.kvmesh")
+
+
+class WeightUpdates:
+    """Follows the updates of one engine. `run`: the user's name for the training run, if any."""
+
+    def __init__(self, run: str, is_cache_empty: Callable[[], bool], on_change: Callable[[], None]) -> None:
+        """`on_change` is called when `name` has changed."""
+        self._run = run
+        self._is_cache_empty = is_cache_empty
+        self._on_change = on_change
+        self._versions: set[str] = set(DEFAULT_VERSIONS)
+        self._new_name = ""
+        """That of a new version, until the first forward pass after it."""
+        self.name = ""
+        """What the revision has besides the starting weights."""
+        self.own_name = ""
+        """A name for the same weights that no other engine has. Empty before the first update."""
+
+    def update_began(self) -> None:
+        """The weights are about to change."""
+        self._new_name = ""
+        self._stop_sharing()
+
+    def version_set(self, version: str) -> None:
+        """The weights have changed, and this is their version."""
+        self.update_began()
+        if self._run and version in self._versions:
+            log.warning("kvmesh shares no KV cache until the next weight version: %.80r is not a new one", version)
+        elif self._run:
+            self._versions.add(version)
+            name = json.dumps([self._run, version])
+            self._new_name = f"run {name if len(name) <= NAME_CHARS_MAX else _digest(name)}"
+            self.check_cache()
+
+    def cache_reset(self) -> None:
+        """vLLM has reset its connectors."""
+        self._stop_sharing()
+        self.check_cache()
+
+    def check_cache(self) -> None:
+        """vLLM's cache may have been emptied: it does not always tell its connectors."""
+        if self._new_name and self.name != self._new_name and self._is_cache_empty():
+            self.name = self._new_name
+            self._on_change()
+
+    def forward_pass(self) -> None:
+        """A step computes tokens."""
+        if self._new_name and self.name != self._new_name:
+            log.warning(
+                "kvmesh shares no KV cache until the next weight version: vLLM's prefix cache has blocks of older "
+                "weights. Pause the engine with clear_cache=true for each update"
+            )
+        self._new_name = ""
+
+    def _stop_sharing(self) -> None:
+        self.name = self.own_name = f"reset {uuid.uuid4().hex}"
+        self._on_change()
+
+
+def watch_engine(updates: WeightUpdates) -> bool:
+    """Tell `updates` of the calls to the engine core that is making the caller. Returns whether there is one."""
+    frame = inspect.currentframe()
+    while frame is not None and not hasattr(type(frame.f_locals.get("self")), "set_weight_version"):
+        frame = frame.f_back
+    if frame is None:
+        return False
+    engine = frame.f_locals["self"]
+    set_version, call_workers = engine.set_weight_version, engine.collective_rpc
+
+    @functools.wraps(set_version)
+    def set_weight_version(weight_version: str) -> None:
+        set_version(weight_version)
+        updates.version_set(str(weight_version))
+
+    @functools.wraps(call_workers)
+    def collective_rpc(method: Any, *args: Any, **kwargs: Any) -> Any:
+        if method in UPDATE_CALLS:
+            updates.update_began()
+        return call_workers(method, *args, **kwargs)
+
+    engine.set_weight_version, engine.collective_rpc = set_weight_version, collective_rpc
+    return True
+
+
+def _digest(name: str) -> str:
+    return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()

@@ -1,0 +1,261 @@
+"""Families of models under vLLM 0.35's own scheduler, with every byte compared: ``make test-newest-vllm``."""
+
+import random
+
+import pytest
+
+from kvmesh.engines.vllm import forms, saves
+from tests.mesh.engines.vllm.shelf import Shelf
+
+interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
+if not hasattr(interface, "KVCacheLayerConfig"):
+    pytest.skip("it needs vLLM 0.35: make test-newest-vllm", allow_module_level=True)
+
+if True:  # after the check
+    from tests.mesh.engines.vllm import families
+    from tests.mesh.engines.vllm.real_world import CHUNK, Engine, WrongBytesError
+
+FAMILIES = families.FAMILIES
+PLAIN, INDEXED, STATES = (
+    FAMILIES[name] for name in ("Llama 3, Qwen3, Hy3", "DeepSeek V3.2, GLM-5", "Qwen3-Next, Qwen3.5, Nemotron 3")
+)
+every_family = pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)
+every_draft = pytest.mark.parametrize("ahead", [0, 1, 3], ids=["no draft", "EAGLE", "MTP of 3 modules"])
+
+
+@pytest.fixture
+def shelf():
+    return Shelf(random.Random(1))
+
+
+@pytest.fixture
+def start(tmp_path, shelf, caplog):
+    engines = []
+
+    def begin(family, seed=0, **how):
+        engines.append(Engine(tmp_path, shelf, family, random.Random(seed), **how))
+        return engines[-1]
+
+    yield begin
+    for engine in engines:
+        engine.close()
+    assert not [record.message for record in caplog.get_records("call") if "internal error" in record.message]
+
+
+def text(tokens, seed=0):
+    return random.Random(seed).choices(range(1000), k=tokens)
+
+
+@every_family
+@every_draft
+def test_a_family_shares(start, family, ahead):
+    a, b = (start(family, ahead=min(ahead, family.modules_max)) for _ in range(2))
+    assert a.answer(text(7 * CHUNK + 9)) == 0
+    assert b.answer(text(7 * CHUNK + 9)) == 7 * CHUNK
+    assert b.scheduler.reset_prefix_cache()
+    assert b.answer(text(6 * CHUNK + 5) + text(20, 1)) == 6 * CHUNK
+
+
+@every_family
+@every_draft
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
+def test_the_next_turn_loads_the_answer(start, family, ahead, asynchronous):
+    a, b = (start(family, ahead=min(ahead, family.modules_max), asynchronous=asynchronous) for _ in range(2))
+    request = a.ask(text(2 * CHUNK + 9), 3 * CHUNK)
+    a.run()
+    assert bool(a.rejected) == bool(ahead)
+    assert b.answer([*request.all_token_ids, *text(9, 1)]) == 5 * CHUNK
+
+
+def traffic(start, shelf, family, seed, **how):
+    """Chats that move between two small engines, while loads fail. Returns the engines."""
+    rng = random.Random(seed)
+    probe = start(family, **how)
+    blocks = sum(-(-400 // group.block_size) for group in probe.scheduler.kv_cache_config.kv_cache_groups[:2]) + 24
+    engines = [start(family, seed, blocks=blocks, budget=rng.choice((40, 64, 200)), **how) for _ in range(2)]
+    shelf.loses = 0.2
+    chats, requests = [text(rng.randrange(20, 120), seed + number) for number in range(3)], []
+    for _ in range(1000):
+        engine = rng.choice(engines)
+        if rng.random() < 0.06 and engine.scheduler.get_num_unfinished_requests() < 5:
+            chat = rng.choice([*chats, *(list(request.all_token_ids) for request in requests[-6:])])[:260]
+            requests.append(engine.ask(chat + text(rng.randrange(30), rng.random()), rng.randrange(1, 70)))
+        elif rng.random() < 0.01 and engine.scheduler.running:
+            engine.scheduler._preempt_request(engine.scheduler.running.pop(), 0.0)
+        elif rng.random() < 0.03 and not engine.scheduler.get_num_unfinished_requests():
+            engine.scheduler.reset_prefix_cache()
+        engine.step()
+    for engine in engines:
+        engine.run()
+    assert all(request.status.name == "FINISHED_LENGTH_CAPPED" for request in requests)
+    assert any(request.num_preemptions for request in requests)
+    return engines
+
+
+@every_family
+@every_draft
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
+def test_no_wrong_byte_with_preemptions_rejected_drafts_and_partial_loads(start, shelf, family, ahead, asynchronous):
+    engines = traffic(start, shelf, family, ahead, ahead=ahead, asynchronous=asynchronous)
+    assert sum(engine.loaded_tokens for engine in engines) > 10 * CHUNK
+    assert sum(engine.short_loads for engine in engines)
+    assert any(engine.rejected for engine in engines) == bool(ahead)
+
+
+@pytest.mark.parametrize("short", [0, 1], ids=["indexer", "MLA"])
+def test_a_partial_load_of_one_form_is_used_as_far_as_all_forms_have_it(start, shelf, short):
+    a, b = start(INDEXED), start(INDEXED)
+    a.answer(text(6 * CHUNK + 1))
+    shelf.troubles = [""] * short + ["short"]
+    request = b.ask(text(6 * CHUNK + 1))
+    while not b.sequences[request.request_id].computed:
+        b.step()
+    assert b.sequences[request.request_id].computed == 3 * CHUNK + 64
+    b.run()
+
+
+def test_a_prefix_counts_only_where_all_forms_have_it(start, shelf):
+    a, b = start(INDEXED), start(INDEXED)
+    a.answer(text(6 * CHUNK + 1))
+    smallest = min(shelf.spaces.values(), key=lambda space: space.chunk_bytes)
+    del shelf.chunks[smallest.chain(text(6 * CHUNK))[4]]
+    assert b.answer(text(6 * CHUNK + 1)) == 4 * CHUNK
+
+
+def test_a_load_that_vllm_never_admits_is_computed(start, shelf):
+    """After a failed load vLLM still reserves blocks for the request, and asks for as many again for a second one."""
+    family, prompt = FAMILIES["Gemma 4"], text(20 * CHUNK + 1)
+    start(family).answer(prompt)
+    shelf.troubles = ["short"]
+    b = start(family, blocks=44)
+    assert b.answer(prompt) == 20 * CHUNK
+    assert b.short_loads == 1
+
+
+def test_a_manager_with_other_rules_is_refused(start, caplog):
+    sinks = families.managers.SinkFullAttentionManager.layer_config(families.gqa(2, 8), sink_len=16)
+    a, b = (start(families.Family([sinks])) for _ in range(2))
+    assert a.answer(text(100)) == b.answer(text(100)) == 0
+    assert "kvmesh does not support the KV cache type SinkFullAttentionManager" in caplog.text
+
+
+# --- planted mistakes -------------------------------------------------------------------------------------------------
+def test_a_missing_indexer_page_is_noticed(start, monkeypatch):
+    caches = forms.worker_caches
+    monkeypatch.setattr(forms, "worker_caches", lambda *args, **more: caches(*args, **more)[1:])
+    a, b = start(INDEXED), start(INDEXED)
+    a.answer(text(100))
+    with pytest.raises(WrongBytesError, match=r"layers\.0"):
+        b.answer(text(100))
+
+
+def test_a_state_with_drafts_is_noticed(start, monkeypatch):
+    """The mistake: to save the state block of a step that reaches a chunk's end, where the step has left it."""
+    add = saves.SavePlanner.add_pending_saves
+
+    def by_position(self, tracker, tokens, block_ids_of, _states):
+        first = tracker.request.num_computed_tokens
+        end = (first + tokens) // CHUNK * CHUNK
+        states = [(group, row[(first + tokens - 1) // CHUNK], end) for group, row in enumerate(block_ids_of())]
+        add(self, tracker, tokens, block_ids_of, states if end > first else ())
+
+    monkeypatch.setattr(saves.SavePlanner, "add_pending_saves", by_position)
+    a, b = start(STATES, ahead=1), start(STATES, ahead=1)
+    request = a.ask(text(CHUNK + 9), 4 * CHUNK)
+    a.run()
+
+    def continue_after_each_chunk():
+        for chunks in range(2, 6):
+            b.answer(request.all_token_ids[: chunks * CHUNK + 2], 1)
+
+    with pytest.raises(WrongBytesError):
+        continue_after_each_chunk()
+
+
+def test_keys_that_do_not_cover_the_lookahead_are_noticed(start, monkeypatch):
+    monkeypatch.setattr(
+        "kvmesh.engines.vllm.spaces.space_of", lambda *args: forms.space_of(*args[:-1])
+    )  # fmt: skip
+    a, b = (start(FAMILIES["Gemma 4"], ahead=1) for _ in range(2))
+    a.answer(text(3 * CHUNK + 5))
+    with pytest.raises(WrongBytesError):
+        b.answer(text(3 * CHUNK) + text(5, 1))
+
+
+# --- weight updates ---------------------------------------------------------------------------------------------------
+PROMPT = text(3 * CHUNK + 1)
+
+
+def update(engine, weights, *steps):
+    for step in steps:
+        if step == "weights":
+            engine.collective_rpc("reload_weights", weights)
+        elif step == "unseen weights":
+            engine.collective_rpc("a worker extension", weights)
+        elif step in ("reset", "own reset"):
+            assert engine.scheduler.reset_prefix_cache(reset_connector=step == "reset")
+        elif step == "request":
+            engine.answer(text(CHUNK + 1, random.random()))
+        else:
+            engine.set_weight_version(step)
+
+
+@pytest.mark.parametrize(
+    ("steps", "shares"),
+    [
+        (("reset", "weights", "v2"), True),
+        (("unseen weights", "v2", "reset"), True),
+        (("reset", "unseen weights", "v2", "reset"), True),
+        (("weights", "v2", "own reset"), True),
+        (("reset", "weights"), False),
+        (("reset", "unseen weights"), False),
+        (("reset", "weights", "default"), False),
+        (("reset", "weights", "v1"), False),
+        (("reset", "v2", "weights"), False),
+        (("reset", "unseen weights", "v2", "v2"), False),
+        (("weights", "v2", "request", "reset"), False),
+        (("reset", "weights", "v2", "request", "reset"), False),
+    ],
+    ids=lambda value: ", ".join(value) if isinstance(value, tuple) else "",
+)
+def test_replicas_share_after_an_update_with_a_new_version(start, steps, shares):
+    a, b = (start(PLAIN, training_run="run") for _ in range(2))
+    for weights, how, loaded in ((0, (), True), (1, ("reset", "weights", "v1"), True), (2, steps, shares)):
+        for engine in (a, b):
+            update(engine, weights, *how)
+        assert (a.answer(PROMPT), b.answer(PROMPT)) == (0, 3 * CHUNK * loaded)
+    update(a, 2, "own reset")
+    assert a.answer(PROMPT) == 3 * CHUNK, "it always shares with itself"
+
+
+@pytest.mark.parametrize(("run", "version"), [("other", "v1"), ("run", "v2"), ("", "v1")])
+def test_other_runs_and_versions_do_not_share(start, run, version):
+    a, b = start(PLAIN, training_run="run" if run else ""), start(PLAIN, training_run=run)
+    update(a, 1, "reset", "weights", "v1")
+    update(b, 2, "reset", "weights", version)
+    assert a.answer(PROMPT) == b.answer(PROMPT) == 0
+
+
+def test_a_request_that_spans_an_update_is_never_saved(start, shelf):
+    a = start(PLAIN, training_run="run", budget=16)
+    request = a.ask(PROMPT, 2 * CHUNK)
+    while not request.num_computed_tokens:
+        a.step()
+    assert a.scheduler.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
+    update(a, 1, "weights", "v1")
+    a.run()
+    assert request.is_finished()
+    assert not shelf.puts
+
+
+def test_a_reset_that_fails_does_not_name_the_weights(start, caplog):
+    """vLLM resets its connectors even if running requests have kept its own cache from being emptied."""
+    a, b = (start(PLAIN, training_run="run") for _ in range(2))
+    request = a.ask(text(50, 1))
+    while not request.num_computed_tokens:
+        a.step()
+    assert not a.scheduler.reset_prefix_cache(reset_connector=True)
+    update(a, 0, "v1")
+    update(b, 0, "v1")
+    assert a.answer(PROMPT) == b.answer(PROMPT) == 0
+    assert "prefix cache has blocks of older weights" in caplog.text

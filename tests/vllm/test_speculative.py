@@ -1,0 +1,74 @@
+"""Draft models beside recurrent states (Qwen3-Next with MTP) and sliding windows (gpt-oss with EAGLE-3)."""
+
+import functools
+import json
+import random
+
+import pytest
+import torch
+
+from tests.support.plane import Plane
+from tests.vllm import hybrid_models
+from tests.vllm.servers import Servers
+from tests.vllm.test_hybrid import CASES, FLAGS, Hybrids, answer_of
+
+SHIM = ("--worker-extension-cls", "tests.vllm.cpu_kernels.Extension")
+
+
+@pytest.fixture(scope="module", params=["qwen3_next", "gpt_oss"])
+def hybrids(request, tmp_path_factory):
+    case, folder = CASES[request.param], tmp_path_factory.mktemp(request.param)
+    torch.manual_seed(0)
+    model = hybrid_models.save(hybrid_models.with_few_words(case.make()), folder / "model", case.dtype)
+    if case.states:
+        draft = {"method": "mtp"}
+        hybrid_models.add_mtp(model)
+    else:
+        draft = {"method": "eagle3", "model": str(hybrid_models.eagle3(model, folder / "draft"))}
+    drafts = ("--speculative-config", json.dumps({**draft, "num_speculative_tokens": 2}), *SHIM * bool(case.states))
+    flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), *case.flags, *drafts)
+    flags += ("--prefix-cache-retention-interval", str(case.chunk_tokens))  # so that `plain` keeps the same states
+    with Plane(folder) as plane, Servers(folder, model) as servers:
+        a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
+        extra = {"chunk_tokens": case.chunk_tokens, "deadline_s": 30}
+        start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
+        started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
+        for server in started:
+            server.wait_ready()
+        yield Hybrids(case, plane, start, flags, *started)
+
+
+def text(tokens, seed):
+    return random.Random(seed).choices(range(1000), k=tokens)
+
+
+def check(hybrids, loaded, prompt):
+    """A resumed recurrent state is rounded once more. So the right answer is that of vLLM's own hit at the same token,
+    for which it must have seen a further block: with a draft model it drops the last one."""
+    right = answer_of(hybrids.plain, prompt)
+    assert right.cached == loaded.cached or not hybrids.case.states
+    hybrids.check(loaded, right)
+
+
+def test_another_engine_loads_a_prompt(hybrids):
+    prompt = text(1600, 1)
+    assert answer_of(hybrids.a, prompt[:1200], 1).cached == 0
+    hybrids.empty(hybrids.a)
+    loaded = answer_of(hybrids.b, prompt)
+    assert loaded.cached == 1152
+    answer_of(hybrids.plain, prompt, 1)
+    check(hybrids, loaded, prompt)
+
+
+def test_the_next_turn_loads_an_answer_that_was_made_with_drafts(hybrids):
+    a, prompt = hybrids.a, text(768 - 20, 2)
+    turn = prompt + answer_of(hybrids.plain, prompt, 420 if hybrids.case.states else 60).tokens + text(10, 3)
+    counters = [f"vllm:spec_decode_num_{what}_tokens_total" for what in ("accepted", "draft")]
+    before = [a.metric(name) for name in counters]
+    assert prompt + answer_of(a, prompt, 60).tokens == turn[: len(prompt) + 60]
+    hybrids.empty(a)
+    accepted, drafted = (a.metric(name) - count for name, count in zip(counters, before, strict=True))
+    assert 0 < accepted < drafted
+    loaded = answer_of(hybrids.b, turn)
+    assert loaded.cached == 768
+    check(hybrids, loaded, turn)
