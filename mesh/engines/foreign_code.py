@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import json
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -50,3 +51,13 @@ def package_code(module: str, known: str) -> set[Path]:
         return set()
     folders = spec.submodule_search_locations
     return {file for folder in folders for file in Path(folder).rglob("*.py")} if folders else {Path(str(spec.origin))}
+
+
+def class_code(cls: type, known: str) -> set[Path]:
+    """`package_code` of a class, or of its nearest base in another package than `known`.
+
+    vLLM derives backends at run time, as for chunked attention. Such a class names `abc` as its module.
+    """
+    packages = (base.__module__.partition(".")[0] for base in cls.__mro__)
+    foreign = (package for package in packages if package != known and package not in sys.stdlib_module_names)
+    return package_code(next(foreign, known), known)

@@ -61,14 +61,20 @@ def test_another_engine_loads_a_prompt(hybrids):
 
 
 def test_the_next_turn_loads_an_answer_that_was_made_with_drafts(hybrids):
-    a, prompt = hybrids.a, text(768 - 20, 2)
-    turn = prompt + answer_of(hybrids.plain, prompt, 420 if hybrids.case.states else 60).tokens + text(10, 3)
+    a, states = hybrids.a, hybrids.case.states
     counters = [f"vllm:spec_decode_num_{what}_tokens_total" for what in ("accepted", "draft")]
     before = [a.metric(name) for name in counters]
-    assert prompt + answer_of(a, prompt, 60).tokens == turn[: len(prompt) + 60]
-    hybrids.empty(a)
+    # Without async scheduling, as on a CPU, vLLM commits a state only if the accepted tokens end at the boundary.
+    for seed in range(2, 12):
+        prompt, saved = text(768 - 20, seed), a.metric("vllm:kvmesh_saved_chunks_total")
+        said = answer_of(a, prompt, 60).tokens
+        hybrids.empty(a)
+        if a.metric("vllm:kvmesh_saved_chunks_total") - saved > 768 // hybrids.case.chunk_tokens:
+            break
     accepted, drafted = (a.metric(name) - count for name, count in zip(counters, before, strict=True))
     assert 0 < accepted < drafted
+    turn = prompt + answer_of(hybrids.plain, prompt, 420 if states else 60).tokens + text(10, 3)
+    assert prompt + said == turn[: len(prompt) + 60]
     loaded = answer_of(hybrids.b, turn)
     assert loaded.cached == 768
     check(hybrids, loaded, turn)

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
+from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code, package_code
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
 from kvmesh.engines.vllm.kinds import LayerKind
@@ -191,7 +191,7 @@ def attention_backend(config: Any, layer_name: str) -> str:
     the blocks."""
     layer = config.compilation_config.static_forward_context[layer_name]
     backend = layer.get_attn_backend()
-    parts = [backend.get_name(), code_fingerprint(package_code(backend.__module__, "vllm")), getattr(layer, "isa", "")]
+    parts = [backend.get_name(), code_fingerprint(class_code(backend, "vllm")), getattr(layer, "isa", "")]
     return " ".join(filter(None, parts))
 
 

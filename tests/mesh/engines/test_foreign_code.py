@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
+from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code, package_code
 from kvmesh.engines.sglang import identity as sglang
 from kvmesh.engines.vllm import identity as vllm
 from tests.mesh.engines.sglang.support import save_model, server_args
@@ -86,3 +86,12 @@ def test_an_engines_own_package_is_known_by_its_release(package: Path) -> None:
     assert not package_code("nobody_has_this", "vllm")
     assert code_fingerprint([]) == ""
     assert code_fingerprint(package_code("added_models", "vllm"))
+
+
+@pytest.mark.parametrize("made_in", ["abc", "vllm.attention"])
+def test_a_class_that_the_engine_derives_counts_by_its_base(package: Path, made_in: str) -> None:
+    def derived(module: str) -> type:
+        return type("Chunked", (type("Backend", (), {"__module__": module}),), {"__module__": made_in})
+
+    assert not class_code(derived("vllm.attention.cpu"), "vllm")
+    assert package in class_code(derived("added_models.models.own"), "vllm")

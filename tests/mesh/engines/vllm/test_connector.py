@@ -110,7 +110,7 @@ class Engine:
         config.kv_transfer_config = Fields(
             kv_connector_extra_config=extra, is_kv_consumer=True, is_kv_producer=True, kv_load_failure_policy="fail"
         )
-        backend = Fields(get_name=lambda: "CPU_ATTN", __module__="vllm.v1.attention")
+        backend = type("Backend", (), {"get_name": lambda: "CPU_ATTN", "__module__": "vllm.v1.attention"})
         layer = Fields(get_attn_backend=lambda: backend, isa="vec")
         config.compilation_config = Fields(static_forward_context={"0": layer, "1": layer})
         cache_config = cache_config_of(attention(), num_blocks=BLOCKS)

@@ -14,9 +14,10 @@ class Layer:
     __module__ = "vllm"
 
     def get_attn_backend(self):
-        return self
+        return Layer
 
-    def get_name(self):
+    @staticmethod
+    def get_name():
         return "ANY"
 
 

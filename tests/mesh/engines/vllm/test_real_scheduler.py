@@ -97,9 +97,10 @@ class _Layer:
     isa = "vec"
 
     def get_attn_backend(self) -> Any:
-        return self
+        return _Layer
 
-    def get_name(self) -> str:
+    @staticmethod
+    def get_name() -> str:
         return "CPU_ATTN"
 
 
