@@ -8,14 +8,19 @@ of this node's journal.
 The caller (`kvmesh.discovery.driver` on asyncio, tests/sim in virtual time) performs `SendCall`, `Reply`, `Refuse` and
 the actions of gossip, reports `Notify`, and sends `TimerFired` at `wake_at()`. Long polls of followers are open here
 until the journal changes, at most LONG_POLLS_MAX.
+
+The map has a node whole or not at all: snapshots come in the order of the keys, so a part of a node has hardly any
+whole prompt. A node that does not fit, or outgrows the map, is *omitted* until there is room for all of it.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
+import math
+from collections.abc import Iterable
 from random import Random
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 from kvmesh.discovery.events import (
     NEVER,
@@ -36,12 +41,13 @@ from kvmesh.discovery.events import (
     Stopping,
     TimerFired,
 )
-from kvmesh.discovery.head import Head
-from kvmesh.discovery.journal.follower import Follower, FollowerCounters
+from kvmesh.discovery.head import Head, newer
+from kvmesh.discovery.journal.follower import Follower, FollowerCounters, Mode
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.map import ClusterMap
+from kvmesh.discovery.journal.pacing import SMALL_SNAPSHOT_COPIES, PollPacer, SnapshotQueue
 from kvmesh.discovery.journal.publisher import JournalRequest, Publisher
-from kvmesh.discovery.limits import LONG_POLL_S
+from kvmesh.discovery.limits import LONG_POLL_S, SLOW_POLL_FEATURE, SLOW_POLL_S
 from kvmesh.discovery.membership import (
     HeadReceived,
     MemberChanged,
@@ -51,7 +57,7 @@ from kvmesh.discovery.membership import (
     Membership,
     MemberState,
 )
-from kvmesh.discovery.messages import Entries, EntriesRequest, Leave, MeshPing
+from kvmesh.discovery.messages import Busy, Entries, EntriesRequest, Leave, MeshPing, SlowEntriesRequest
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
 
@@ -71,20 +77,23 @@ QUICK_ANSWERS: Final = 16
 put of a sequence reaches the peers at once. With more than half as many followers, only `ANSWER_INTERVAL_S` applies."""
 FOLLOW_GATHER_ENTRIES: Final = 256
 """So many new entries are sent at once: a follower that catches up does not wait."""
-FARTHER: Final = 2.0
-"""When the map is full, a node loses its room to a nearer one if its round trip is longer by this factor."""
+MAP_SPARE_SHARE: Final = 50
+"""A node is followed only if this part (1/n) of the map stays free, since the others go on storing."""
 TICK_RETRY_S: Final = 1.0
 """When a part of discovery gets its next `TimerFired` after it raised an error."""
 
 
-class _Alarms:
+OwnerT = TypeVar("OwnerT", str, int)
+
+
+class _Alarms(Generic[OwnerT]):
     """When each part wants its next `TimerFired`: a heap, in which outdated entries are skipped."""
 
     def __init__(self) -> None:
-        self._heap: list[tuple[float, str]] = []
-        self._at: dict[str, float] = {}
+        self._heap: list[tuple[float, OwnerT]] = []
+        self._at: dict[OwnerT, float] = {}
 
-    def set(self, owner: str, at: float) -> None:
+    def set(self, owner: OwnerT, at: float) -> None:
         if at == NEVER:
             self._at.pop(owner, None)  # a follower that ended leaves nothing behind
         elif self._at.get(owner) != at:
@@ -96,7 +105,7 @@ class _Alarms:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else NEVER
 
-    def due(self, now: float) -> list[str]:
+    def due(self, now: float) -> list[OwnerT]:
         owners = []
         while self.next_at() <= now:
             owner = heapq.heappop(self._heap)[1]
@@ -119,9 +128,14 @@ class Core:
         self._random = random
         self._followers: dict[str, Follower] = {}
         self._numbers = itertools.count(1)
-        self._alarms = _Alarms()
-        self._long_polls: dict[int, tuple[EntriesRequest, float]] = {}
-        """By token, oldest first: the request, and when it ends."""
+        self._alarms = _Alarms[str]()
+        self._pacer = PollPacer()
+        self._snapshots = SnapshotQueue(self._distance_s)
+        self._omitted_heads: dict[str, Head] = {}
+        """The newest head of each omitted node. Its answers may have told a newer one than gossip."""
+        self._long_polls: dict[int, EntriesRequest] = {}
+        """By token, oldest first."""
+        self._poll_ends = _Alarms[int]()
         self._gather_until = NEVER
         """When to answer all long polls with the entries that were collected."""
         self._refilled_at = -NEVER
@@ -138,8 +152,7 @@ class Core:
 
     def wake_at(self) -> float:
         """When the next `TimerFired` is due."""
-        long_poll_ends = next(iter(self._long_polls.values()))[1] if self._long_polls else NEVER
-        return min(self._alarms.next_at(), long_poll_ends, self._gather_until)
+        return min(self._alarms.next_at(), self._poll_ends.next_at(), self._gather_until)
 
     def handle(self, event: Event, now: float) -> list[Action]:
         """Take one event. The actions are `SendCall`, `Reply`, `Refuse`, `Notify`, and those of gossip."""
@@ -151,6 +164,7 @@ class Core:
                 return self._tick(now)
             case RequestCancelled(token):
                 self._long_polls.pop(token, None)
+                self._poll_ends.set(token, NEVER)
                 return []
             case RequestReceived(token, message):
                 return self._requested(event, token, message, now)
@@ -203,7 +217,8 @@ class Core:
         few = isinstance(answer, Entries) and len(answer.packed.keys) < FOLLOW_GATHER_ENTRIES * KEY_BYTES
         if (answer is None or (few and now < next_at)) and len(self._long_polls) < LONG_POLLS_MAX:
             assert isinstance(message, EntriesRequest)
-            self._long_polls[token] = (message, now + LONG_POLL_S)
+            self._long_polls[token] = message
+            self._poll_ends.set(token, now + (SLOW_POLL_S if isinstance(message, SlowEntriesRequest) else LONG_POLL_S))
             if answer is not None:
                 self._gather_until = min(self._gather_until, next_at)
             return []
@@ -215,7 +230,7 @@ class Core:
     def _gather(self, now: float) -> None:
         """Answer the long polls soon after the first change, then at intervals while changes go on."""
         if self._long_polls:
-            request, _ = next(iter(self._long_polls.values()))
+            request = next(iter(self._long_polls.values()))
             gathered_at = now + min(ANSWER_DELAY_PER_FOLLOWER_S * len(self._long_polls), ANSWER_DELAY_S_MAX)
             self._gather_until = min(self._gather_until, max(gathered_at, self._next_round_at(request.seq, now)))
 
@@ -239,11 +254,10 @@ class Core:
     def _answer_long_polls(self, now: float, *, everyone: bool) -> list[Action]:
         """Answer the long polls that end now, or all of them."""
         actions: list[Action] = []
-        while self._long_polls and self.publisher is not None:
-            token, (request, until) = next(iter(self._long_polls.items()))
-            if not everyone and until > now:
-                break
-            del self._long_polls[token]
+        for token in list(self._long_polls) if everyone else self._poll_ends.due(now):
+            assert self.publisher is not None
+            request = self._long_polls.pop(token)
+            self._poll_ends.set(token, NEVER)
             actions.append(Reply(token, self.publisher.answer(request, now) or self.publisher.nothing_new()))
         return actions
 
@@ -257,9 +271,16 @@ class Core:
         follower = self._followers.get(name)
         if follower is None:
             return []
-        actions = self._perform(name, follower.handle(event, now), now)
+        wanted = follower.handle(event, now)
+        if isinstance(event, CallFailed) or isinstance(event.message, Busy) or follower.mode is Mode.FOLLOW:
+            self._snapshots.reading.discard(name)
         replica = self.map.replica(name)
-        if isinstance(event, CallAnswered) and follower.heard_at == now and replica is not None:
+        assert replica is not None
+        if replica.refused:
+            self._omit(name, follower.head)
+            wanted = []
+        actions = self._perform(name, wanted, now)
+        if isinstance(event, CallAnswered) and follower.heard_at == now:
             actions += self._member_event(MemberSeen(name, replica.epoch), now)
         return actions
 
@@ -271,10 +292,11 @@ class Core:
             match action:
                 case SetTimer(at):
                     self._alarms.set(owner, at)
-                case CallFollowedNode(tag, message, timeout_s):
-                    member = self.membership.member(owner)
-                    if member is not None:
-                        actions.append(SendCall(tag, member.address, message, timeout_s))
+                case CallFollowedNode() if self._is_large_snapshot(owner):
+                    self._snapshots.waiting[owner] = action
+                case CallFollowedNode():
+                    self._snapshots.waiting.pop(owner, None)  # the node has restarted
+                    actions += self._send(action)
                 case Notify(event):
                     actions.append(action)
                     actions += self._on_member(event, now)
@@ -282,7 +304,22 @@ class Core:
                         actions += self._follow_omitted(now)
                 case _:
                     actions.append(action)
+        while (call := self._snapshots.take()) is not None:
+            if self._room(self._snapshots.reading) < 0:
+                self._omit(call.tag.owner, self._followers[call.tag.owner].head)
+            else:
+                actions += self._send(call)
         return actions
+
+    def _is_large_snapshot(self, name: str) -> bool:
+        """Whether the next request to this node begins one."""
+        follower = self._followers[name]
+        is_large = follower.mode is not Mode.FOLLOW and follower.missing > SMALL_SNAPSHOT_COPIES
+        return is_large and name not in self._snapshots.reading
+
+    def _send(self, call: CallFollowedNode) -> list[Action]:
+        member = self.membership.member(call.tag.owner)
+        return [] if member is None else [SendCall(call.tag, member.address, call.message, call.timeout_s)]
 
     def _on_member(self, event: object, now: float) -> list[Action]:
         match event:
@@ -290,6 +327,9 @@ class Core:
                 self._unfollow(member.name)
             case MemberJoined(member) | MemberChanged(member) if member.head is None:
                 self._unfollow(member.name)
+            case HeadReceived(name, head) if name in self._omitted_heads:
+                known = self._omitted_heads[name]
+                self._omitted_heads[name] = newer(known, head) if known.epoch == head.epoch else head
             case HeadReceived(name, head):
                 return self._follow(name, head, now)
         return []
@@ -299,15 +339,16 @@ class Core:
         if member is None or member.state not in (MemberState.ALIVE, MemberState.SUSPECT) or self._stopping:
             return []
         follower = self._followers.get(name)
-        if self.map.room <= 0 and not self._make_room_for(name):
-            self.map.omitted.add(name)
-            return []
         if follower is not None and head.epoch < follower.head_epoch:
             # The node has restarted with its clock set back, so its new epoch is smaller. A follower ignores smaller
             # epochs, and would keep the chunks of the old start for ever. So a new follower begins.
             self._unfollow(name)
             follower = None
+        if follower is None and head.count > max(self._room(self._snapshots.reading), 0):
+            self._omit(name, head)
+            return []
         if follower is None:
+            self._omitted_heads.pop(name, None)
             follower = self._followers[name] = Follower(
                 name,
                 self._own_name,
@@ -315,50 +356,46 @@ class Core:
                 numbers=self._numbers,
                 random=self._random.random,
                 counters=self.follower_counters,
+                next_poll_at=self._pacer.next_at,
             )
+        follower.polls_slowly = member.has_feature(SLOW_POLL_FEATURE)
         return self._perform(name, follower.handle(HeadReceived(name, head), now), now)
 
-    def _make_room_for(self, name: str) -> bool:
-        """Whether `name` can be followed although the map is full. If it lacks room, a node that is much farther away
-        is dropped for it: near nodes are worth most."""
-        replica = self.map.replica(name)
-        if replica is not None and not replica.refused:
-            return True
-        farthest = max(self._followers, key=lambda other: self._distance_s(other) or 0.0, default=name)
-        near_s, far_s = self._distance_s(name), self._distance_s(farthest)
-        if near_s is None or far_s is None or far_s <= FARTHER * near_s:
-            return replica is not None
-        self._unfollow(farthest)
-        self.map.omitted.add(farthest)
-        return True
+    def _room(self, unread: Iterable[str]) -> int:
+        """Copies that a further node may have, beside those that the map still lacks of these nodes."""
+        spare = (self.map.room + self.map.entries) // MAP_SPARE_SHARE
+        return self.map.room - spare - sum(self._followers[name].missing for name in unread)
 
-    def _distance_s(self, name: str) -> float | None:
-        """The round trip to a member; None before it was measured."""
+    def _distance_s(self, name: str) -> float:
+        """The round trip to a member; infinite before it was measured."""
         member = self.membership.member(name)
-        return None if member is None else member.rtt_s
+        return math.inf if member is None or member.rtt_s is None else member.rtt_s
 
     def _follow_omitted(self, now: float) -> list[Action]:
-        """Follow one omitted node again, if it fits beside the chunks that the others still have to send."""
-        room = self.map.room - sum(self._missing(name) for name in self._followers)
-        for name in self.map.omitted:
-            member = self.membership.member(name)
-            if member is not None and member.head is not None and member.head.count <= room:
-                return self._follow(name, member.head, now)
-        return []
+        """Follow the nearest omitted nodes again, as far as they fit."""
+        actions: list[Action] = []
+        room = max(self._room(self._followers), 0)
+        fitting = {name: head for name, head in self._omitted_heads.items() if head.count <= room}
+        for name in sorted(fitting, key=self._distance_s):
+            if fitting[name].count <= room:
+                room -= fitting[name].count
+                actions += self._follow(name, fitting[name], now)
+        return actions
 
     def missing_for_room(self) -> int:
         """Copies that a full map lacks."""
-        return sum(self._missing(name) for name in {*self._followers, *self.map.omitted})
+        followed = sum(follower.missing for follower in self._followers.values())
+        return followed + sum(head.count for head in self._omitted_heads.values())
 
-    def _missing(self, name: str) -> int:
-        """Copies that the node `name` holds and the map lacks."""
-        member, replica = self.membership.member(name), self.map.replica(name)
-        if member is None or member.head is None:
-            return 0
-        return max(member.head.count - (0 if replica is None else replica.holdings.count), 0)
+    def _omit(self, name: str, head: Head) -> None:
+        self._unfollow(name)
+        self.map.omitted.add(name)
+        self._omitted_heads[name] = head
 
     def _unfollow(self, name: str) -> None:
         self.map.omitted.discard(name)
+        self._omitted_heads.pop(name, None)
+        self._snapshots.remove(name)
         if self._followers.pop(name, None) is not None:
             self._alarms.set(name, NEVER)
             self.map.drop(name)

@@ -57,6 +57,7 @@ from kvmesh.discovery.static.membership import StaticMembership
 from kvmesh.discovery.tasks import spawn
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import PeerError, ProtocolError
+from kvmesh.transport.limits import KIB
 
 if TYPE_CHECKING:
     from kvmesh.discovery.gossip.network import GossipNetwork
@@ -68,6 +69,8 @@ JOIN_CALLS_UNTIL_WARNED: Final = 3
 CALL_PREFIX = b"D"
 """The first byte of a call that belongs to discovery."""
 _TIMER_S_MIN = 0.001
+LARGE_ANSWER_BYTES: Final = 32 * KIB
+"""A thousand entries. Larger answers are applied one in each turn of the loop, so clients and gossip get in between."""
 
 _log = logging.getLogger("kvmesh.discovery")
 
@@ -122,6 +125,7 @@ class Discovery:
         self._map_entries = map_entries
         self._warned_of_full_map = False
         self._call = transport_call
+        self._peers = tuple(peers)
         self._clock = clock
         self._network = None if gossip is None else gossip.network
         self._gossip: GossipMembership | None = None
@@ -154,6 +158,7 @@ class Discovery:
         self._watchers: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self._running = self._leaving = self._change_due = False
         self._left = asyncio.Event()
+        self._applying = asyncio.Lock()
         self._calls_failed = self._protocol_errors = self._unexpected_errors = 0
 
     # --- life ----------------------------------------------------------------------------------------------------
@@ -180,7 +185,7 @@ class Discovery:
         if self._network is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._left.wait(), 2 * LEAVE_ROUNDS * LEAVE_ROUND_S)
-            await self._network.forget_members()
+            await self._network.forget_members(self._peers)
             await self._network.close()
         self._running = False
         if self._timer is not None:
@@ -351,10 +356,10 @@ class Discovery:
                 self._perform(action)
         finally:
             self._set_timer()
-        if self.map.room <= 0 and not self._warned_of_full_map and self.map.is_full:
+        if self.map.omitted and not self._warned_of_full_map:
             self._warned_of_full_map = True
             _log.warning(
-                "the cluster index is full at %d chunks: other lookups go to a controller, if there is one; "
+                "the cluster index is full at %d chunks: lookups of other nodes go to a controller, if there is one; "
                 "raise --map-entries",
                 self._map_entries,
             )
@@ -392,7 +397,7 @@ class Discovery:
             case LeaveFinished():
                 self._left.set()
             case SaveMembers() if self._leaving:
-                pass  # a node that left on purpose does not join again by itself
+                pass  # see `GossipNetwork.forget_members`
             case GossipAction() if self._network is not None:
                 self._network.perform(action)
             case _:
@@ -403,6 +408,9 @@ class Discovery:
         try:
             request = CALL_PREFIX + encode(call.message)
             answer = await self._call(call.address, request, timeout_s=call.timeout_s)
+            if len(answer) > LARGE_ANSWER_BYTES:
+                async with self._applying:
+                    await asyncio.sleep(_TIMER_S_MIN)
             event = CallAnswered(call.tag, decode_answer(answer))
             self._failed_joins.pop(call.address, None)
         except ProtocolError as error:

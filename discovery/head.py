@@ -50,3 +50,8 @@ class Head:
         if len(data) != HEAD_BYTES:
             raise ProtocolError(f"a head has {HEAD_BYTES} bytes, not {len(data)}")
         return cls(*_HEAD.unpack(data))
+
+
+def newer(one: Head, other: Head) -> Head:
+    """The later of two heads of one node."""
+    return one if (one.epoch, one.seq) > (other.epoch, other.seq) else other

@@ -15,13 +15,18 @@ JOURNAL_BUCKETS: Final = 256
 JOURNAL_BATCH_ENTRIES_MAX: Final = 8192
 LONG_POLL_S: Final = 1.0
 """How long a follower's request stays open when there are no new entries."""
+SLOW_POLL_S: Final = 20.0
+"""The same for a node that has `SLOW_POLL_FEATURE`. A lost request shows sooner, by the node's next head."""
+FEATURES: Final = "features"
+"""In a member's meta: what it takes beyond the mesh protocol's version, separated by commas."""
+SLOW_POLL_FEATURE: Final = "poll"
 SNAPSHOT_PAGE_ENTRIES_MAX: Final = 16_384
 """Chunks in one page of a snapshot: at most 1 MiB."""
 DESCRIPTIONS_MAX: Final = SPACES_MAX
 """Namespaces that one journal describes."""
 DESCRIPTION_BYTES_MAX: Final = 2 * KIB
 MAP_ENTRIES_MAX: Final = 10_000_000
-"""Chunks in one map, over all nodes. The map refuses more, and reports that it is not complete."""
+"""Chunks in one map, over all nodes. Beyond it whole nodes are left out, and the map is not complete."""
 PEERS_TOLD_MAX: Final = 64
 """Addresses of other members in one answer to a ping."""
 META_ITEMS_MAX: Final = 32

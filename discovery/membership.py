@@ -21,6 +21,7 @@ import msgspec
 
 from kvmesh.discovery.events import Action, Event
 from kvmesh.discovery.head import Head
+from kvmesh.discovery.limits import FEATURES
 
 CONFLICTS_MAX: Final = 64
 
@@ -64,6 +65,10 @@ class Member:
     incarnation: int = 0
     """memberlist's: raised by the member itself, to refute a suspicion. Always 0 in a static membership."""
     public_key: bytes = b""
+
+    def has_feature(self, name: str) -> bool:
+        """Whether it advertises this in `FEATURES`. It refuses the messages of any other feature."""
+        return name in self.meta.get(FEATURES, "").split(",")
 
 
 class MemberJoined(msgspec.Struct, frozen=True):

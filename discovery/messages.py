@@ -4,6 +4,7 @@
     MeshPing               MeshPong
     Leave                  LeaveAck
     EntriesRequest         Entries | Stale
+    SlowEntriesRequest     the same
     FingerprintsRequest    Fingerprints | Stale
     DescriptionsRequest    Descriptions | Stale
     SnapshotRequest        SnapshotPage | Stale | Busy
@@ -171,7 +172,13 @@ class SnapshotPage(WireMessage, frozen=True, tag=14):
     packed: PackedEntries
 
 
-Request = MeshPing | Leave | EntriesRequest | FingerprintsRequest | DescriptionsRequest | SnapshotRequest
+class SlowEntriesRequest(EntriesRequest, frozen=True, tag=15):
+    """An `EntriesRequest` that stays open for `SLOW_POLL_S`. Only for nodes that have `SLOW_POLL_FEATURE`."""
+
+
+Request = (
+    MeshPing | Leave | EntriesRequest | SlowEntriesRequest | FingerprintsRequest | DescriptionsRequest | SnapshotRequest
+)
 Answer = MeshPong | LeaveAck | Entries | Stale | Busy | Fingerprints | Descriptions | SnapshotPage
 
 decode_request = Decoder[Request](Request, "discovery").decode

@@ -74,6 +74,9 @@ HEARTBEAT_INTERVAL_S: Final = 2.0
 HEARTBEAT_TIMEOUT_S: Final = 6.0
 """A connection is lost if its other end is silent for this long. A reader answers on bulk connections from its bulk
 thread, and on all others from its loop. Nothing blocks either for so long."""
+QUIET_HEARTBEAT_INTERVAL_S: Final = 25.0
+QUIET_HEARTBEAT_TIMEOUT_S: Final = 60.0
+"""The same for connections for calls, of which a node has two for each peer. Calls have timeouts of their own."""
 INSTANCE_BYTES: Final = 16
 """The random name of one transport, or of one reader's link to it. A restarted peer has another."""
 LEASE_S_MAX: Final = 5.0

@@ -4,7 +4,7 @@
     here          its meta says what it is and where its transport is; heads say how far its journal is
     above         sees `Member`s and their events, as from every membership
 
-A node's own head is gossiped when its journal changed, at most once in HEAD_INTERVAL_S, and newer heads of others are
+A node's own head is gossiped when its journal changed, at most once in `head_interval_s`, and newer heads of others are
 passed on; each push/pull carries all of them. A node of ours is followed as soon as it is there, so a lost head delays
 nothing but the notice of a follower that fell behind. What a Serf agent in the same gossip needs is in `serf`.
 
@@ -63,6 +63,8 @@ from kvmesh.transport.errors import ProtocolError
 
 HEAD_INTERVAL_S: Final = 1.0
 """Between two heads of one node in gossip. Followers read the journal itself: heads are for those that missed it."""
+HEADS_PER_S_MAX: Final = 8.0
+"""Of all nodes together. Each head reaches each node many times."""
 
 
 HEAD_PREFIX: Final = b"KH"
@@ -226,16 +228,17 @@ class GossipMembership:
     # --- heads ----------------------------------------------------------------------------------------------------
 
     def _tell_head(self, now: float) -> None:
-        """Gossip the own head when it is due. A busy journal tells each second, not each entry."""
+        """Gossip the own head when it is due. A busy journal does so at intervals, not for each entry."""
         if not self._head_due or (head := self._head()) is None:
             return
-        if now >= self._head_told_at + HEAD_INTERVAL_S:  # as the timer reckons it: a difference may round the other way
+        due_at = self._head_told_at + head_interval_s(self.swim.table.live_count)
+        if now >= due_at:
             self._head_due, self._head_told_at = False, now
             self.counters.heads_told += 1
             self.swim.queue_user_message(self.identity.name, HEAD_PREFIX + head.to_bytes(), now)
         elif not self._head_timer:
             self._head_timer = True
-            self.swim.call_at(self._head_told_at + HEAD_INTERVAL_S, self._on_head_timer)
+            self.swim.call_at(due_at, self._on_head_timer)
 
     def _on_head_timer(self, now: float) -> None:
         self._head_timer = False
@@ -345,6 +348,11 @@ class GossipMembership:
             node.name, meta.role, state, address, meta.epoch, meta.versions[1], node.seen_at, node.rtt_s, head,
             meta.facts, head_at, gossip_address, node.incarnation, meta.public_key,
         )  # fmt: skip
+
+
+def head_interval_s(nodes: int) -> float:
+    """The time between two heads of one node in a mesh of this size."""
+    return max(HEAD_INTERVAL_S, nodes / HEADS_PER_S_MAX)
 
 
 def _first_incarnation(epoch: int) -> int:

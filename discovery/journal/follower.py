@@ -23,7 +23,8 @@ from __future__ import annotations
 import enum
 import itertools
 import operator
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -37,10 +38,10 @@ from kvmesh.discovery.events import (
     SetTimer,
     TimerFired,
 )
-from kvmesh.discovery.head import Head, node_id
+from kvmesh.discovery.head import Head, newer, node_id
 from kvmesh.discovery.journal.map import JournalReplica
 from kvmesh.discovery.journal.snapshot import Snapshot, unpack_descriptions
-from kvmesh.discovery.limits import JOURNAL_BATCH_ENTRIES_MAX, LONG_POLL_S
+from kvmesh.discovery.limits import JOURNAL_BATCH_ENTRIES_MAX, LONG_POLL_S, SLOW_POLL_S
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import (
     Answer,
@@ -52,6 +53,7 @@ from kvmesh.discovery.messages import (
     Fingerprints,
     FingerprintsRequest,
     Request,
+    SlowEntriesRequest,
     SnapshotPage,
     SnapshotRequest,
     Stale,
@@ -117,8 +119,15 @@ class Follower:
         random: Callable[[], float],
         counters: FollowerCounters | None = None,
         batch_entries: int = JOURNAL_BATCH_ENTRIES_MAX,
+        next_poll_at: Callable[[float], float] = float,
+        polls_slowly: bool = False,
     ) -> None:
+        """`next_poll_at`: see `PollPacer.next_at`. `polls_slowly`: the node has `SLOW_POLL_FEATURE`."""
         self.name = name
+        self.polls_slowly = polls_slowly
+        self.head = Head(node_id(name), 0, 0, 0, 0)
+        """The newest one, from gossip or from an answer."""
+        self._next_poll_at = next_poll_at
         self.mode = Mode.IDLE
         self.counters = counters or FollowerCounters()
         self.heard_at = -NEVER
@@ -148,6 +157,11 @@ class Follower:
         """Kept until the replica is past the entries that its pages include."""
         self._described_upto: bytes | None = None
         """The last namespace id whose description was fetched. The next page begins after it. None: no more pages."""
+
+    @property
+    def missing(self) -> int:
+        """Copies that the node holds and the replica lacks."""
+        return max(self.head.count - self._replica.holdings.count, 0)
 
     def handle(self, event: HeadReceived | CallAnswered | CallFailed | TimerFired, now: float) -> list[Action]:
         """Take one event. The actions are `CallFollowedNode` and `SetTimer`."""
@@ -181,6 +195,7 @@ class Follower:
             self.counters.malformed += 1
             return []
         self.head_epoch = head.epoch
+        self.head = newer(self.head, head)
         if head.epoch < replica.epoch or (head.epoch == replica.epoch and self.mode is Mode.IDLE):
             self.counters.late += 1
             return []
@@ -231,14 +246,19 @@ class Follower:
         assert self._request is None
         self._wait_until, self._wait_is_firm = None, False
         self._request, self._sent_at, self._behind_since = next(self._numbers), now, NEVER
-        call = CallFollowedNode(CallTag(self.name, self._request), self._next_request(), FOLLOW_TIMEOUT_S)
+        request = self._next_request()
+        timeout_s = FOLLOW_TIMEOUT_S + (SLOW_POLL_S if isinstance(request, SlowEntriesRequest) else 0.0)
+        call = CallFollowedNode(CallTag(self.name, self._request), request, timeout_s)
         return [call, *self._resend_if_behind(now)]
 
     def _next_request(self) -> Request:
         epoch = self._replica.epoch
         match self.mode:
             case Mode.FOLLOW:
-                return EntriesRequest(self._own_name, epoch, self._replica.seq, self._batch_entries)
+                # Only an idle poll is slow: after a failure, or behind the node, a lost request must show soon.
+                is_idle = self._replica.synced and not self._failures and self._replica.seq >= self.head.seq
+                kind = SlowEntriesRequest if self.polls_slowly and is_idle else EntriesRequest
+                return kind(self._own_name, epoch, self._replica.seq, self._batch_entries)
             case Mode.DESCRIBE:
                 return DescriptionsRequest(self._own_name, epoch, self._described_upto or b"")
             case Mode.FETCH:
@@ -271,6 +291,7 @@ class Follower:
         head = Head.from_bytes(answer.head)
         if head.node_id != self._node_id:
             return self._refuse(now)
+        self.head = newer(self.head, head)
         if head.epoch > self._replica.epoch:
             self.heard_at = now
             return self._begin(head, now)
@@ -330,31 +351,31 @@ class Follower:
         if not keys and now - self._sent_at < LONG_POLL_S / 2:
             # The node has no room for long polls now: poll at intervals instead.
             return self._wait(now + LONG_POLL_S * (0.5 + self._random()), firm=False)
+        if keys and self._replica.seq >= head.seq and (at := self._next_poll_at(now)) > now:
+            return self._wait(at, firm=True)
         return self._send(now)
 
     def _apply(self, headers: list[EntryHeader], keys: list[bytes], descriptions: Iterator[bytes]) -> None:
         """Write the entries after the replica's seq into it."""
         replica, snapshot = self._replica, self._snapshot
-        # Chains of chunks come and go together, and every node applies the entries of every other one. So entries with
-        # equal headers are applied in one call.
-        for header, run in itertools.groupby(zip(headers, keys, strict=True), key=operator.itemgetter(0)):
-            numbered = list(enumerate((key for _, key in run), replica.seq + 1))
-            replica.seq += len(numbered)
+        changes = []
+        for seq, (header, key) in enumerate(zip(headers, keys, strict=True), replica.seq + 1):
             if header.kind == DESCRIBE:
-                for _ in numbered:
-                    replica.descriptions.set(header.namespace_id, next(descriptions))
-                continue
-            changed = [key for seq, key in numbered if snapshot is None or not snapshot.includes(key, seq)]
-            if header.kind == ADMIT:
-                replica.admit(changed, header.namespace_id, header.size_bytes, header.tiers)
-            else:
-                replica.evict(changed, header.tiers)
+                replica.descriptions.set(header.namespace_id, next(descriptions))
+            elif snapshot is None or not snapshot.includes(key, seq):
+                changes.append((header, key))
+        replica.seq += len(keys)
         self.counters.entries += len(keys)
+        if len(changes) <= replica.room:
+            _write(replica, changes)
+            return
+        for _, run in itertools.groupby(changes, key=operator.itemgetter(0)):  # evictions make room for what follows
+            _write(replica, run)
 
     def _take_fingerprints(self, answer: Fingerprints, head: Head, now: float) -> list[Action]:
         replica = self._replica
         replica.seq, replica.refused = head.seq, 0
-        self._snapshot = Snapshot(replica.holdings.differing(answer.buckets), head.seq)
+        self._snapshot = Snapshot(replica.holdings.differing(answer.buckets), head.seq, is_first=not replica.holdings)
         self._described_upto = None if answer.descriptions == replica.descriptions.fingerprint else b""
         return self._next_part(head, now)
 
@@ -411,3 +432,21 @@ class Follower:
         if self._mismatches == 1:
             return self._send(now)
         return self._wait(now + self._backoff_s(self._mismatches), firm=True)
+
+
+def _write(replica: JournalReplica, changes: Iterable[tuple[EntryHeader, bytes]]) -> None:
+    """Apply all admissions, then the evictions that no admission has followed. That gives the same replica as their
+    order would, with one call for each header instead of two for each put of a full node."""
+    admitted: defaultdict[EntryHeader, list[bytes]] = defaultdict(list)
+    evicted: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
+    for header, key in changes:
+        if header.kind == ADMIT:
+            admitted[header].append(key)
+            evicted[header.tiers].pop(key, None)
+        else:
+            evicted[header.tiers][key] = None
+    for header, keys in admitted.items():
+        replica.admit(keys, header.namespace_id, header.size_bytes, header.tiers)
+    for tiers, gone in evicted.items():
+        if gone:
+            replica.evict(gone, tiers)

@@ -102,6 +102,11 @@ class Holdings:
         pairs = ((key, self._record(copies)) for key, copies in self._index.buckets[number].items())
         return {key: record for key, record in pairs if record is not None}
 
+    def keys_in(self, number: int) -> list[bytes]:
+        """The keys of `bucket`."""
+        node, bucket = self._node, self._index.buckets[number] if self._fingerprints[number] else {}
+        return [key for key, (_, _, gpu, ram, disk) in bucket.items() if (gpu | ram | disk) & node]
+
     def items(self) -> Iterator[tuple[bytes, Record]]:
         """Every chunk."""
         for number in range(JOURNAL_BUCKETS):
@@ -149,7 +154,6 @@ class Holdings:
         """Add copies on the tiers `come` and remove those on the tiers `go` (masks). `fresh` is the entry to begin with
         when no node has the chunk. Returns how many copies changed."""
         index, node, fingerprints = self._index, self._node, self._fingerprints
-        index.sweep()
         bits: tuple[int, ...] = ()
         seen = new = before = after = None
         mixed = changed = times = 0
@@ -189,6 +193,7 @@ class Holdings:
         self._recount(before, after, times)
         if lost:
             index.log_lost(lost, node, self._name, is_time_known=is_time_known)
+        index.sweep(changed)
         self.fingerprint ^= mixed
         self.count += changed if come else -changed
         return changed

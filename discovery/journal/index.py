@@ -2,7 +2,7 @@
 
 An entry has a mask of nodes for each tier. Chunks with equal entries share one object, as most chunks of a chain do.
 Each node has one bit. When a node leaves, its bit no longer counts, so the node is out of the index at once. Later
-writes remove the bit from the entries, one bucket a write.
+writes remove the bit from the entries, in about as much time as they take themselves.
 
 Plain data: no clock, no I/O, one thread. Each `Holdings` writes the bit of its own node.
 """
@@ -21,6 +21,9 @@ from kvmesh.discovery.packing import TIERS
 
 _EQUAL_MAX: Final = 1 << 16
 """Entries that are remembered, so that equal ones share an object. Beyond it all are forgotten, which costs memory."""
+_SWEPT_PER_CALL: Final = 256
+_SWEPT_PER_COPY: Final = 8
+"""Entries that a sweep may look at, for each write and for each copy that it changes."""
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -82,6 +85,8 @@ class ChunkIndex:
         """Bits of nodes that left. They are being removed from the entries, bucket by bucket."""
         self._next = 0
         """The bucket that comes next."""
+        self._credit = 0
+        """Entries that the sweep may look at."""
         self._gone_later = 0
         """Bits of nodes that left since then. The next pass removes them."""
         self._former: dict[int, Departure] = {}
@@ -113,6 +118,11 @@ class ChunkIndex:
         """The nodes that hold `key`."""
         copies = self.buckets[key[0]].get(key)
         return [] if copies is None else [self._names[bit] for bit in _bits(copies.nodes & self._nodes)]
+
+    def memory_mask(self, key: bytes) -> int:
+        """The bits of the nodes that have `key` in memory."""
+        copies = self.buckets[key[0]].get(key)
+        return 0 if copies is None else copies.ram & self._nodes
 
     def departure(self, key: bytes) -> Departure | None:
         """The end of the last copy of `key` that others could read; None when no such end is known."""
@@ -147,13 +157,17 @@ class ChunkIndex:
         left = [self._former[bit] for bit in _bits(copies.shared & ~self._nodes) if bit in self._former]
         return max(left, key=lambda departure: departure.at or 0.0, default=None)
 
-    def sweep(self) -> None:
-        """Remove the bits of nodes that left from one more bucket."""
+    def sweep(self, written: int) -> None:
+        """So many copies were written. Remove the bits of nodes that left from one more bucket, if that is due."""
         if not self._gone:
             if not self._gone_later:
                 return
             self._gone, self._gone_later, self._next = self._gone_later, 0, 0
         gone, bucket = self._gone, self.buckets[self._next]
+        self._credit += _SWEPT_PER_CALL + _SWEPT_PER_COPY * written
+        if self._credit < len(bucket):
+            return
+        self._credit = 0
         stale = [(key, old) for key, old in bucket.items() if old.nodes & gone]
         lost: defaultdict[HolderMasks, list[bytes]] = defaultdict(list)
         for key, old in stale:

@@ -10,11 +10,10 @@ No clock, no I/O. One thread: the loop of discovery. Totals are updated with eac
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, islice
-from operator import itemgetter
+from itertools import islice
 from random import Random
 
 from kvmesh.discovery.journal.departures import Departure, DepartureCause, DepartureLog
@@ -115,10 +114,12 @@ class JournalReplica:
         for number in buckets:
             if (after and number < after[0]) or (upto and number > upto[0]):
                 continue
-            bucket = self.holdings.bucket(number)
-            self.evict([key for key in bucket if key > after and (not upto or key <= upto)])
-        for record, group in groupby(pairs, key=itemgetter(1)):
-            self.admit([key for key, _ in group], *record)
+            self.evict([key for key in self.holdings.keys_in(number) if key > after and (not upto or key <= upto)])
+        alike: defaultdict[Record, list[bytes]] = defaultdict(list)
+        for key, record in pairs:
+            alike[record].append(key)
+        for record, keys in alike.items():
+            self.admit(keys, *record)
 
 
 @dataclass(slots=True)
@@ -218,6 +219,10 @@ class ClusterMap:
         if self._own is not None:
             found[self._own.name] = self._own.holdings.get(key)
         return {node: record for node, record in found.items() if record is not None}
+
+    def memory_mask(self, key: bytes) -> int:
+        """The other nodes that have `key` in memory, with one bit for each."""
+        return self.index.memory_mask(key)
 
     def departure(self, key: bytes) -> Departure | None:
         """The end of the last copy of `key` that others could read; None when no such end is known."""

@@ -28,7 +28,9 @@ _PAGE_KINDS = frozenset({HELD})
 class Snapshot:
     """The buckets that are being fetched."""
 
-    def __init__(self, buckets: bytes, seq: int) -> None:
+    def __init__(self, buckets: bytes, seq: int, *, is_first: bool = False) -> None:
+        """`is_first`: the replica is empty, so no page replaces anything."""
+        self._is_first = is_first
         self.buckets = buckets
         self.seq = seq
         """Of the comparison at first, then of the newest page."""
@@ -52,7 +54,7 @@ class Snapshot:
             raise ProtocolError("a page has keys of other buckets")
         records = [Record(header.namespace_id, header.size_bytes, header.tiers) for header in headers]
         pairs = [(key, records[number]) for number, key in zip(index, keys, strict=True)]
-        replica.replace(self.buckets, self.after, page.resume_after, pairs)
+        replica.replace(b"" if self._is_first else self.buckets, self.after, page.resume_after, pairs)
         self._last_keys.append(page.resume_after or _LAST_KEY)
         self._seqs.append(seq)
         self.seq, self.after, self.complete = seq, page.resume_after, not page.resume_after

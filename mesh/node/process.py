@@ -27,9 +27,10 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from kvmesh import discovery
 from kvmesh.discovery import Discovery, Gossip, Identity, Journal
-from kvmesh.discovery.gossip.network import open_network, read_members_file
+from kvmesh.discovery.gossip.network import known_members, open_network
 from kvmesh.discovery.gossip.swim.profile import PROFILES
 from kvmesh.discovery.gossip.wire.keyring import Keyring
+from kvmesh.discovery.limits import FEATURES, SLOW_POLL_FEATURE
 from kvmesh.node.addresses import address_towards, advertised_address, bind_address, join_host_port, watch_address
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
@@ -168,6 +169,7 @@ async def open_node(
     own_host, _, own_port = node.transport.address.rpartition(":")
     host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
     meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__, PURGE_FEATURE: "1"}
+    meta[FEATURES] = SLOW_POLL_FEATURE
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries
@@ -266,7 +268,7 @@ async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyrin
     return Gossip(
         network=network,
         profile=PROFILES[settings.profile],
-        known=read_members_file(settings.members_file),
+        known=known_members(settings.members_file, settings.join),
         # Members tell each other a public key. Nothing is sealed with it, so its private half is not kept.
         public_key=X25519PrivateKey.generate().public_key().public_bytes_raw(),
         keyring=keyring,

@@ -1,4 +1,4 @@
-"""Whom a full map follows: what is near first, and the others again when there is room."""
+"""Whom a full map follows: whole nodes, and the others again when there is room."""
 
 from __future__ import annotations
 
@@ -68,15 +68,14 @@ class Nodes:
         return {node.name: node.totals.chunks for node in self.map.summary().nodes if node.totals.chunks}
 
 
-def test_a_near_node_gets_the_room_of_a_far_one() -> None:
+def test_a_node_that_does_not_fit_is_left_out_whole() -> None:
     nodes = Nodes(entries_max=10)
     nodes.tell("f", 8, rtt_s=0.05)
     nodes.tell("n", 8, rtt_s=0.001)
-    assert nodes.held() == {"f": 8, "n": 2}
-    nodes.tell("n", 8)
+    nodes.tell("s", 2)
     nodes.pass_time()
-    assert nodes.held() == {"n": 8}
-    assert (nodes.map.omitted, nodes.core.missing_for_room(), nodes.map.complete) == ({"f"}, 8, False)
+    assert nodes.held() == {"f": 8, "s": 2}
+    assert (nodes.map.omitted, nodes.core.missing_for_room(), nodes.map.complete) == ({"n"}, 8, False)
 
 
 def test_nodes_that_are_as_near_keep_their_room() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from kvmesh.discovery import MemberState
 from kvmesh.discovery.gossip import membership as gossip_module
-from kvmesh.discovery.gossip.network import read_members_file
+from kvmesh.discovery.gossip.network import known_members, read_members_file
 from kvmesh.discovery.gossip.swim import machine
 from kvmesh.discovery.gossip.swim import push_pull as exchanging
 from kvmesh.discovery.gossip.swim.machine import TIMER_LATE_S
@@ -60,7 +60,7 @@ def test_nodes_find_each_other_and_follow_each_other(kind: str) -> None:
 
 
 @both
-def test_who_leaves_has_left_at_once_and_forgets_its_members(kind: str, tmp_path: Path) -> None:
+def test_who_leaves_has_left_at_once_and_retires_its_members(kind: str, tmp_path: Path) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         b = await here.start("b", a, members_file=tmp_path / "b.members")
@@ -73,7 +73,8 @@ def test_who_leaves_has_left_at_once_and_forgets_its_members(kind: str, tmp_path
         await b.discovery.stop()
 
     play(scene, kind)
-    assert list(tmp_path.iterdir()) == []
+    assert not known_members(tmp_path / "b.members", ["another:7951"])
+    assert len(list(tmp_path.iterdir())) == 1, "they are kept for the same seeds"
 
 
 @both

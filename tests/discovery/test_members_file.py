@@ -10,7 +10,12 @@ from pathlib import Path
 import pytest
 
 from kvmesh.discovery.gossip.network import read_members_file
-from kvmesh.discovery.gossip.network.members_file import MEMBERS_FILE_BYTES_MAX, remove_members_file, write_members_file
+from kvmesh.discovery.gossip.network.members_file import (
+    MEMBERS_FILE_BYTES_MAX,
+    known_members,
+    retire_members_file,
+    write_members_file,
+)
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
 
@@ -36,8 +41,8 @@ def test_what_is_written_is_read_and_only_the_owner_can(path: Path) -> None:
     write_members_file(path, [])
     assert read_members_file(path) == []
     assert list(path.parent.iterdir()) == [path]
-    remove_members_file(path)
-    remove_members_file(path)
+    retire_members_file(path, [])
+    retire_members_file(path, [])
     assert read_members_file(path) == []
 
 
@@ -115,3 +120,13 @@ def test_a_file_of_another_user_is_not_read(path: Path, monkeypatch: pytest.Monk
     write_members_file(path, [V4])
     monkeypatch.setattr(os, "geteuid", lambda: path.stat().st_uid + 1)
     assert read_members_file(path) == []
+
+
+def test_after_a_leave_only_the_same_seeds_find_the_members(tmp_path: Path) -> None:
+    path = tmp_path / "a.members"
+    write_members_file(path, [V4, V6])
+    retire_members_file(path, ["one:7951", "two:7951"])
+    assert known_members(path, ["two:7951", "one:7951"]) == [V4, V6]
+    assert known_members(path, ["other:7951"]) == known_members(path, []) == []
+    write_members_file(path, [V4])
+    assert known_members(path, ["one:7951", "two:7951"]) == [V4]

@@ -14,7 +14,7 @@ import zmq
 
 from kvmesh.transport.errors import SettingsError, UnreachableError
 from kvmesh.transport.frames import Answer, decode_at_holder, encode
-from kvmesh.transport.limits import HEARTBEAT_TIMEOUT_S, KIB, MESH_PROTOCOL_VERSION, MIB
+from kvmesh.transport.limits import KIB, MESH_PROTOCOL_VERSION, MIB, QUIET_HEARTBEAT_TIMEOUT_S
 from kvmesh.transport.zmq import connection_pool as zmq_links
 from kvmesh.transport.zmq import zmtp
 from kvmesh.transport.zmq.assembly import Assembly
@@ -128,7 +128,7 @@ def test_a_call_after_a_pause_takes_no_connection_that_the_peer_gives_up() -> No
             (link,) = caller._caller._pool
             await caller.call(peer.address, b"", timeout_s=LONG_S)
             assert list(caller._caller._pool) == [link]
-            link.zmtp.received_s -= HEARTBEAT_TIMEOUT_S - 1
+            link.zmtp.received_s -= QUIET_HEARTBEAT_TIMEOUT_S - 1
             assert await caller.call(peer.address, b"again", timeout_s=LONG_S) == b"again"
             assert link.closed
 

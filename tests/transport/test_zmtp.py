@@ -14,6 +14,7 @@ from kvmesh.transport.limits import (
     HEADER_BYTES_MAX,
     HEARTBEAT_INTERVAL_S,
     HEARTBEAT_TIMEOUT_S,
+    QUIET_HEARTBEAT_INTERVAL_S,
 )
 from kvmesh.transport.zmq import zmtp
 from kvmesh.transport.zmq.zmtp import (
@@ -319,3 +320,24 @@ def test_another_mechanism_has_its_own_commands() -> None:
     drain(connection, frame(4, b"\x05RIGHT3"))
     assert connection.ready
     assert bytes(connection.outgoing[zmtp.GREETING_BYTES :]) == b"\x04\x04\x03ASK\x04\x08\x05GUESS12\x04\x07\x05GUESS3"
+
+
+def test_a_quiet_connection_pings_rarely_but_notices_a_dead_peer_when_it_is_used() -> None:
+    connection = opened()
+    connection.is_quiet, connection.received_s = True, 50.0
+    connection.outgoing.clear()
+    connection.tick(49.0 + QUIET_HEARTBEAT_INTERVAL_S)
+    assert not connection.outgoing
+    connection.probe(60.0)
+    assert connection.outgoing.startswith(PING[:-2])
+    with pytest.raises(ZmtpError, match="no heartbeat"):
+        connection.tick(60.0 + HEARTBEAT_TIMEOUT_S)
+
+
+def test_a_peer_that_does_not_know_quiet_connections_gets_the_usual_heartbeats() -> None:
+    connection = opened()
+    connection.is_quiet = True
+    Receiver(connection).feed(PING)
+    connection.received_s = 50.0
+    connection.tick(50.0)
+    assert connection.due_s == 50.0 + HEARTBEAT_INTERVAL_S

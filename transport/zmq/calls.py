@@ -8,6 +8,7 @@ calls contain. Runs on the loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
 import time
@@ -42,8 +43,14 @@ class Caller:
     def __init__(self, counters: Counters, mechanism: Callable[[], Mechanism]) -> None:
         self._loop = asyncio.get_running_loop()
         self._counters = counters
+
+        def new_zmtp() -> MessageConnection:
+            zmtp = MessageConnection(mechanism())
+            zmtp.is_quiet = True
+            return zmtp
+
         self._pool: LoopConnectionPool[asyncio.Future[bytes]] = LoopConnectionPool(
-            lambda: MessageConnection(mechanism()), self._receive, self._lose, per_peer_max=1, reads_max=math.inf
+            new_zmtp, self._receive, self._lose, per_peer_max=1, reads_max=math.inf
         )
         self._ids = itertools.count(1)
 
@@ -53,7 +60,7 @@ class Caller:
             raise ProtocolError(f"a request of {len(request)} bytes: at most {MESSAGE_BYTES_MAX}")
         if self._pool.is_closed:
             raise UnreachableError("this transport is closed")
-        self._pool.catch_up()
+        self._pool.catch_up(address)
         connection = self._pool.connection_for(address)
         if len(connection.reads) >= CALLS_PER_PEER_MAX:
             self._counters.refused += 1
@@ -83,6 +90,9 @@ class Caller:
 
     def _send(self, connection: PeerConnection[asyncio.Future[bytes]], message: Message, *payload: bytes) -> bool:
         sent = connection.zmtp.send(encode(message), *payload)
+        with contextlib.suppress(ZmtpError):  # the send queue is full
+            connection.zmtp.probe(time.monotonic())
+        self._pool.due_s = min(self._pool.due_s, connection.due_s)
         self._pool.flush(connection)
         self._pool.arm()
         return sent

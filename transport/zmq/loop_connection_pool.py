@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Callable
 
-from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
+from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, QUIET_HEARTBEAT_TIMEOUT_S
 from kvmesh.transport.zmq.connection_pool import CONNECTIONS_PER_PEER_MAX, ConnectionPool, PeerConnection, R
 from kvmesh.transport.zmq.host_resolver import HostResolver
 from kvmesh.transport.zmq.zmtp import ZmtpConnection
@@ -50,12 +50,14 @@ class LoopConnectionPool(ConnectionPool[R]):
         if self._timer is None and self.due_s < math.inf:
             self._timer = self._loop.call_at(self.due_s, self._on_time)
 
-    def catch_up(self) -> None:
-        """Catch up after the loop was blocked: close connections that have ended, and those that a peer will soon give
-        up because it got no heartbeat. Must be called before a connection is used again, and never from `receive`."""
-        received_s = time.monotonic() - HEARTBEAT_TIMEOUT_S + HEARTBEAT_INTERVAL_S
-        for connection in self:
-            if connection.connected and not connection.reads and connection.zmtp.received_s < received_s:
+    def catch_up(self, address: str) -> None:
+        """Catch up after the loop was blocked: close connections that have ended, and those to `address` that the peer
+        will soon give up because it got no heartbeat. Must be called before one is used again, never from `receive`."""
+        now = time.monotonic()
+        for connection in self._by_address.get(address, ()):
+            timeout_s = QUIET_HEARTBEAT_TIMEOUT_S if connection.zmtp.is_quiet else HEARTBEAT_TIMEOUT_S
+            is_silent = now - connection.zmtp.received_s > timeout_s - HEARTBEAT_INTERVAL_S
+            if connection.connected and not connection.reads and is_silent:
                 self.mark_lost(connection)
         self._turn()
 

@@ -31,7 +31,7 @@ class SmallReads:
         if self._pool.is_closed:
             self._notify([read.on_ended])
             return
-        self._pool.catch_up()
+        self._pool.catch_up(read.address)
         self._reads.start(read)
         self._pool.arm()
 

@@ -23,6 +23,7 @@ time.
 from __future__ import annotations
 
 import enum
+import math
 import socket
 from collections import deque
 from collections.abc import Iterable
@@ -40,6 +41,8 @@ from kvmesh.transport.limits import (
     HEARTBEAT_TIMEOUT_S,
     KIB,
     MIB,
+    QUIET_HEARTBEAT_INTERVAL_S,
+    QUIET_HEARTBEAT_TIMEOUT_S,
 )
 
 STAGE_BYTES: Final = 8 * KIB
@@ -66,6 +69,8 @@ JOINED_BYTES_MAX: Final = 4 * KIB
 CIPHER_BYTES_MAX: Final = 64
 """What encryption may add to a frame. CURVE adds 33."""
 _PING: Final = b"\x04PING" + round(10 * HEARTBEAT_TIMEOUT_S).to_bytes(2, "big")
+_QUIET_PING: Final = b"\x04PING" + round(10 * QUIET_HEARTBEAT_TIMEOUT_S).to_bytes(2, "big")
+"""Its TTL tells the peer that it need not send heartbeats itself."""
 
 
 class ZmtpError(Exception):
@@ -202,6 +207,11 @@ class ZmtpConnection:
         self._stage = _Stage.GREETING
         self._began_s = self._pinged_s = self.received_s = 0.0
         """When the last bytes came. The owner of the socket sets it."""
+        self.is_quiet = False
+        """Set by a caller before `open`: it asks for few heartbeats. It ends if the peer sends PINGs all the same."""
+        self._peer_is_quiet = False
+        self._probed_s = -math.inf
+        """When a quiet connection last asked for a sign of life."""
         self._staged = memoryview(bytearray(STAGE_BYTES))
         self._low = self._high = 0
         self._parts = 0
@@ -365,12 +375,15 @@ class ZmtpConnection:
                 for frames in self._waiting:
                     self._queue(frames)
                 self._waiting.clear()
+                if self.is_quiet:
+                    self._send_command(_QUIET_PING)
                 if self.record_cipher is not None:  # what follows is encrypted already
                     self.record_cipher.feed(self._staged[self._low : self._high])
                     self._low = self._high = 0
         elif name == b"PING":
             if not 2 <= len(data) <= 2 + CONTEXT_BYTES_MAX:
                 raise ZmtpError(f"a PING with {len(data)} bytes")
+            self.is_quiet, self._peer_is_quiet = False, body.startswith(_QUIET_PING)
             self._send_command(b"\x04PONG" + data[2:])
         # PONG needs no answer, and unknown commands of later versions are ignored.
 
@@ -413,7 +426,26 @@ class ZmtpConnection:
         """When `tick` has something to do, if nothing comes before."""
         if self._stage is not _Stage.TRAFFIC:
             return self._began_s + HANDSHAKE_TIMEOUT_S
-        return min(self._pinged_s + HEARTBEAT_INTERVAL_S, self.received_s + HEARTBEAT_TIMEOUT_S)
+        return min(self._ping_at_s, self._lost_at_s)
+
+    @property
+    def _ping_at_s(self) -> float:
+        if self.is_quiet:
+            return max(self._pinged_s, self.received_s) + QUIET_HEARTBEAT_INTERVAL_S
+        return math.inf if self._peer_is_quiet else self._pinged_s + HEARTBEAT_INTERVAL_S
+
+    @property
+    def _lost_at_s(self) -> float:
+        if self._probed_s > self.received_s:
+            return self._probed_s + HEARTBEAT_TIMEOUT_S
+        is_quiet = self.is_quiet or self._peer_is_quiet
+        return self.received_s + (QUIET_HEARTBEAT_TIMEOUT_S if is_quiet else HEARTBEAT_TIMEOUT_S)
+
+    def probe(self, now: float) -> None:
+        """A quiet connection is used again. After a long silence the peer must answer a PING in the usual time."""
+        if self.is_quiet and self.ready and self._probed_s <= self.received_s <= now - HEARTBEAT_TIMEOUT_S:
+            self._pinged_s = self._probed_s = now
+            self._send_command(_QUIET_PING)
 
     def tick(self, now: float) -> None:
         """Send a PING if it is time. Raises `ZmtpError` if the peer has been silent for too long.
@@ -424,9 +456,12 @@ class ZmtpConnection:
         if self._stage is not _Stage.TRAFFIC:
             if now - self._began_s >= HANDSHAKE_TIMEOUT_S:
                 raise ZmtpError("the handshake timed out")
-        elif now - self.received_s >= HEARTBEAT_TIMEOUT_S:
-            raise ZmtpError(f"no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s")
-        elif now - self._pinged_s >= HEARTBEAT_INTERVAL_S:
+        elif now >= self._lost_at_s:
+            raise ZmtpError(f"no heartbeat for {self._lost_at_s - self.received_s:.0f} s")
+        elif now >= self._ping_at_s and self.is_quiet:
+            self.probe(now)
+            self._pinged_s = now
+        elif now >= self._ping_at_s:
             self._pinged_s = now
             self._send_command(_PING)
 

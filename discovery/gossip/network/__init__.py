@@ -9,8 +9,8 @@ decision of the protocol.
 """
 
 from kvmesh.discovery.gossip.network.counters import NetworkCounters
-from kvmesh.discovery.gossip.network.members_file import read_members_file
+from kvmesh.discovery.gossip.network.members_file import known_members, read_members_file
 from kvmesh.discovery.gossip.network.network import GossipNetwork
 from kvmesh.discovery.gossip.network.opening import open_network
 
-__all__ = ["GossipNetwork", "NetworkCounters", "open_network", "read_members_file"]
+__all__ = ["GossipNetwork", "NetworkCounters", "known_members", "open_network", "read_members_file"]

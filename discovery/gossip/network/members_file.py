@@ -2,12 +2,16 @@
 
 A line each, ``HOST:PORT``, and comments. It is replaced as a whole, and only its owner can read it. What cannot be read
 in it is passed over: at worst the node has only its seeds. A symlink, a file of another user, or anything else that is
-no plain file, is not read, and not written through. Whoever leaves on purpose removes the file.
+no plain file, is not read, and not written through.
+
+A node that leaves on purpose renames the file after its seeds. So it finds these members again if it restarts with the
+same ``--join``, even if no seed answers. With other seeds, or none, it must not join the old mesh by itself.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import stat
 from collections.abc import Sequence
@@ -48,10 +52,23 @@ def write_members_file(path: Path, members: Sequence[Endpoint]) -> None:
     replace_private(path, text.encode())
 
 
-def remove_members_file(path: Path) -> None:
-    """It is not needed any more."""
+def retire_members_file(path: Path, seeds: Sequence[str]) -> None:
+    """The node leaves: keep the members only for a start with these seeds."""
     with contextlib.suppress(OSError):
-        path.unlink()
+        if seeds:
+            path.replace(_retired(path, seeds))
+        else:
+            path.unlink()
+
+
+def known_members(path: Path, seeds: Sequence[str]) -> list[Endpoint]:
+    """The members of the last run: after a crash, or after a leave with the same seeds."""
+    return read_members_file(path) or read_members_file(_retired(path, seeds))
+
+
+def _retired(path: Path, seeds: Sequence[str]) -> Path:
+    digest = hashlib.blake2b(" ".join(sorted(seeds)).encode(errors="replace"), digest_size=4).hexdigest()
+    return path.with_name(f"{path.name}-{digest}")
 
 
 def _endpoint(line: str) -> Endpoint | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import Final
 from kvmesh.discovery.events import GossipAction, GossipEvent
 from kvmesh.discovery.gossip.network.addresses import parse_port, printable_endpoint
 from kvmesh.discovery.gossip.network.counters import FaultLog, NetworkCounters
-from kvmesh.discovery.gossip.network.members_file import remove_members_file, write_members_file
+from kvmesh.discovery.gossip.network.members_file import retire_members_file, write_members_file
 from kvmesh.discovery.gossip.network.sockets import SocketCarrier
 from kvmesh.discovery.gossip.network.streams import Streams
 from kvmesh.discovery.gossip.swim.events import (
@@ -224,9 +224,9 @@ class GossipNetwork:
         if self._writing is not None:
             await self._writing
 
-    async def forget_members(self) -> None:
-        """This node leaves on purpose: it shall not come back by itself. Nothing is remembered from now on."""
+    async def forget_members(self, seeds: Sequence[str] = ()) -> None:
+        """This node leaves on purpose: it comes back only with the same `seeds`. Nothing is remembered from now on."""
         path, self._members_file, self._to_write = self._members_file, None, None
         await self._written()
         if path is not None:
-            remove_members_file(path)
+            retire_members_file(path, seeds)

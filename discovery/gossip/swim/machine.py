@@ -168,7 +168,7 @@ class Swim:
                 assert isinstance(event, TimerFired)
         if shared.table.live_count != self._members_there:
             self._members_there = shared.table.live_count
-            self._push_pull.save_members_soon(now)
+            self._push_pull.on_members_changed(now)
         return [*shared.actions, SetTimer(shared.timers.next_at())]
 
     def _on_message(self, message: Message, source: Endpoint, now: float) -> None:

@@ -2,7 +2,8 @@
 again that were cut off.
 
     join        until somebody is there: every seed, looked up anew each time, and every member of the last run;
-                later from time to time those seeds that are no members: two meshes begun apart become one
+                later from time to time those seeds that are no members: two meshes begun apart become one.
+                While no seed is a member, as when all pods behind a name were replaced, that is soon and often
     repair      with a random node that is alive, at an interval that grows with the mesh
     reconnect   with a random node that failed (Serf's habit): a partition may outlast gossip to the dead
 
@@ -84,6 +85,10 @@ class PushPullSync:
         beliefs.on_namesake = self._repair_soon
         self._was_alone = False
         """When the last round began."""
+        self._seed_endpoints: dict[str, Sequence[Endpoint]] = {}
+        """As they were last looked up."""
+        self._rejoin_at = NEVER
+        self._had_seed = False
         self._remembering = False
         self._remembered_at = -NEVER
 
@@ -112,13 +117,33 @@ class PushPullSync:
         if self._was_alone:
             for endpoint in self._pick(self._known):
                 self._exchange(endpoint, now, join=True)
-            self._context.timers.call_at(now + self._retry_s * self._context.random.uniform(0.75, 1.25), self._rejoin)
-        else:
-            self._context.timers.call_at(now + SEED_RETRY_S, self._rejoin)
+        is_lost = self._was_alone or not self._has_seed()
+        self._rejoin_by(now + (self._retry_s * self._context.random.uniform(0.75, 1.25) if is_lost else SEED_RETRY_S))
 
-    def _rejoin(self, now: float) -> None:
-        if not self._is_alone():
+    def _has_seed(self) -> bool:
+        """Whether an address of a seed is a member, this node included. True if there are no seeds."""
+        wanted = {endpoint for endpoints in self._seed_endpoints.values() for endpoint in endpoints}
+        return not self._seeds or any(node.endpoint in wanted for node in self._context.table if not node.is_gone)
+
+    def on_members_changed(self, now: float) -> None:
+        """Somebody has come or gone. If that was the last seed or the last peer, look the seeds up again soon."""
+        had_seed, self._had_seed = self._had_seed, self._has_seed() and not self._is_alone()
+        if had_seed and not self._had_seed:
             self._retry_s = JOIN_RETRY_S
+            self._rejoin_by(now + JOIN_RETRY_S * self._context.random.uniform(0.75, 1.25))
+        self._save_members_soon(now)
+
+    def _rejoin_by(self, at: float) -> None:
+        if at < self._rejoin_at:
+            self._rejoin_at = at
+            self._context.timers.call_at(at, partial(self._rejoin, at))
+
+    def _rejoin(self, due_at: float, now: float) -> None:
+        if due_at != self._rejoin_at:
+            return  # an earlier round has taken its place
+        self._rejoin_at = NEVER
+        if not self._is_alone():
+            self._retry_s = JOIN_RETRY_S if self._has_seed() else min(2 * self._retry_s, JOIN_RETRY_S_MAX)
         elif self._was_alone and not self._context.leaving and (self._reasons or not self._waits()):
             self._retry_s = min(2 * self._retry_s, JOIN_RETRY_S_MAX)
             if self._reasons:  # else every seed is this node itself: the first one of a list that all nodes have
@@ -135,6 +160,8 @@ class PushPullSync:
         self._resolving.discard(event.seed)
         if event.error:
             self._note(f"{event.seed}: {event.error}")
+        self._seed_endpoints[event.seed] = event.endpoints
+        self._had_seed |= self._has_seed() and not self._is_alone()
         own = self._context.own.endpoint
         members = {node.endpoint for node in self._context.table if not node.is_gone}
         others = [endpoint for endpoint in event.endpoints if endpoint != own]
@@ -260,7 +287,7 @@ class PushPullSync:
 
     # --- the next start -------------------------------------------------------------------------------------------
 
-    def save_members_soon(self, now: float) -> None:
+    def _save_members_soon(self, now: float) -> None:
         """The members changed. The first are remembered at once; a further change a little later, since members seldom
         change alone."""
         if not self._remembering:

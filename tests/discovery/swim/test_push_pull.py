@@ -412,3 +412,18 @@ def test_a_node_whose_earlier_start_is_not_found_dead_yet_asks_again_soon():
     assert alive("n1", 10, ME) in [
         one for packet in of([a for _, a in lone.done], SendPacket) for one in packet.messages
     ]
+
+
+@pytest.mark.parametrize("has_company", [False, True])
+def test_when_all_behind_the_seed_are_replaced_it_joins_the_new_ones_soon(has_company):
+    lone = Lone(seeds=["a:1"])
+    lone.feed(SeedResolved("a:1", (at(2),)))
+    lone.exchanged(exchanges(lone)[-1], pushed("n2"), *[pushed("n3")] * has_company)
+    lone.run(2.0, silent=())
+    lone.feed(SeedResolved("a:1", (at(2),)))
+    lone.done.clear()
+    lone.hear(departure("n2"))
+    lone.run(2.0, silent=())
+    assert of([action for _, action in lone.done], ResolveSeed) == [ResolveSeed("a:1")]
+    lone.feed(SeedResolved("a:1", (at(50),)))
+    assert at(50) in [exchange.target for exchange in exchanges(lone) if exchange.state.join]

@@ -15,9 +15,10 @@ def test_a_controller_knows_what_a_full_map_lacks(agents: LocalAgents) -> None:
     agents.wait_alive(b, "a", "c")
     chain = chain_of(SPACE, 5)
     tensors = put(agents.mesh("a"), SPACE, chain)
-    agents.wait(b, lambda: b.node.discovery.missing() == 3)
+    agents.wait(b, lambda: b.node.discovery.missing() == 5)
     agents.wait_for(lambda: controller.discovery.map.has("a", chain[-1]))
-    with agents.mesh("b").get(SPACE, chain, deadline_s=5) as hit:
+    mesh = agents.mesh("b")
+    with mesh.get(SPACE, chain, deadline_s=5) as hit:
         assert hit.count == 5
         assert all(torch.equal(got, want) for got, want in zip(hit, tensors, strict=True))
 
@@ -29,10 +30,11 @@ def test_without_a_controller_a_full_map_says_what_it_lacks(agents: LocalAgents)
     agents.wait_alive(b, "a", "c")
     chain = chain_of(SPACE, 5)
     put(agents.mesh("a"), SPACE, chain)
-    agents.wait(b, lambda: b.node.discovery.missing() == 3)
+    agents.wait(b, lambda: b.node.discovery.missing() == 5)
     shown = agents.mesh("b").map()
-    assert (shown["complete"], shown["entries"], shown["missing"]) == (False, 2, 3)
+    assert (shown["complete"], shown["entries"], shown["missing"]) == (False, 0, 5)
     agents.wait_for(lambda: controller.discovery.map.has("a", chain[-1]))
     agents.network.cut("b", "c")
     with agents.mesh("b").get(SPACE, chain, deadline_s=5) as hit:
-        assert hit.count == 2
+        assert hit.count == 0
+    assert agents.mesh("b").locate(chain)["holders"] == []
