@@ -24,6 +24,11 @@ T = TypeVar("T")
 MIB = 1 << 20
 
 
+async def _no_such_host(*_: object, **__: object) -> Any:
+    """The names of a network in memory must not reach a resolver."""
+    raise OSError("no such host")
+
+
 class LocalAgents:
     """A context manager. `start` an agent, `mesh` a client to it; whatever was started ends with the block."""
 
@@ -31,6 +36,7 @@ class LocalAgents:
         self.directory = directory
         self.network = MemoryNetwork()
         self._loop = asyncio.new_event_loop()
+        self._loop.getaddrinfo = _no_such_host  # type: ignore[method-assign]
         self._thread = threading.Thread(target=self._loop.run_forever, name="agents")
         self._stacks: dict[str, AsyncExitStack] = {}
         self.entered: dict[str, Any] = {}
