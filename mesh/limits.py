@@ -16,6 +16,10 @@ CLIENT_CONNECTIONS_MAX: Final = 32
 CLIENT_REPLY_GRACE_S: Final = 5.0
 """How long after its own deadline a client waits for the agent's answer before it closes the connection."""
 GET_DEADLINE_DEFAULT_S: Final = 0.5
+ENGINE_DEADLINE_MIN_S: Final = 0.05
+"""The shortest deadline that an engine derives. With less, a busy scheduler alone would turn a hit into a miss."""
+ENGINE_DEADLINE_MAX_S: Final = 30.0
+"""The longest deadline that an engine derives."""
 SESSION_SPACES_MAX: Final = 256
 """Namespaces that are open on one connection. For a further one, client and agent both forget the oldest."""
 LEASE_S_DEFAULT: Final = 30.0

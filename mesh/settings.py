@@ -210,7 +210,7 @@ class AgentSettings(NodeSettings):
     disk_write: str = "asked"
     """Which chunks are written there."""
     shutdown_s: float = 20.0
-    """How long an agent that ends may write chunks of its memory to disk."""
+    """How long an agent that ends may write chunks of its memory to disk, or without one hand them to peers."""
     huge_pages: bool = False
     """Whether the arena is allocated from the host's pool of huge pages."""
     nixl: NixlSettings = NIXL_DEFAULTS

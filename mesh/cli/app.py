@@ -9,6 +9,7 @@ from typer.core import TyperArgument, TyperGroup
 
 from kvmesh.cli import bench, chunks, cluster, gossipkeys, machine, processes, replay
 from kvmesh.cli.check import check
+from kvmesh.cli.drain import drain
 from kvmesh.cli.explain import explain, inspect
 from kvmesh.cli.options import with_flag_groups
 from kvmesh.cli.purge import purge
@@ -18,7 +19,7 @@ from kvmesh.cli.warm import warm
 COMMAND_GROUPS = {
     "Run": ("agent", "controller", "router", "demo"),
     "Inspect the cluster": ("nodes", "top", "map", "locate", "route", "explain", "inspect"),
-    "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict", "purge"),
+    "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict", "purge", "drain"),
     "Security": ("keygen", "keys"),
     "Test and measure": ("doctor", "bench", "replay", "check"),
 }
@@ -67,7 +68,7 @@ def kvmesh(
 for command in (
     processes.agent, processes.controller, processes.router, machine.demo,
     cluster.nodes, top, cluster.map_, cluster.locate, cluster.route, explain, inspect,
-    warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge,
+    warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge, drain,
     gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
 ):  # fmt: skip
     app.command(name=command.__name__.rstrip("_"))(with_flag_groups(command))

@@ -129,7 +129,11 @@ def agent(
     ] = "asked",
     shutdown_s: Annotated[
         float,
-        flag("--shutdown-s", metavar="SECONDS", help="Time limit for flushing the cache to --disk at shutdown."),
+        flag(
+            "--shutdown-s",
+            metavar="SECONDS",
+            help="Time limit at shutdown for flushing the cache to --disk, or without one to peers.",
+        ),
     ] = 20.0,
     output: OutputFlags,
 ) -> int:

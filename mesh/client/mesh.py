@@ -437,6 +437,14 @@ class Mesh(EngineClient):
             request = make(connection.next_id(), protocol.pack_keys(chain))
             return self._call(connection, request, protocol.CountReply).chunks
 
+    def drain(self, *, timeout_s: float = 600.0, progress: Callable[[int, int], None] | None = None) -> dict[str, Any]:
+        """Hand the agent's chunks to its peers and end it, like `kvmesh drain --json`. `progress(bytes, total_bytes)`
+        is called meanwhile. Raises `CallerError` if no peer can take any: then the agent stays."""
+        while not (document := self._ask(queries.DrainQuery(timeout_s)))["done"]:
+            if progress is not None:
+                progress(document["settled_bytes"], document["bytes"])
+        return document
+
     def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
         with self._connection() as connection:
             request = protocol.QueryRequest(connection.next_id(), queries.encode_checked(query))

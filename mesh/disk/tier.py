@@ -153,7 +153,7 @@ class DiskTier:
 
     def evicted(self, chunk: Chunk) -> None:
         """A chunk is not in memory any more."""
-        if self.disks and self.offloader.discard(chunk.key) and not chunk.doomed:
+        if self.disks and self.offloader.discard(chunk.key) and not (chunk.doomed or chunk.is_duplicate):
             self.offloader.lost += self._disk_of(chunk.key) is None
 
     def asked(self, keys: Iterable[bytes]) -> None:

@@ -10,10 +10,8 @@ from typing import Any, Final
 
 import torch
 
-ENGINE_DEADLINE_MIN_S: Final = 0.05
-"""The shortest deadline that is derived. With less, a busy scheduler alone would turn a local hit into a miss."""
-ENGINE_DEADLINE_MAX_S: Final = 30.0
-"""The longest deadline that is derived."""
+from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
+
 ENGINE_FIRST_DEADLINE_S: Final = 5.0
 """The deadline of a load before the first prefill was measured."""
 _PROBE_TOKENS = 32

@@ -22,6 +22,7 @@ from kvmesh.fetch.events import (
     FetchStarted,
     FinishFetch,
     Holder,
+    Referred,
     ReservationFailed,
     SetTimer,
     StartRead,
@@ -31,6 +32,7 @@ from kvmesh.fetch.events import (
 from kvmesh.fetch.flights import Flight, FlightTable
 from kvmesh.fetch.plan import ReadPlan
 from kvmesh.fetch.read import HolderRead, ReadRegistry
+from kvmesh.fetch.relay import Referrals
 from kvmesh.keys.namespace import parent_of
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.chunk import ReserveRefusal
@@ -49,6 +51,7 @@ class FetchDriver:
         holders: Sequence[Holder],
         request: FetchRequest,
         on_end: Callable[[FetchDriver], None],
+        referrals: Referrals | None = None,
     ) -> None:
         """`flights`: by the keys of the whole chunks, as holders know them, in the chain's order. `on_end` is called
         once, when no flight is left."""
@@ -56,7 +59,7 @@ class FetchDriver:
         self._table = table
         self._flights = list(flights.values())
         self._keys = list(flights)
-        self._holders = holders
+        self._holders = list(holders)
         self._request = request
         self._on_end = on_end
         self._plan = ReadPlan(len(flights), request.size_bytes, holders, request.deadline)
@@ -65,13 +68,35 @@ class FetchDriver:
         self._events: deque[Event] = deque()
         self._is_handling = False
         self._will_check = False
+        self._referrals = referrals
+        self._asking: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
         """Start."""
         for flight in self._flights:
             flight.on_left = self._check_soon
             self._table.begin(flight)
+        referrals = self._referrals
+        if referrals and (holder := referrals.whom_to_ask(self._holders, len(self._keys), self._request)):
+            loop = asyncio.get_running_loop()
+            for flight in self._flights:
+                flight.offer = loop.create_future()
+            self._plan.await_referral()
+            self._asking = loop.create_task(self._ask(referrals, holder))
         self._handle(FetchStarted())
+
+    async def _ask(self, referrals: Referrals, holder: Holder) -> None:
+        referral, relay = await referrals.ask(holder, self._keys[: holder.spans[0].stop])
+        self._asking = None
+        for flight in self._flights[max(referral.held, 0) :]:
+            flight.end_offer()  # with stale maps, two nodes could otherwise wait for each other
+        index = self._holders.index(holder)
+        if relay is None or any(one.name == relay.name and one.spans[0].stop >= relay.end for one in self._holders):
+            self._handle(Referred(index))
+            return
+        self._holders.append(relay)
+        self._reads.counts["relayed"] += 1
+        self._handle(Referred(index, relay.end, referral.depth))
 
     def brings(self, keys: Collection[bytes]) -> bool:
         """Whether one of these chunks, or a slice of it, is still to land."""
@@ -197,6 +222,8 @@ class FetchDriver:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._handle, TimerFired())
 
     def _finish(self) -> None:
+        if self._asking is not None:
+            self._asking.cancel()
         if self._timer is not None:
             self._timer.cancel()
         self._reads.counts["reassigned"] += self._plan.reassigned

@@ -109,7 +109,17 @@ class TimerFired(msgspec.Struct, frozen=True):
     """The time that `SetTimer` named has come."""
 
 
-Event = FetchStarted | ChunksReceived | ChunkFailed | ChunkAlreadyStored | ReservationFailed | ReadFinished | TimerFired
+class Referred(msgspec.Struct, frozen=True):
+    """A holder has answered: the first `chunks` chunks come from a relay (`kvmesh.fetch.relay`), whose index follows
+    those of the holders. 0: there is none."""
+
+    holder: int
+    chunks: int = 0
+    depth: int = 0
+
+
+ReadEvent = ChunkFailed | ChunkAlreadyStored | ReservationFailed | ReadFinished
+Event = FetchStarted | ChunksReceived | ReadEvent | Referred | TimerFired
 
 
 # --- actions ---------------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.flights import Flight, FlightTable
 from kvmesh.fetch.price import Stretch, chunks_worth_fetching, fetch_s
 from kvmesh.fetch.read import Reader, ReadRegistry
+from kvmesh.fetch.relay import Referrals
 from kvmesh.fetch.survey import NO_SURVEY, HolderMap, Reach, Survey, Surveyor
 from kvmesh.keys.namespace import part_key, with_parents
 from kvmesh.protocol.reasons import Reason
@@ -71,12 +72,14 @@ class Fetcher:
         node: str,
         shuffle: Callable[[list[Run]], None],
         clock: Callable[[], float] = time.monotonic,
+        referrals: Referrals | None = None,
     ) -> None:
         """`node`: the name of this node, which is never asked. Make it on the loop that it runs on."""
         self.flights = FlightTable(store, clock)
         self.reads = ReadRegistry(store, arena, transport, holders, clock)
         self._store = store
         self._clock = clock
+        self._referrals = referrals
         self._surveyor = Surveyor(holders, self.reads.rates, transport.backend, reach, shuffle, node)
         self._fetches: set[FetchDriver] = set()
         self.is_closed = False
@@ -117,7 +120,9 @@ class Fetcher:
             else:
                 flight.is_prefetch = True
         if begun:
-            fetch = FetchDriver(self.reads, self.flights, begun, survey.holders, request, self._fetches.discard)
+            fetch = FetchDriver(
+                self.reads, self.flights, begun, survey.holders, request, self._fetches.discard, self._referrals
+            )
             self._fetches.add(fetch)
             fetch.begin()
         return joined

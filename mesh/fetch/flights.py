@@ -7,9 +7,10 @@ and that of what lands, is the key of the part. Runs on the agent's loop.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.protocol.reasons import Reason
@@ -23,7 +24,8 @@ class Flight:
     """One chunk on its way, and the owners who get a lease of it when it lands."""
 
     __slots__ = (
-        "chunk", "is_done", "is_from_disk", "is_prefetch", "key", "on_left", "reason", "request", "waiters", "watchers",
+        "chunk", "is_done", "is_from_disk", "is_prefetch", "key", "offer", "on_left", "reason", "request", "waiters",
+        "watchers",
     )  # fmt: skip
 
     def __init__(self, key: bytes, request: FetchRequest) -> None:
@@ -44,6 +46,14 @@ class Flight:
         """The flight goes on even if nobody waits for it."""
         self.on_left: Callable[[], None] | None = None
         """Called when the last waiter leaves before the end."""
+        self.offer: asyncio.Future[None] | None = None
+        """Peers may wait for the chunk (`kvmesh.fetch.relay`), until this is done."""
+
+    def end_offer(self) -> None:
+        """Peers wait for the chunk no longer."""
+        if self.offer is not None:
+            self.offer.set_result(None)
+            self.offer = None
 
 
 class FlightTable:
@@ -66,6 +76,11 @@ class FlightTable:
         """The flight whose chunk will be stored under `key`."""
         return self._by_key.get(key)
 
+    def offers(self, keys: Sequence[bytes]) -> list[asyncio.Future[None]]:
+        """What a peer that reads these chunks has to wait for."""
+        flights = map(self._by_key.get, keys if self._by_key else ())
+        return [flight.offer for flight in flights if flight is not None and flight.offer is not None]
+
     def begin(self, flight: Flight) -> None:
         """The flight is under way."""
         self._by_key[flight.key] = flight
@@ -83,6 +98,7 @@ class FlightTable:
         if not flight.is_done:
             del self._by_key[flight.key]
             flight.is_done, flight.reason = True, reason
+            flight.end_offer()
             flight.on_left = None  # breaks a cycle: the flight is freed at once, not when the collector next runs
             if flight.watchers:
                 self._to_notify += flight.watchers

@@ -9,7 +9,8 @@ The states of a chunk: *waiting* (no holder was asked) → *asked* (one or more 
 | the same | does not ask this holder for other chunks that somebody else has, too |
 | a read ends early: the holder is dead, or refuses | leaves the holder, and asks others for all that it owed |
 | the front is *late*, and another holder would be sooner | a *hedge*: asks that one for the first chunks as well |
-| a late holder is *slow*: the others would be done sooner | leaves it as if it were dead |
+| a late holder is *slow*: the others would be done sooner | asks it only for what nobody else can send |
+| a relay fails a chunk, or is late | goes back to the holders for all that it owed |
 | two holders failed a chunk, or no other one has it | the chunk is lost, with those that wait behind it |
 | two holders did not have it, and no other one is sending | the same |
 | there is no room to receive a chunk | the chunk is lost, with those that wait behind it |
@@ -21,14 +22,17 @@ for its remaining chunks as the others would need for their own and for these. A
 first holder that delivers a chunk wins. If a chunk is lost, the chunks behind it that still wait are lost, too: a chain
 without its front is useless. Chunks that were already asked for still land.
 
-So a plan always ends, at its deadline at the latest, and a chunk is read at most 1 + hedge + failed holders times.
+So a plan always ends, at its deadline at the latest, and a chunk is read at most 1 + hedge + relay + failed or
+slow holders times.
+
 Sans-IO: events and the time (monotonic seconds) go in, actions come out. It sees neither bytes nor extents, and names
 holders by their indexes in its list. The driver is `kvmesh.fetch.driver`; the tests run the plan in virtual time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvmesh.fetch.events import (
@@ -42,7 +46,9 @@ from kvmesh.fetch.events import (
     FetchStarted,
     FinishFetch,
     Holder,
+    ReadEvent,
     ReadFinished,
+    Referred,
     ReservationFailed,
     SetTimer,
     StartRead,
@@ -50,7 +56,17 @@ from kvmesh.fetch.events import (
     TimerFired,
 )
 from kvmesh.fetch.price import DEADLINE_OPTIMISM
-from kvmesh.fetch.shares import PLAN_LATE_S_MIN, PLAN_SHARE_S_MIN, HolderState, assign_chunks
+from kvmesh.fetch.shares import (
+    PLAN_LATE_S_MIN,
+    PLAN_SHARE_S_MIN,
+    RELAY_FIRST_BYTES,
+    RELAY_READS_MAX,
+    RELAY_SHARE_BYTES,
+    HolderState,
+    OpenRead,
+    Relay,
+    assign_chunks,
+)
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.limits import MIB
 
@@ -58,37 +74,13 @@ FETCH_FAILED_HOLDERS_MAX: Final = 2
 """After so many holders have failed a chunk, it is lost: a stale map must not cost more than that. A holder that
 already sends for this fetch is still asked. Otherwise a chunk that it holds would be a miss if two others had just
 evicted it."""
-PLAN_LATE_FACTOR: Final = 3
-"""A chunk is late when it takes so many times as long as expected, and `PLAN_LATE_S_MIN` longer."""
 PLAN_SLOW_FACTOR: Final = 2
-"""A late holder is left if the others would deliver its remaining chunks so many times sooner."""
+"""A late holder is slow if the others would deliver its remaining chunks so many times sooner."""
 PLAN_HEDGE_BYTES_MAX: Final = 4 * MIB
 """How much a hedge reads a second time (at least one chunk): the front, not the whole share."""
 
 
 _WAITING, _ASKED, _DONE, _LOST = range(4)
-
-
-class _Read:
-    """An open read: the chunks that it owes, and when they are expected."""
-
-    __slots__ = ("ahead", "chunk_s", "hedge", "holder", "id", "owed", "positions", "started")
-
-    def __init__(self, id_: int, holder: HolderState, chunks: Sequence[int], now: float, *, hedge: bool) -> None:
-        self.id = id_
-        self.holder = holder
-        self.hedge = hedge
-        self.started = now
-        self.ahead = holder.in_flight
-        """How many chunks of other reads the holder sends before those of this one."""
-        self.chunk_s = holder.chunk_s(now)
-        self.owed = dict.fromkeys(chunks)
-        self.positions = {chunk: position for position, chunk in enumerate(chunks, 1)}
-
-    def due(self, chunk: int) -> float:
-        """From when on the chunk is late."""
-        expected_s = (self.ahead + self.positions[chunk]) * self.chunk_s
-        return self.started + self.holder.rtt_s + PLAN_LATE_FACTOR * expected_s + PLAN_LATE_S_MIN
 
 
 class ReadPlan:
@@ -104,6 +96,11 @@ class ReadPlan:
             for span in holder.spans:
                 for chunk in span[: max(0, chunks - span.start)]:
                     self._masks[chunk] |= state.bit
+        self._spares: dict[int, int] = {}
+        """By chunk: its slow holders, which are asked again if the others fail."""
+        self._window: int | None = None
+        """How many chunks may be asked for at once, until a referral comes."""
+        self._relay: Relay | None = None
         self._states = bytearray(chunks)
         self._askers = bytearray(chunks)
         """How many open reads have the chunk."""
@@ -115,13 +112,17 @@ class ReadPlan:
         """All chunks before this one are done or lost."""
         self._hole = chunks
         """The first chunk that is lost. No chunk behind it is asked for any more."""
-        self._reads: dict[int, _Read] = {}
+        self._reads: dict[int, OpenRead] = {}
         self._next_read = 0
         self._check_from = deadline
         """From this time on, check after each landing whether the next chunk can still be in time."""
         self.hedges = 0
         self.reassigned = 0
         """Chunks that were asked for again because a holder was dead or slow, or did not have them."""
+
+    def await_referral(self) -> None:
+        """A `Referred` will come. Read little until then."""
+        self._window = max(1, RELAY_FIRST_BYTES // self._chunk_bytes)
 
     def handle(self, event: Event, now: float) -> list[Action]:
         """The actions that `event` calls for. Events of closed reads, and all events after `FinishFetch`, are
@@ -139,6 +140,8 @@ class ReadPlan:
                 self._fill(now, actions)
                 if self._open:
                     self._wake(now, actions)
+            case Referred():
+                self._refer(event, now, actions)
             case _:
                 read = self._reads.get(event.read)
                 if read is not None:
@@ -184,7 +187,7 @@ class ReadPlan:
         if now >= self._check_from:
             self._tick(now, actions)
 
-    def _settle(self, read: _Read, chunk: int, now: float) -> None:
+    def _settle(self, read: OpenRead, chunk: int, now: float) -> None:
         """The read does not owe the chunk any more, and did not deliver it."""
         del read.owed[chunk]
         self._askers[chunk] -= 1
@@ -192,7 +195,7 @@ class ReadPlan:
         if not read.owed:
             self._close(read)
 
-    def _close(self, read: _Read) -> None:
+    def _close(self, read: OpenRead) -> None:
         del self._reads[read.id]
         read.holder.reads -= 1
 
@@ -205,12 +208,17 @@ class ReadPlan:
     # --- what goes wrong ---------------------------------------------------------------------------------------------
     def _handle_change(
         self,
-        event: ChunkFailed | ChunkAlreadyStored | ReservationFailed | ReadFinished,
-        read: _Read,
+        event: ReadEvent,
+        read: OpenRead,
         now: float,
         actions: list[Action],
     ) -> None:
         match event:
+            case ChunkFailed() | ReadFinished() if self._is_relayed(read):
+                self._relay = None
+                self._take_back(
+                    read.holder, now, actions, late=False, ended=read if type(event) is ReadFinished else None
+                )
             case ChunkFailed() if event.chunk in read.owed:
                 self._settle(read, event.chunk, now)
                 self._doubt(read.holder)
@@ -228,24 +236,48 @@ class ReadPlan:
             case ReadFinished() if now >= self._deadline:
                 self._give_up(now, actions)
             case ReadFinished():
-                self._leave(read.holder, now, actions, late=False, ended=read)
+                self._leave(read, now, actions)
         if self._open:
             self._fill(now, actions)
             self._wake(now, actions)
 
-    def _leave(
-        self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: _Read | None
+    def _leave(self, ended: OpenRead, now: float, actions: list[Action]) -> None:
+        """A read has ended early. Ask its holder for nothing more, and others for all that it owes."""
+        ended.holder.failed = True
+        owed = self._cancel_all(ended.holder, now, actions, late=False, ended=ended)
+        self._ask_again(owed, ended.holder, actions, Reason.HOLDER_GONE)
+
+    def _set_aside(self, holder: HolderState, now: float, actions: list[Action]) -> None:
+        """A holder is slow. It keeps the chunks that only it has."""
+        for chunk in range(self._front, len(self._masks)):
+            if self._masks[chunk] & holder.bit and any(other is not holder for other in self._others(chunk)):
+                self._masks[chunk] &= ~holder.bit
+                self._spares[chunk] = self._spares.get(chunk, 0) | holder.bit
+        self._take_back(holder, now, actions, late=True, ended=None)
+
+    def _take_back(
+        self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
     ) -> None:
-        """Ask a holder for nothing more, and others for all that it owes. `ended`: the read that has ended by
-        itself."""
-        holder.failed = True
+        """All that a slow holder or a relay owes waits again. That counts as no failure."""
+        owed = set(self._cancel_all(holder, now, actions, late=late, ended=ended))
+        again = [chunk for chunk in owed if self._states[chunk] == _ASKED and not self._askers[chunk]]
+        for chunk in again:
+            self._states[chunk] = _WAITING
+        self.reassigned += len(again)
+        self._waiting = sorted([*again, *self._waiting])
+        self._lose([c for c in again if c > self._hole or not any(self._others(c))], Reason.HOLDER_GONE, actions)
+
+    def _cancel_all(
+        self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
+    ) -> list[int]:
+        """End the reads of a holder, and return what they owed. `ended`: the read that has ended by itself."""
         owed: list[int] = []
         for read in [read for read in self._reads.values() if read.holder is holder]:
             owed += read.owed
             self._cancel(read, now, actions, late=late, stop=read is not ended)
-        self._ask_again(owed, holder, actions, Reason.HOLDER_GONE)
+        return owed
 
-    def _cancel(self, read: _Read, now: float, actions: list[Action], *, late: bool, stop: bool = True) -> None:
+    def _cancel(self, read: OpenRead, now: float, actions: list[Action], *, late: bool, stop: bool = True) -> None:
         for chunk in read.owed:
             self._askers[chunk] -= 1
         read.holder.settle(now, len(read.owed))
@@ -254,13 +286,16 @@ class ReadPlan:
         if stop:
             actions.append(StopRead(read.id, late))
 
-    def _ask_again(self, chunks: Iterable[int], failed: HolderState, actions: list[Action], why: Reason) -> None:
+    def _ask_again(self, chunks: Sequence[int], failed: HolderState, actions: list[Action], why: Reason) -> None:
         """These chunks did not come from `failed`."""
         missed = why is not Reason.HOLDER_GONE  # this cost a round trip only
         lost: list[int] = []
         again: list[int] = []
         for chunk in chunks:
             self._masks[chunk] &= ~failed.bit
+        for chunk in [chunk for chunk in self._spares if not any(self._others(chunk))]:
+            self._masks[chunk] |= self._spares.pop(chunk)
+        for chunk in chunks:
             failures, misses = self._failures.get(chunk, (0, 0))
             failures, misses = self._failures[chunk] = (failures + (not missed), misses + missed)
             if self._askers[chunk] or self._states[chunk] != _ASKED:
@@ -314,13 +349,16 @@ class ReadPlan:
         if not self._reads and self._too_late(self._waiting[0], None, now):
             self._give_up(now, actions)
             return
-        urgent = self._waiting[0] == self._first_open()
         live = [holder for holder in self._holders if not holder.failed]
-        shares, self._waiting = assign_chunks(
-            self._waiting, self._masks, live, now, self._deadline - now, urgent=urgent and bool(self._reads)
-        )
-        for holder, share in shares:
-            self._start(holder, share, now, actions)
+        first = 0 if self._relay is None else self._fill_relay(self._relay, now, actions)
+        end = None if self._window is None else max(0, self._window - sum(holder.in_flight for holder in live))
+        if offered := self._waiting[first:end]:
+            urgent = offered[0] == self._first_open() and bool(self._reads)
+            shares, self._waiting[first:end] = assign_chunks(
+                offered, self._masks, live, now, self._deadline - now, urgent=urgent
+            )
+            for holder, share in shares:
+                self._start(holder, share, now, actions)
         for holder in live:
             # At most half of what it owes now: a holder that got no more than this is not checked at every landing.
             holder.refill_below = holder.in_flight // 2
@@ -332,10 +370,35 @@ class ReadPlan:
         if self._waiting and not self._reads:
             self._give_up(now, actions)
 
+    def _refer(self, event: Referred, now: float, actions: list[Action]) -> None:
+        self._window = None
+        if event.chunks:
+            state = HolderState(len(self._holders), self._chunk_bytes, None, 0.0)
+            self._relay = Relay(state, self._holders[event.holder], event.chunks, event.depth, now)
+        for holder in self._holders:
+            holder.refill_below = holder.in_flight
+        self._fill(now, actions)
+        if self._open:
+            self._wake(now, actions)
+
+    def _fill_relay(self, relay: Relay, now: float, actions: list[Action]) -> int:
+        """Returns how many of the waiting chunks, the first ones, go on waiting for the relay."""
+        left, most = bisect_left(self._waiting, relay.chunks), max(1, RELAY_SHARE_BYTES // self._chunk_bytes)
+        while left and relay.state.reads < RELAY_READS_MAX:
+            count = min(left, most)
+            self._start(relay.state, self._waiting[:count], now, actions)
+            del self._waiting[:count]
+            left -= count
+        relay.state.refill_below = relay.state.in_flight
+        return left
+
+    def _is_relayed(self, read: OpenRead) -> bool:
+        return self._relay is not None and read.holder is self._relay.state
+
     def _start(
         self, holder: HolderState, chunks: Sequence[int], now: float, actions: list[Action], *, hedge: bool = False
     ) -> None:
-        read = _Read(self._next_read, holder, chunks, now, hedge=hedge)
+        read = OpenRead(self._next_read, holder, chunks, now, hedge=hedge)
         self._next_read += 1
         self._reads[read.id] = read
         holder.ask(len(chunks), now)
@@ -353,7 +416,7 @@ class ReadPlan:
         self._front = front
         return front
 
-    def _reader(self, chunk: int) -> _Read | None:
+    def _reader(self, chunk: int) -> OpenRead | None:
         """The read that has the chunk; of several, the one that was started last."""
         found = None
         for read in self._reads.values():
@@ -372,7 +435,7 @@ class ReadPlan:
         if self._too_late(front, read, now):
             self._give_up(now, actions)
             return
-        if read is not None and front < self._hole and now >= read.due(front):
+        if read is not None and front < self._hole and now >= self._due(read, front, now):
             self._handle_late(read, front, now, actions)
         if self._open:
             self._wake(now, actions)
@@ -381,13 +444,23 @@ class ReadPlan:
         front = self._first_open()
         read = self._reader(front)
         at = self._deadline
-        if read is not None and front < self._hole and len(self._holders) > 1:
-            at = min(at, max(read.due(front), now + PLAN_LATE_S_MIN))
+        if read is not None and front < self._hole and (len(self._holders) > 1 or self._relay):
+            at = min(at, max(self._due(read, front, now), now + PLAN_LATE_S_MIN))
         actions.append(SetTimer(at))
 
-    def _handle_late(self, read: _Read, front: int, now: float, actions: list[Action]) -> None:
+    def _due(self, read: OpenRead, chunk: int, now: float) -> float:
+        return (
+            self._relay.due(chunk, now, self._deadline) if self._relay and self._is_relayed(read) else read.due(chunk)
+        )
+
+    def _handle_late(self, read: OpenRead, front: int, now: float, actions: list[Action]) -> None:
         """The front is late. Ask another holder as well, or instead."""
         holder = read.holder
+        if self._is_relayed(read):
+            self._relay = None
+            self._take_back(holder, now, actions, late=False, ended=None)
+            self._fill(now, actions)
+            return
         others = [other for other in self._others(front) if other is not holder]
         if not others:
             return
@@ -401,11 +474,11 @@ class ReadPlan:
         together = sum(self._chunk_bytes / other.chunk_s(now) for other in others)
         rest_s = (holder.in_flight + sum(other.in_flight for other in others)) * self._chunk_bytes / together
         if holder.in_flight * holder.late_chunk_s(now) > PLAN_SLOW_FACTOR * (rest_s + best.rtt_s):
-            self._leave(holder, now, actions, late=True, ended=None)
+            self._set_aside(holder, now, actions)
             if self._open:
                 self._fill(now, actions)
 
-    def _too_late(self, front: int, read: _Read | None, now: float) -> bool:
+    def _too_late(self, front: int, read: OpenRead | None, now: float) -> bool:
         """Whether no holder can deliver the front by the deadline, even if it is faster than measured."""
         left_s = (self._deadline - now) * DEADLINE_OPTIMISM
         if read is not None and read.holder.chunk_s(now) <= left_s:

@@ -65,7 +65,7 @@ class ReadRegistry:
     def stats(self) -> dict[str, Any]:
         """Counters since the start, and what is known of the paths to peers."""
         names = (*(outcome.value for outcome in Outcome), "bytes", "reads", "hedges", "reassigned", "refused_by_price")
-        return {name: self.counts[name] for name in names} | {
+        return {name: self.counts[name] for name in (*names, "relayed")} | {
             "quarantined_bytes": sum(read.owed_bytes for read in self._open if read.is_over),
             "paths": self.rates.document(self.clock()),
         }

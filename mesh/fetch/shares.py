@@ -36,7 +36,14 @@ PLAN_LATE_S_MIN: Final = 0.02
 """A chunk that is late by less than this does not count as late: its sender may only have waited for a processor."""
 PLAN_PRIOR_S_MIN: Final = 0.01
 """After a holder has worked for so long, its rate in this plan weighs as much as its rate before."""
-
+PLAN_LATE_FACTOR: Final = 3
+"""A chunk is late when it takes so many times as long as expected, and `PLAN_LATE_S_MIN` longer."""
+RELAY_FIRST_BYTES: Final = MIB // 2
+"""What a plan has asked of the holders at any time, at least one chunk, while it waits for a referral."""
+RELAY_SHARE_BYTES: Final = MIB
+"""One read from a relay, at least one chunk. It is short, since a one-sided read waits for all of its chunks."""
+RELAY_READS_MAX: Final = 4
+RELAY_LATE_S_MIN: Final = 0.25
 
 _ABOUT_AS_GOOD = 1.25
 """Holders whose expected times differ by less than this factor are taken in the order given. The order of equal ones is
@@ -114,6 +121,46 @@ class HolderState:
 
     def _busy_s(self, now: float) -> float:
         return self.busy_s + (max(0.0, now - self.busy_since) if self.in_flight else 0.0)
+
+
+class OpenRead:
+    """An open read: the chunks that it owes, and when they are expected."""
+
+    __slots__ = ("ahead", "chunk_s", "hedge", "holder", "id", "owed", "positions", "started")
+
+    def __init__(self, id_: int, holder: HolderState, chunks: Sequence[int], now: float, *, hedge: bool) -> None:
+        self.id = id_
+        self.holder = holder
+        self.hedge = hedge
+        self.started = now
+        self.ahead = holder.in_flight
+        """How many chunks of other reads the holder sends before those of this one."""
+        self.chunk_s = holder.chunk_s(now)
+        self.owed = dict.fromkeys(chunks)
+        self.positions = {chunk: position for position, chunk in enumerate(chunks, 1)}
+
+    def due(self, chunk: int) -> float:
+        """From when on the chunk is late."""
+        expected_s = (self.ahead + self.positions[chunk]) * self.chunk_s
+        return self.started + self.holder.rtt_s + PLAN_LATE_FACTOR * expected_s + PLAN_LATE_S_MIN
+
+
+@dataclass(slots=True)
+class Relay:
+    """A reader that is ahead of this one. It sends the first `chunks` chunks in place of `holder`."""
+
+    state: HolderState
+    holder: HolderState
+    chunks: int
+    depth: int
+    began_s: float
+
+    def due(self, chunk: int, now: float, deadline: float) -> float:
+        """From when on a chunk is late: by the holder's rate, and so that it has half of the remaining time."""
+        first = max(1, RELAY_FIRST_BYTES // self.holder.chunk_bytes)
+        expected_s = (chunk + (self.depth + 1) * first) * self.holder.chunk_s(now)
+        late_at = self.began_s + RELAY_LATE_S_MIN + PLAN_LATE_FACTOR * expected_s
+        return min(late_at, (self.state.last_progress + deadline) / 2)
 
 
 def assign_chunks(

@@ -35,27 +35,32 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.disk.disk import DISK_END_S, Disk
 from kvmesh.disk.tier import DiskTier, WithDisk
 from kvmesh.disk.volume import FOLDER
+from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.fetch.relay import Referrals, RelayTable
 from kvmesh.keys.descriptions import describe, mismatch_notes, namespace_from_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.kv_events.gpu_cache import GpuChange
 from kvmesh.kv_events.gpu_events import EngineEvents
 from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.node import prefault
+from kvmesh.node.adoption import Adopter
+from kvmesh.node.drain import Drain
+from kvmesh.node.leaving import Leaving
 from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol.messages import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.sessions.context import AgentContext
-from kvmesh.sessions.directory import Directory
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
 from kvmesh.settings import AgentSettings, parse_disk, parse_url
 from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.client_leases import ClientLeaseTable
+from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.inspector import Inspector
 from kvmesh.store.source import StoreSource
@@ -90,11 +95,13 @@ class Agent:
         """Chunks that are not in the journal yet, and whether they were admitted or evicted."""
         self._described: set[bytes] = set()
         self._gpu_fallbacks: dict[int, str] = {}
+        self._order = DuplicatesFirst(lambda key: self.node.discovery.map.memory_mask(key), time.monotonic)
         self.store = Store(
             arena.size_bytes,
             on_admit=functools.partial(self._add_change, admitted=True),
             on_evict=functools.partial(self._add_change, admitted=False),
             keep_share=settings.keep_share,
+            order=self._order,
             copy=arena.copy,
         )
         disks = [Disk(*parse_disk(disk), self.store.retention, settings.keep_share) for disk in settings.disks]
@@ -111,6 +118,8 @@ class Agent:
         self.node: MeshProcess
         self._directory: Directory
         self.fetcher: Fetcher
+        self.leaving: Leaving
+        self._source: StoreSource
         self.listener: Listener
         self.engine_events: EngineEvents
 
@@ -125,7 +134,7 @@ class Agent:
             "epoch": self.epoch,
             "process": _process(),
             "clients": self.listener.clients,
-            "store": asdict(self.store.stats()),
+            "store": asdict(self.store.stats()) | {"duplicates_evicted": self._order.evicted},
             "leases": {"open": len(self.leases), "expired": self.leases.expired},
             "inspection": dict(self.inspector.counts),
             "fetch": self.fetcher.stats(),
@@ -141,7 +150,7 @@ class Agent:
     async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:
         """Listen to peers and to clients, and join the mesh."""
         stack.push_async_callback(self._close_disks)  # when nobody uses the arena any more
-        source = StoreSource(self.store, self.arena, self.inspector, self.disk.bring)
+        source = self._source = StoreSource(self.store, self.arena, self.inspector, self._bring, self._order.lent)
         await open_node(
             stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
@@ -170,6 +179,7 @@ class Agent:
         # still reads.
         stack.push_async_callback(self.fetcher.close)
         stack.push_async_callback(self.node.discovery.stop)
+        stack.push_async_callback(self.leaving.close)
         await self.node.discovery.start()
         self.listener.start()
         self.node.fault = lambda: self.listener.fault
@@ -211,11 +221,38 @@ class Agent:
             lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else node.discovery.reach(name),
             node=self.settings.name,
             shuffle=random.shuffle,
+            referrals=Referrals(node.discovery, node.transport.call, node.transport.backend),
         )
         urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
         self.held.on_delete = self.fetcher.cancel
         labels = self._provenance.shown
-        return LocalNode(self.held, self.journal, self.fetcher, labels, urls, self._prefetch, self._paths)
+        relays = RelayTable(self.held.get, lambda: self.store.lease_count(self._source) > 0)
+        adopter = Adopter(self.store, self._order, self.held, self.fetcher, self._directory, self._adopt_space)
+        self.leaving = Leaving(
+            self.store,
+            self.fetcher,
+            adopter,
+            lambda: Drain(node.discovery, node.transport.call, self.held, self.journal.descriptions),
+            lambda: [chunk for disk in self.disk.disks for chunk in disk.index.hottest()],
+        )
+        return LocalNode(
+            self.held, self.journal, self.fetcher, labels, urls, self._prefetch, self._paths, self._directory, relays,
+            adopter.adopt, self.leaving.drain,
+        )  # fmt: skip
+
+    def _bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
+        """A peer reads chunks that may be on a disk, or still on their way here."""
+        coming: list[asyncio.Future[Any]] = [*self.fetcher.flights.offers(keys)] if hasattr(self, "fetcher") else []
+        from_disk = self.disk.bring(keys)
+        return asyncio.gather(*coming, *filter(None, [from_disk])) if coming else from_disk
+
+    def _adopt_space(self, space_id: bytes, text: bytes) -> None:
+        """A node that drains has described a namespace."""
+        if self.journal.descriptions.get(space_id) is None:
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, KeyError):
+                description = msgspec.json.decode(text, type=dict[str, Any])
+                self._tell_space(space_id, description)
+                self.disk.describe(space_id.hex(), description)
 
     def _prefetch(self, query: PrefetchQuery) -> int:
         space = namespace_from_json(query.space)
@@ -303,18 +340,24 @@ def _space_in(path: Path | None) -> Namespace | None:
 
 
 def run(settings: AgentSettings, on_ready: Ready) -> None:
-    """Run an agent until SIGTERM or SIGINT. Raises `SettingsError` if it cannot listen or has no memory."""
+    """Run an agent until SIGTERM, SIGINT or a drain. Raises `SettingsError` if it cannot listen or has no memory."""
 
     async def main(stopping: asyncio.Event) -> None:
         async with open_agent(settings) as agent:
             on_ready(agent.facts())
-            if settings.huge_pages:  # they are allocated already
-                await stopping.wait()
-                return
-            prefaulting = asyncio.create_task(_prefault(agent.arena))
+            agent.leaving.on_drained = stopping.set
+            # Huge pages are allocated already.
+            tasks: list[asyncio.Task[Any]] = (
+                [] if settings.huge_pages else [asyncio.create_task(_prefault(agent.arena))]
+            )
             await stopping.wait()
-            prefaulting.cancel()
-            await asyncio.gather(prefaulting, return_exceptions=True)
+            stopping.clear()  # a second signal ends the drain
+            drain_s = 0.0 if settings.disks else settings.shutdown_s
+            ends = [asyncio.create_task(agent.leaving.stop(drain_s)), asyncio.create_task(stopping.wait())]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            for task in (*tasks, *ends):
+                task.cancel()
+            await asyncio.gather(*tasks, *ends, return_exceptions=True)
 
     run_until_signal(main)
 

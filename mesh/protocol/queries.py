@@ -16,13 +16,18 @@ from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
 from kvmesh.protocol.messages import check_fields, plain
 from kvmesh.transport.errors import PeerError, ProtocolError
-from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S
+from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S, KEY_BYTES
 
 CALL_PREFIX = b"Q"
 ORDERED_DOCUMENTS_MAX: Final = 64
 PURGE_FEATURE: Final = "purge"
 """In the meta of a node that takes a `PurgeQuery`."""
 PURGE_STEP_S: Final = 7.0
+RELAY_FEATURE: Final = "relay"
+"""Among the features of a node that takes a `RelayQuery`."""
+DRAIN_FEATURE: Final = "drain"
+"""The same for `AdoptQuery`."""
+ADOPTED_CHUNKS_MAX: Final = 256
 
 AnswerT = TypeVar("AnswerT")
 
@@ -187,6 +192,74 @@ class PurgeAnswer(msgspec.Struct):
     """Of its namespaces."""
 
 
+class RelayQuery(_Query, frozen=True, tag="relay"):
+    """The agent `node` begins to fetch these chunks from this one. Is another reader ahead of it?"""
+
+    node: Annotated[str, msgspec.Meta(max_length=256)]
+    keys: bytes
+
+
+class Referral(msgspec.Struct):
+    """The answer to a `RelayQuery`. The counts are of its keys, from the front."""
+
+    held: int = 0
+    """Chunks that the holder has. Only for these may it refer others to the reader."""
+    node: str = ""
+    """The relay; empty: none."""
+    chunks: int = 0
+    depth: Annotated[int, msgspec.Meta(ge=0, lt=1 << 20)] = 0
+    """How many readers the chunks pass on their way."""
+
+
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+
+
+class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A chunk of a node that drains, with its retention. Times are durations, since clocks differ."""
+
+    key: Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    idle_s: Seconds
+    """Since its last use. 0 for a pinned or kept chunk and those before it."""
+    pinned: bool = False
+    ttl_s: Seconds | None = None
+    keep: tuple[Seconds, bool, str] | None = None
+    """See `Keep`."""
+
+
+class AdoptQuery(_Query, frozen=True, tag="adopt"):
+    """The agent `node` drains: fetch these chunks from it, which follow `parent` in a chain. Without chunks it asks
+    for the room."""
+
+    node: Annotated[str, msgspec.Meta(max_length=256)]
+    facts: list[bytes] = []
+    """Labels and what else a purge must know (`Provenance.learn`)."""
+    chunks: Annotated[list[OfferedChunk], msgspec.Meta(max_length=ADOPTED_CHUNKS_MAX)] = []
+    parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
+    space_id: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)] = bytes(
+        NAMESPACE_ID_BYTES
+    )
+    description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
+    chunk_bytes: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES_MAX)] = 1
+    within_s: Annotated[float, msgspec.Meta(ge=0, le=DEADLINE_MAX_S)] = 0.0
+
+
+class AdoptAnswer(msgspec.Struct):
+    """The answer to an `AdoptQuery`."""
+
+    is_stopping: bool = False
+    chunks: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """How many it holds afterwards, from the front."""
+    is_full: bool = False
+    """The next one would evict something hotter."""
+    free_bytes: int = 0
+
+
+class DrainQuery(_Query, frozen=True, tag="drain"):
+    """Begin to drain this agent, unless it has begun, and tell the progress. Only a client sends it, to its agent."""
+
+    timeout_s: Annotated[float, msgspec.Meta(gt=0, le=1e9)]
+
+
 ClusterQuery = (
     NodesQuery
     | MapQuery
@@ -206,6 +279,9 @@ ClusterQuery = (
     | ChangesQuery
     | KeysQuery
     | PurgeQuery
+    | RelayQuery
+    | AdoptQuery
+    | DrainQuery
 )
 _decoder: msgspec.msgpack.Decoder[ClusterQuery] = msgspec.msgpack.Decoder(ClusterQuery)
 

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, Final
 
 from kvmesh.discovery import Discovery
+from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Estimate
 from kvmesh.fetch.price import fetch_s, prefill_s
@@ -70,9 +71,10 @@ class Explainer:
         computing_s = prefill_s(wanted.chunk_tokens, rate or PREFILL_TOKENS_PER_S_ASSUMED)
         fetches = _fetches(estimate, wanted.size_bytes)
         missing = set(estimate.missing)
+        runs = (self._discovery.map if self._local is None else self._local.directory).runs
         chunks = []
         for index, key in enumerate(keys):
-            holders = [run.node for run in self._discovery.map.runs([key])]
+            holders = [run.node for run in runs([key], exclude=(OWN_DISK,))]
             fetching_s, is_measured = fetches.get(index, (None, True))
             miss = reasons[index - estimate.chunks] if index >= estimate.chunks else {}
             chunks.append(

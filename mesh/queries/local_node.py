@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from kvmesh.discovery import ClusterMap, Journal
+from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
-from kvmesh.protocol.queries import PrefetchQuery
+from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
 
@@ -27,6 +29,11 @@ class LocalNode(NamedTuple):
     """Starts to fetch a chain. Returns how many chunks are on their way."""
     paths: Callable[[], list[dict[str, Any]]]
     """The measured bandwidth to peers and disks (`Rates.document`)."""
+    directory: Directory
+    relays: RelayTable
+    adopt: Callable[[AdoptQuery], Awaitable[AdoptAnswer]]
+    drain: Callable[[float], Awaitable[dict[str, Any]]]
+    """Takes the time limit, and returns the progress."""
 
     def inspect(
         self, cluster: ClusterMap, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None

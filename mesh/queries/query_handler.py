@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import math
+import random
 import statistics
 import time
 from collections import Counter
@@ -21,6 +22,7 @@ from kvmesh.discovery import Discovery, Member, MemberState
 from kvmesh.discovery.gossip.keys import KeysResult
 from kvmesh.discovery.gossip.meta import public_key_text
 from kvmesh.disk import OWN_DISK
+from kvmesh.fetch.directory import ASK_TIMEOUT_S
 from kvmesh.keys import descriptions
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
@@ -37,6 +39,7 @@ from kvmesh.transport.errors import CallerError
 
 RATE_PEERS_MAX: Final = 5
 
+ChainQuery = queries.LocateQuery | queries.RouteQuery | queries.ExplainQuery
 Later = Callable[[], Coroutine[Any, Any, bytes]]
 """Asks other nodes, and returns the answer."""
 
@@ -66,10 +69,12 @@ class QueryHandler:
         self._local = local
         self._call = call
 
-    def answer(self, body: bytes) -> bytes | Later:
+    def answer(self, body: bytes, *, is_local: bool = False) -> bytes | Later:
         """The JSON document that answers `body`, or a function that gets it from other nodes. Raises `ProtocolError` if
-        `body` is no query."""
+        `body` is no query. `is_local`: it came over the agent's socket."""
         query = queries.decode(body)
+        if isinstance(query, ChainQuery) and self._controllers(query):
+            return functools.partial(_document, functools.partial(self.about_chain, query))
         match query:
             case queries.NodesQuery():
                 document = self.nodes()
@@ -107,7 +112,37 @@ class QueryHandler:
                 return functools.partial(_document, functools.partial(self._keys, query))
             case queries.PurgeQuery():
                 return functools.partial(_document, functools.partial(self._purge, query))
+            case queries.RelayQuery():
+                keys = protocol.unpack_keys(query.keys)
+                return msgspec.json.encode(self._agent().relays.refer(query.node, keys, time.monotonic()))
+            case queries.AdoptQuery():
+                return functools.partial(_document, functools.partial(self._agent().adopt, query))
+            case queries.DrainQuery():
+                if not is_local:
+                    raise CallerError("run `kvmesh drain` on the node that is to leave")
+                return functools.partial(_document, functools.partial(self._agent().drain, query.timeout_s))
         return msgspec.json.encode(document)
+
+    async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
+        """The answer, with the help of a controller if this agent's map is full and lacks the chain."""
+        keys, controllers = protocol.unpack_keys(query.keys), self._controllers(query)
+        if isinstance(query, queries.ExplainQuery):
+            if not controllers:
+                return self.explain(query)
+            local = self._agent()
+            missing = [key for key in keys if not local.held.is_in_memory(key)]
+            with local.directory.told(missing, await local.directory.ask(missing, controllers, query.deadline_s)):
+                return self.explain(query)
+        if controllers:
+            address = random.choice(controllers)  # noqa: S311
+            if answer := await queries.ask_peer(self._call, address, query, dict[str, Any], ASK_TIMEOUT_S):
+                return answer
+        return self.locate(keys) if isinstance(query, queries.LocateQuery) else await self.route.answer(query)
+
+    def _controllers(self, query: ChainQuery) -> list[str]:
+        if self._local is None or not self._local.directory.is_short:
+            return []
+        return self._local.directory.controllers(protocol.unpack_keys(query.keys))
 
     def nodes(self) -> dict[str, Any]:
         """Every member, this process first."""
@@ -315,7 +350,7 @@ class QueryHandler:
         return {"chunks": len(chain), "holders": holders}
 
 
-async def _document(ask: Callable[[], Awaitable[dict[str, Any]]]) -> bytes:
+async def _document(ask: Callable[[], Awaitable[object]]) -> bytes:
     return msgspec.json.encode(await ask())
 
 

@@ -3,8 +3,9 @@
 For each request, a policy selects a node, where the request waits for its turn. Then it leases the chunks that the node
 holds. If a peer holds more, and fetching is faster than computing, these are fetched while the engine continues with
 other prompts. The engine computes the rest, one prompt after the other. Then the node holds the whole prompt, if there
-is room. A node sends to one peer at a time, at the rate of its link. What memory has no room for may go to a disk, from
-where the node and its peers read it. For the selector a request is open until its last token, as in the router.
+is room. The readers of a node share its link. A fetch ends at an engine's deadline, the time
+that computing its chunks would take. What memory has no room for may go to a disk, from where the node and its peers
+read it. For the selector a request is open until its last token, as in the router.
 
 Not simulated: engines that compute several prompts at once, or are slower while they generate; copies between the
 node's memory and the GPU; the delay of the map. No I/O, no clock; the random source is an argument.
@@ -27,11 +28,14 @@ import msgspec
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIER_BITS
-from kvmesh.fetch.price import prefill_s
+from kvmesh.fetch.price import PRICE_SHARE, prefill_s
+from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
 from kvmesh.replay.disk import SimulatedDisk
+from kvmesh.replay.link import SimulatedLink
 from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
@@ -65,6 +69,8 @@ class Machine(msgspec.Struct, frozen=True):
     disk_chunks: int = 0
     disk_bytes_per_s: float = 1.0
     disk_writes_all: bool = False
+    evicts_duplicates: bool = True
+    """As agents do. False is for comparisons."""
 
 
 class Job(msgspec.Struct, eq=False):
@@ -86,7 +92,15 @@ class Job(msgspec.Struct, eq=False):
 class Node:
     """One node: its store, its table in the map, and its engine."""
 
-    def __init__(self, name: str, capacity_bytes: int, cluster: ClusterMap, machine: Machine) -> None:
+    def __init__(
+        self,
+        name: str,
+        capacity_bytes: int,
+        cluster: ClusterMap,
+        machine: Machine,
+        clock: Callable[[], float],
+        link: SimulatedLink,
+    ) -> None:
         self.name = name
         table = cluster.open(name)
 
@@ -102,17 +116,19 @@ class Node:
             table.admit((chunk.key,), _SPACE_ID, chunk.size_bytes, _RAM)
 
         def evicted(chunk: Chunk) -> None:
-            self.disk.evicted(chunk.key)  # first, so that others never see a node without it
+            if not chunk.is_duplicate:
+                self.disk.evicted(chunk.key)  # first, so that others never see a node without it
             table.evict([chunk.key], _RAM)
 
-        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted)
+        self.order = DuplicatesFirst(cluster.memory_mask, clock)
+        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=self.order)
         self.table = table
         self.waiting: deque[Job] = deque()
         self.waiting_s = 0.0
         """The expected time to compute these."""
         self.is_computing = False
         self.computes_until_s = 0.0
-        self.sends_until_s = 0.0
+        self.link = link
         self.busy_s = 0.0
         self.requests = 0
         """The requests whose last token is not yet generated."""
@@ -147,7 +163,10 @@ class Replay:
         self._map = ClusterMap(random=random, entries_max=nodes * (capacity_chunks + machine.disk_chunks))
         capacity_bytes = capacity_chunks * page_aligned(machine.chunk_bytes)
         names = [f"n{number}" for number in range(1, nodes + 1)]
-        self.nodes = {name: Node(name, capacity_bytes, self._map, machine) for name in names}
+        self.nodes = {
+            name: Node(name, capacity_bytes, self._map, machine, self._clock, SimulatedLink(self._clock, self._at))
+            for name in names
+        }
         self._paths = dict.fromkeys(names, machine.link_bytes_per_s)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
@@ -235,20 +254,38 @@ class Replay:
         own = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
         one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths)
         plan = self.selector.plan(prompt, one, job.have, job.have + own, self.selector.sources(runs))
-        have, done_s = job.have + plan.read_chunks + plan.fetch_chunks, self.now
-        if have == job.have:
-            return False
+        own_end, read_until_s = job.have + plan.read_chunks, self.now
         if plan.read_chunks:
-            done_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
+            read_until_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
+            self._from_disk += plan.read_chunks
+
+        def on_end(chunks: int) -> None:
+            self._fetched += chunks
+            self._at(max(self.now, read_until_s), partial(self._landed, node, job, own_end + chunks))
+
         if plan.fetch_chunks:
+            end = own_end + plan.fetch_chunks
             enough = [run for run in runs if run.run_chunks >= job.have + plan.fetch_chunks]
-            slow = {run.node: max(have - run.run_chunks + run.disk_chunks, 0) for run in enough}  # not in its memory
-            source = self.nodes[min(slow, key=lambda name: (slow[name], self.nodes[name].sends_until_s))]
-            source.sends_until_s = max(self.now, source.sends_until_s) + plan.fetch_s
-            done_s = max(done_s, source.sends_until_s)
-        self._from_disk += plan.read_chunks
-        self._fetched += plan.fetch_chunks
-        self._at(done_s, partial(self._landed, node, job, have))
+            slow = {run.node: max(end - run.run_chunks + run.disk_chunks, 0) for run in enough}  # not in its memory
+            source = min(slow, key=lambda name: (slow[name], self.nodes[name].link.expected_s(plan.fetch_s)))
+            if self._send(self.nodes[source], job.keys[own_end:end], plan.fetch_s, on_end):
+                for holder in (self.nodes[name] for name in slow if machine.evicts_duplicates):
+                    for key in filter(holder.store.get, job.keys[own_end:end]):
+                        holder.order.lent(key)  # a real fetch takes a share from each holder
+                return True
+        if plan.read_chunks:
+            on_end(0)
+        return plan.read_chunks > 0
+
+    def _send(self, source: Node, keys: Sequence[bytes], alone_s: float, on_end: Callable[[int], None]) -> bool:
+        """Begin to send, unless the source is so busy that computing is faster. `on_end` gets the number of chunks
+        that have come by the deadline."""
+        machine = self.machine
+        computing_s = prefill_s(len(keys) * machine.chunk_tokens, machine.prefill_tokens_per_s)
+        if source.link.expected_s(alone_s) > max(alone_s, PRICE_SHARE * computing_s):
+            return False
+        deadline = self.now + min(max(computing_s, ENGINE_DEADLINE_MIN_S), ENGINE_DEADLINE_MAX_S)
+        source.link.send(alone_s, deadline, lambda cut_s: on_end(len(keys) - ceil(len(keys) * cut_s / alone_s)))
         return True
 
     def _landed(self, node: Node, job: Job, chunks: int) -> None:
@@ -293,6 +330,9 @@ class Replay:
             if store.reserve(job, key, _SPACE_ID, size_bytes, parent=parent) >= 0:
                 store.commit(job, key, 0)
         store.touch(job.keys[:upto])
+
+    def _clock(self) -> float:
+        return self.now
 
     def _at(self, when_s: float, call: Callable[[], None]) -> None:
         heappush(self._events, (when_s, next(self._numbers), call))

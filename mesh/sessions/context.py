@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace
 from kvmesh.queries.query_handler import QueryHandler
-from kvmesh.sessions.directory import Directory
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector

@@ -171,8 +171,8 @@ class Session(asyncio.Protocol):
 
     async def _handle_later(self, request: ChainRequest, missing: list[bytes], controllers: list[str]) -> None:
         """The wait for a controller is a part of the request's deadline."""
-        began_s = time.monotonic()
-        async with self._context.directory.asking(missing, controllers, request.deadline_s):
+        began_s, directory = time.monotonic(), self._context.directory
+        with directory.told(missing, await directory.ask(missing, controllers, request.deadline_s)):
             self._handle_now(replace(request, deadline_s=request.deadline_s - (time.monotonic() - began_s)))
 
     def _handle_now(self, request: protocol.Request) -> None:
@@ -250,7 +250,7 @@ class Session(asyncio.Protocol):
                 space = self._space(request.space_id) if request.space_id else None
                 return protocol.CountReply(request.id, count_request(self._context, self._engine, space, request))
             case protocol.QueryRequest():
-                answer = self._context.queries.answer(request.body)
+                answer = self._context.queries.answer(request.body, is_local=True)
                 if isinstance(answer, bytes):
                     return protocol.QueryReply(request.id, answer)
                 self._spawn_checked(self._answer_later, request.id, answer)

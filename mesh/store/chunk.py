@@ -44,6 +44,10 @@ class Chunk(msgspec.Struct, eq=False):
     """Who brought it: an engine's process, or a node."""
     fetched_from: str = ""
     """Where it came from ("peer" or "disk"), from its fetch until the first request that loads it is counted."""
+    used_s: float = 0.0
+    """When it was last used, on the clock of its store's order."""
+    is_duplicate: bool = False
+    """It is evicted early, since a peer has it (`duplicates`)."""
     reads: int = 0
     leases: int = 0
     doomed: bool = False

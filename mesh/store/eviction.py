@@ -3,13 +3,15 @@
 A chunk is useless without the chunks before it in its chain. So `LruOrder` counts a use of a chunk as a use of all
 before it: the front of a chain is always more recent than its end, and chains that branch keep their common front.
 
-Knows no memory, owners or clocks. Runs on the agent's loop.
+Knows no memory or owners. Runs on the agent's loop.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Protocol
 
 from kvmesh.store.chunk import Chunk
@@ -48,12 +50,14 @@ class EvictionOrder(Protocol):
 class LruOrder:
     """Least recently used first; of one prompt the end first. A learned policy gained 0 to 2 points on three traces."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = float) -> None:
+        """`clock` is for `Chunk.used_s`. By default it stands still."""
+        self._clock = clock
         self.chunks: OrderedDict[bytes, Chunk] = OrderedDict()
         self.followers: Counter[bytes] = Counter()
 
     def add(self, chunk: Chunk) -> None:
-        self.chunks[chunk.key] = chunk
+        self.chunks[chunk.key], chunk.used_s = chunk, self._clock()
         self.followers[chunk.parent] += 1
 
     def remove(self, chunk: Chunk) -> None:
@@ -64,21 +68,30 @@ class LruOrder:
 
     def used(self, keys: Iterable[bytes]) -> None:
         met: set[bytes] = set()
+        now = self._clock()
         for line in reversed([list(lineage(self.chunks, key, met)) for key in keys]):
             for chunk in line:
                 self.chunks.move_to_end(chunk.key)
+                chunk.used_s = now
 
     def read(self, chain: Sequence[Chunk]) -> None:
-        touch = self.chunks.move_to_end
+        touch, now = self.chunks.move_to_end, self._clock()
         for chunk in reversed(chain):
             if not chunk.doomed:
                 touch(chunk.key)
+                chunk.used_s = now
         if chain and chain[0].parent in self.chunks:
             self.used([chain[0].parent])
 
     def demote(self, keys: Sequence[bytes]) -> None:
         for key in reversed(keys):
             self.chunks.move_to_end(key, last=False)
+            self.chunks[key].used_s = -math.inf
+
+    def sort(self) -> None:
+        """Restore the order after `Chunk.used_s` was set from outside."""
+        for chunk in sorted(self.chunks.values(), key=attrgetter("used_s")):
+            self.chunks.move_to_end(chunk.key)
 
     def victim(self, front: bytes) -> Chunk | None:
         """What may not be evicted counts as just used, so that later searches do not begin with it."""

@@ -86,6 +86,11 @@ class RetentionTable:
         self._tell(held if pinned else shorter, pins=pinned)
         return len(held)
 
+    def limit(self, key: bytes, expires_s: float) -> None:
+        """A copy that came without terms ends at this time."""
+        self.expiring[key] = expires_s
+        self._tell([key])
+
     def keep(self, chain: Sequence[bytes], keep: Keep) -> int:
         """Keep the chunks of `chain` for a time. Returns how many of them are here."""
         held = [key for key in chain if self.holds(key)]

@@ -29,8 +29,10 @@ class StoreSource:
         arena: Arena,
         inspector: Inspector,
         bring: Callable[[Sequence[bytes]], asyncio.Future[Any] | None],
+        on_lend: Callable[[bytes], None],
     ) -> None:
         """Make it on the loop that it runs on."""
+        self._on_lend = on_lend
         self.bring = bring
         self._store = store
         self._arena = arena
@@ -49,6 +51,7 @@ class StoreSource:
         chunk = self._store.lease(self, key, time.monotonic())
         if chunk is None:
             return None
+        self._on_lend(key)
         return StoreLoan(self, chunk, self._arena.view(chunk.offset, chunk.size_bytes))
 
     def suspect(self, key: bytes) -> None:

@@ -73,6 +73,8 @@ class Store:
         self.extents = ExtentAllocator(capacity_bytes)
         self._room = RoomMaker(self.extents, self.order, self.kept, self._evict, self._move if copy else None)
         self.capacity_bytes = self.extents.capacity_bytes
+        self.is_draining = False
+        """It takes nothing from clients."""
         self._copy = copy
         self._chunks = self.order.chunks
         self._slices: dict[bytes, set[bytes]] = {}  # by the keys of their chunks
@@ -149,7 +151,7 @@ class Store:
             writing.pinned, writing.expires_s = writing.pinned or pinned, later(writing.expires_s, expires_s)
         if writing is not None or (key, owner) in self._reserved:
             return ReserveRefusal.BUSY
-        belongings = self._owners.get(owner)
+        belongings = self._owners.get(owner) if speculative or not self.is_draining else None
         before = self._reserved.get((parent, owner))
         front = b"" if not spares_front else before.front if before is not None else parent
         offset = self.extents.allocate(size_bytes) if belongings is not None else None

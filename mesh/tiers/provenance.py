@@ -124,14 +124,18 @@ class Provenance:
             self.shown.forget(label)
         self._rewrite()
 
+    def learn(self, lines: Iterable[bytes]) -> None:
+        """Take facts in JSON, from a file or from a node that drains."""
+        for line in lines:
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+                self._learn(_decoder.decode(line))
+
     async def open(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
         """Learn what a file has, and save to it from now on. `chunks`: those of its disk, if it is on one."""
         self.opening.add(str(file.path))
         lines = await file.read()
         self.opening.discard(str(file.path))
-        for line in lines or ():
-            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
-                self._learn(_decoder.decode(line))
+        self.learn(lines or ())
         if lines is None and chunks is not None:
             self._add_label(chunks, UNKNOWN)
         self.logs[file] = chunks is None

@@ -19,7 +19,7 @@ from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.messages import pack_keys
-from kvmesh.protocol.queries import ExplainQuery
+from kvmesh.protocol.queries import ExplainQuery, LocateQuery
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.web import metrics, openapi
 from kvmesh.web.guard import PAGE_PATHS
@@ -76,13 +76,13 @@ class Api:
 
     async def _locate(self, request: web.Request) -> web.Response:
         _, keys = await self._prompt(await read(request, Prompt))
-        return json_response(self._queries.locate(keys))
+        return json_response(await self._queries.about_chain(LocateQuery(pack_keys(keys))))
 
     async def _explain(self, request: web.Request) -> web.Response:
         space, keys = await self._prompt(await read(request, Prompt))
         text, sizes = msgspec.json.encode(descriptions.describe(space)), (space.chunk_tokens, space.chunk_bytes)
         query = ExplainQuery(pack_keys(keys), space.id_bytes, text, *sizes, GET_DEADLINE_DEFAULT_S)
-        return json_response(self._queries.explain(query))
+        return json_response(await self._queries.about_chain(query))
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)

@@ -309,3 +309,11 @@ def test_eight_holders_with_round_trips_that_differ() -> None:
     world = World(1024, holders).run()
     assert world.finished_at < 1.15 * 1024 * MIB / sum(h.bytes_per_s for h in holders)
     assert len(world.starts) < 100
+
+
+@pytest.mark.parametrize("other_dies_at", [0.1, 0.3, 0.35, 0.4, 99])
+def test_a_slow_holder_still_sends_what_nobody_else_can(other_dies_at: float) -> None:
+    slow, front = SimHolder(5e6, told=1e8), SimHolder(1e8, told=1e8, spans=(range(40),), dies_at=other_dies_at)
+    world = World(44, [slow, front]).run()
+    assert sorted(world.commits) == list(range(44))
+    assert other_dies_at <= 0.3 or any(stop.late for _, stop in world.cancels)

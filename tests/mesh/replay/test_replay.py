@@ -13,6 +13,7 @@ import pytest
 from kvmesh.cli.replay import read_trace
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.hints import followed, hints
+from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.replay import Machine, Replay, TracedRequest, unbounded
 from kvmesh.transport.errors import SettingsError
 from tests.mesh.cli.fakes import Cli
@@ -57,13 +58,39 @@ def test_what_another_node_holds_is_moved() -> None:
     assert found["ttft_s"]["p50"] == pytest.approx(0.1 + 0.001 + 0.003)
 
 
-def test_who_waits_for_a_fetch_keeps_nobody_waiting_and_a_node_serves_one_at_a_time() -> None:
-    slow = Machine(1000.0, 0.1, 2e7, 100, 1_000_000)  # 50 ms a chunk
-    run = Replay(3, 1000, slow, POLICIES["round-robin"], Random(1))
-    run.run(requests((0, [1, 2]), (1, [1, 2]), (1, [1, 2])))
-    found = run.document()
+def busy(link_bytes_per_s: float, *rows: tuple[float, list[int]]) -> dict[str, Any]:
+    run = Replay(4, 1000, Machine(1000.0, 0.1, link_bytes_per_s, 100, 1_000_000), POLICIES["round-robin"], Random(1))
+    run.run(requests(*rows))
+    return run.document()
+
+
+def test_readers_share_a_link_and_nobody_fetches_if_computing_is_faster() -> None:
+    found = busy(1e6 / 0.03, (0, [1, 2]), *[(1, [1, 2])] * 3)  # 30 ms a chunk, or 100 ms to compute it
     assert found["bytes_moved"] == 4_000_000
-    assert found["ttft_s"]["p90"] == pytest.approx(2 * 0.101 + 0.001)
+    assert found["ttft_s"]["p50"] == pytest.approx(2 * 0.061 + 0.001)
+
+
+def test_a_fetch_ends_at_its_deadline() -> None:
+    now, alarms, cut = [0.0], [], []
+    link = SimulatedLink(lambda: now[0], lambda at, call: alarms.append((at, call)))
+    link.send(1.0, 1.5, cut.append)
+    link.send(2.0, 9.0, cut.append)
+    while len(cut) < 2:
+        now[0], call = alarms[-1]
+        call()
+    assert (cut, now[0]) == (pytest.approx([0.25, 0.0]), pytest.approx(2.75))
+
+
+def test_conversations_that_move_are_stored_about_once() -> None:
+    """The one that stays on its node is the oldest there."""
+    trace = requests((0, [1, 2]), (1, [9]), (2, [3, 4]), (3, [3, 4]), (4, [5, 6]), (5, [9]), (6, [1, 2]))
+
+    def local_hit_rate(**changes: bool) -> float:
+        run = Replay(2, 4, msgspec.structs.replace(MACHINE, **changes), POLICIES["round-robin"], Random(1))
+        run.run(trace)
+        return run.document()["local_hit_rate"]
+
+    assert (local_hit_rate(), local_hit_rate(evicts_duplicates=False)) == (3 / 12, 1 / 12)
 
 
 def test_a_full_node_keeps_the_front_of_what_was_used_last() -> None:
@@ -73,7 +100,9 @@ def test_a_full_node_keeps_the_front_of_what_was_used_last() -> None:
 
 
 def with_disk(trace: list[TracedRequest], *, writes_all: bool, rate: float = 1e9, nodes: int = 1) -> dict[str, Any]:
-    machine = msgspec.structs.replace(MACHINE, disk_chunks=10, disk_bytes_per_s=rate, disk_writes_all=writes_all)
+    machine = msgspec.structs.replace(
+        MACHINE, evicts_duplicates=False, disk_chunks=10, disk_bytes_per_s=rate, disk_writes_all=writes_all
+    )
     run = Replay(nodes, 3, machine, POLICIES["round-robin"], Random(1))
     run.run(trace)
     return run.document()

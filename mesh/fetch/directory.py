@@ -8,8 +8,8 @@ of the chain is a miss.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Annotated, Final
 
 import msgspec
@@ -44,8 +44,8 @@ class Directory:
         self._own = discovery.map
         self._discovery = discovery
         self._call = call
-        self._answers: dict[bytes, list[Run]] = {}
-        """By the first chunk of the chain that was asked for."""
+        self._answers: dict[bytes, tuple[Sequence[Run], int]] = {}
+        """By key: the runs that were told of its chain, and its index there."""
 
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
         """See `ClusterMap.runs`."""
@@ -53,14 +53,14 @@ class Directory:
         if self._disk.disks and OWN_DISK not in exclude and (chunks := self._disk.prefix_length(keys, start)):
             found.append(Run(OWN_DISK, chunks, "disk", 0))
         answer = self._answers.get(keys[start]) if self._answers and start < len(keys) else None
-        if not answer:
+        if answer is None:
             return found
-        left = len(keys) - start
+        (told, index), left = answer, len(keys) - start
         longest = {run.node: run for run in found}
-        for run in answer:
-            chunks = min(run.run_chunks, left)
-            if run.node not in exclude and (run.node not in longest or longest[run.node].run_chunks < chunks):
-                longest[run.node] = Run(run.node, chunks, run.tier, 0, min(run.fast_chunks, chunks))
+        for run in told:
+            chunks = min(run.run_chunks - index, left)
+            if run.node not in exclude and chunks > (longest[run.node].run_chunks if run.node in longest else 0):
+                longest[run.node] = Run(run.node, chunks, run.tier, 0, min(max(run.fast_chunks - index, 0), chunks))
         return list(longest.values())
 
     def forget(self, node: str, key: bytes) -> bool:
@@ -79,23 +79,25 @@ class Directory:
 
     def controllers(self, keys: Sequence[bytes]) -> list[str]:
         """The addresses of the controllers to ask about the chain `keys`: none if the own map is enough."""
-        if not keys or any(run.run_chunks == len(keys) for run in self._own.runs(keys)):
+        if not keys or not self.is_short or any(run.run_chunks == len(keys) for run in self._own.runs(keys)):
             return []
         found = [self._discovery.reach(one.name) for one in self._discovery.members() if one.role == "controller"]
         return [reached[0] for reached in found if reached is not None]
 
-    @asynccontextmanager
-    async def asking(self, keys: Sequence[bytes], controllers: Sequence[str], within_s: float) -> AsyncIterator[None]:
-        """Ask one of the controllers. Within the block `runs` uses its answer, if there was one."""
+    async def ask(self, keys: Sequence[bytes], controllers: Sequence[str], within_s: float) -> list[Run]:
+        """The holders of the chain's front, as one of the controllers knows them; none if it does not answer."""
         address = random.choice(controllers)  # noqa: S311
         timeout_s = min(ASK_TIMEOUT_S, within_s) if within_s > 0 else 0.0  # NaN is not > 0
         answer = await ask_peer(self._call, address, LocateQuery(pack_keys(keys)), _Located, timeout_s)
         holders = answer.holders if answer is not None else []
         shared = [(one, one.run_chunks if one.shared_chunks is None else one.shared_chunks) for one in holders]
-        self._answers[keys[0]] = [
-            Run(one.node, chunks, one.tier, 0, one.fast_chunks) for one, chunks in shared if chunks
-        ]
+        return [Run(one.node, chunks, one.tier, 0, one.fast_chunks) for one, chunks in shared if chunks]
+
+    @contextmanager
+    def told(self, keys: Sequence[bytes], runs: Sequence[Run]) -> Iterator[None]:
+        """Within the block, which must not wait, these nodes count as holders of the chain `keys`, too."""
+        self._answers = {key: (runs, index) for index, key in enumerate(keys)} if runs else {}
         try:
             yield
         finally:
-            self._answers.pop(keys[0], None)
+            self._answers = {}

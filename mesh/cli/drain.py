@@ -1,0 +1,59 @@
+"""``kvmesh drain``: hands the local node's chunks to its peers, and ends its agent."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from kvmesh.cli.options import AgentSocket, AsJson, open_mesh
+from kvmesh.cli.output import Column, counted, human_bytes, human_count, print_json, print_line, print_note, print_table
+from kvmesh.transport.errors import SettingsError
+
+TIMEOUT_S_MAX = 86_400
+COLUMNS = (
+    Column("now on", lambda node: node["name"], name=True),
+    Column("chunks", lambda node: human_count(node["chunks"]), number=True),
+    Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
+    Column("pinned", lambda node: human_count(node["pinned"]), number=True),
+    Column("kept", lambda node: human_count(node["kept"]), number=True),
+)
+
+
+def drain(
+    *,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Leave after this time, even if not done.")] = 600,
+    agent: AgentSocket = None,
+    as_json: AsJson = False,
+) -> int:
+    """Move the local node's chunks to its peers, and stop its agent.
+
+    Pinned and kept chunks go first, then the most recently used, with their TTLs and labels. No peer evicts anything
+    hotter for them. The exit code is 1 if pinned or kept chunks were lost. Ctrl-C does not stop the drain.
+    """
+    from rich.console import Console
+    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
+
+    if not 0 < timeout <= TIMEOUT_S_MAX:
+        raise SettingsError(f"--timeout {timeout:g}: use a number of seconds above 0, up to {TIMEOUT_S_MAX}")
+    console = Console(stderr=True)
+    columns = (TextColumn("draining"), BarColumn(), DownloadColumn(binary_units=True), TimeRemainingColumn())
+    bar = Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal)
+    with open_mesh(agent) as mesh, bar:
+        task = bar.add_task("", total=None)
+        document = mesh.drain(
+            timeout_s=timeout, progress=lambda done, total: bar.update(task, completed=done, total=total)
+        )
+    lost = document["lost"]
+    if as_json:
+        print_json(document)
+    else:
+        if document["nodes"]:
+            print_table(COLUMNS, document["nodes"])
+        what = f"{counted(lost['chunks'], 'chunk')} ({human_bytes(lost['bytes'])})"
+        what += f", {lost['pinned']} pinned, {lost['kept']} kept"
+        print_line(f"{document['node']} is drained and leaves; lost: {what if lost['chunks'] else 'nothing'}")
+    if lost["chunks"]:
+        why = "the time was up: use a longer --timeout" if document["timed_out"] else "peers had no room, or failed"
+        print_note(f"not all chunks were moved; {why}")
+    return int(bool(lost["pinned"] or lost["kept"]))

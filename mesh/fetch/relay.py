@@ -1,0 +1,109 @@
+"""Relays: a hot prefix spreads from reader to reader, so that its holder's link carries it about once.
+
+    holder ── first reader ── second reader ── …        each sends a chunk on once it is verified and committed
+
+A reader of a large chain with few holders tells one of them, beside its first read, and reads little until the answer.
+So a lone get waits for no round trip. If the holder is busy, it refers the reader to the last one that began the same
+chunks, unless that would close a cycle. A relay that fails or is late costs time only: the plan goes back to the
+holders. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from kvmesh.discovery import Discovery
+from kvmesh.fetch.events import FetchRequest, Holder
+from kvmesh.protocol.messages import pack_keys
+from kvmesh.protocol.queries import RELAY_FEATURE, Call, Referral, RelayQuery, ask_peer
+from kvmesh.transport.limits import MIB
+
+RELAY_BYTES_MIN: Final = 8 * MIB
+"""A smaller fetch is over before a referral could help."""
+RELAY_HOLDERS_MAX: Final = 3
+"""With more holders, the readers spread over these."""
+RELAY_CHUNKS_MAX: Final = 4096
+ASK_TIMEOUT_S: Final = 1.0
+READER_FRESH_S: Final = 1.0
+"""For so long a reader counts as reading. After that only while the holder is sending."""
+READER_KEPT_S: Final = 30.0
+READ_KEYS_MAX: Final = 65_536
+
+
+class _Reader(NamedTuple):
+    line: tuple[str, ...]
+    """The readers that its chunks pass, itself last."""
+    keys: frozenset[bytes]
+    began_s: float
+
+
+class RelayTable:
+    """The holder's side: the last reader of each chunk."""
+
+    def __init__(self, holds: Callable[[bytes], object], is_sending: Callable[[], bool]) -> None:
+        self._holds = holds
+        self._is_sending = is_sending
+        self._readers: OrderedDict[bytes, _Reader] = OrderedDict()
+
+    def refer(self, node: str, keys: Sequence[bytes], now: float) -> Referral:
+        """`node` begins to read `keys`."""
+        held = list(takewhile(self._holds, keys[:RELAY_CHUNKS_MAX]))
+        last = self._readers.get(held[0]) if held else None
+        line: tuple[str, ...] = ()
+        referral = Referral(len(held))
+        if last is not None and now - last.began_s < (READER_KEPT_S if self._is_sending() else READER_FRESH_S):
+            chunks = sum(1 for _ in takewhile(last.keys.__contains__, held))
+            # Each reader in a line adds the time of one chunk. A line longer than the chain costs more than a copy.
+            if node not in last.line and len(last.line) <= chunks:
+                line, referral = last.line, Referral(len(held), last.line[-1], chunks, len(last.line))
+        reader = _Reader((*line, node), frozenset(held), now)
+        for key in held:
+            self._readers[key] = reader
+            self._readers.move_to_end(key)
+        while self._readers and (
+            len(self._readers) > READ_KEYS_MAX or now - next(iter(self._readers.values())).began_s > READER_KEPT_S
+        ):
+            self._readers.popitem(last=False)
+        return referral
+
+
+class Referrals:
+    """The reader's side."""
+
+    def __init__(self, discovery: Discovery, call: Call, backend_of: Callable[[str], str]) -> None:
+        self._discovery = discovery
+        self._call = call
+        self._backend_of = backend_of
+
+    def whom_to_ask(self, holders: Sequence[Holder], chunks: int, request: FetchRequest) -> Holder | None:
+        """The holder to tell of a fetch; None if relays cannot help. All readers of a chain choose the same one.
+
+        The reader of a slice cannot pass chunks on. A copy on one host takes the reader's time, not the holder's.
+        """
+        runs = {holder: min(holder.spans[0].stop, chunks) for holder in holders if holder.has(0)}
+        longest = max(runs.values(), default=0)
+        best = [holder for holder, run in runs.items() if run == longest]
+        if (
+            request.part
+            or longest < 2
+            or longest * request.size_bytes < RELAY_BYTES_MIN
+            or len(best) > RELAY_HOLDERS_MAX
+        ):
+            return None
+        for holder in best:
+            member = self._discovery.member(holder.name)
+            if member is None or not member.has_feature(RELAY_FEATURE) or self._backend_of(holder.address) == "shm":
+                return None
+        return min(best, key=lambda holder: holder.name)
+
+    async def ask(self, holder: Holder, keys: Sequence[bytes]) -> tuple[Referral, Holder | None]:
+        """The holder's answer, and the relay if it can be reached."""
+        query = RelayQuery(self._discovery.identity.name, pack_keys(keys[:RELAY_CHUNKS_MAX]))
+        referral = await ask_peer(self._call, holder.address, query, Referral, ASK_TIMEOUT_S) or Referral()
+        reached = self._discovery.reach(referral.node) if referral.chunks > 0 else None
+        if reached is None:
+            return referral, None
+        return referral, Holder([range(min(referral.chunks, len(keys)))], name=referral.node, address=reached[0])

@@ -1,0 +1,149 @@
+"""Takes over the chunks of a peer that drains (`kvmesh.node.drain`), with their retention and labels.
+
+A chunk is taken only into free memory, or in place of chunks that were used less recently. It keeps its age, so it is
+evicted here when it would have been there. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from kvmesh.discovery import Run
+from kvmesh.fetch.directory import Directory
+from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.keys.namespace import with_parents
+from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, OfferedChunk
+from kvmesh.store.duplicates import DuplicatesFirst
+from kvmesh.store.eviction import lineage
+from kvmesh.store.extents import page_aligned
+from kvmesh.store.retention import Keep
+from kvmesh.store.store import Store
+from kvmesh.tiers.held_chunks import HeldChunks
+
+SORT_DELAY_S: Final = 0.5
+"""Adopted chunks get their places in the eviction order together, since that walks all chunks."""
+
+
+class Adopter:
+    """One offer at a time, so that two do not count on the same room. `describe(id, description)` tells peers and
+    disks of a namespace."""
+
+    def __init__(
+        self,
+        store: Store,
+        order: DuplicatesFirst,
+        held: HeldChunks,
+        fetcher: Fetcher,
+        directory: Directory,
+        describe: Callable[[bytes, bytes], None],
+    ) -> None:
+        self.is_stopping = False
+        self._store = store
+        self._order = order
+        self._held = held
+        self._fetcher = fetcher
+        self._directory = directory
+        self._describe = describe
+        self._turn = asyncio.Lock()
+        self._will_sort = False
+
+    async def stop(self) -> None:
+        """Decline from here on, and wait for the offer that is being taken."""
+        self.is_stopping = True
+        async with self._turn:
+            pass
+
+    async def adopt(self, query: AdoptQuery) -> AdoptAnswer:
+        """Take what there is room for, from the front."""
+        now = time.monotonic()  # the offer's durations count from here
+        self._order.forget_readers()
+        if self.is_stopping or not query.chunks:
+            self._held.provenance.learn(query.facts)
+            return AdoptAnswer(self.is_stopping, free_bytes=self._store.extents.free_bytes)
+        async with self._turn:
+            self._store.add_owner(self)
+            try:
+                return AdoptAnswer(is_stopping=True) if self.is_stopping else await self._take(query, now)
+            finally:
+                self._store.drop_owner(self)
+
+    async def _take(self, query: AdoptQuery, now: float) -> AdoptAnswer:
+        held = self._held
+        before = [chunk.key for chunk in lineage(self._order.chunks, query.parent, set())]
+        offered = query.chunks[: self._fitting(query, set(before), now)]
+        keys = with_parents([query.parent, *(one.key for one in offered)])[1:]
+        # Eviction counts the chunks that it passes over as used. Their true ages are put back below.
+        ages = {key: chunk.used_s for key in (*before, *keys) if (chunk := self._store.lease(self, key, now))}
+        new = [key for key in keys if held.get(key) is None]
+        if offered:  # first, so that no purge misses a chunk
+            held.provenance.learn(query.facts)
+            self._describe(query.space_id, query.description)
+        await self._fetch(new, query, now + query.within_s)
+        count = held.prefix_length(keys)
+        for one in reversed(offered):  # of kept chunks, the end is the first to give way
+            if held.get(one.key) is not None:
+                self._retain(one, now, is_new=one.key in new)
+        used_s = -math.inf
+        for key, idle_s in [
+            *((one.key, one.idle_s) for one in reversed(offered)),
+            *((key, math.inf) for key in before),
+        ]:
+            used_s = max(used_s + 1e-6, now - idle_s, ages.get(key, -math.inf))  # a chain's end goes first
+            if (chunk := self._store.get(key)) is not None:
+                chunk.used_s, chunk.fetched_from = used_s, ""
+        if not self._will_sort:
+            self._will_sort = True
+            asyncio.get_running_loop().call_later(SORT_DELAY_S, self._sort)
+        is_full = count == len(offered) < len(query.chunks)
+        return AdoptAnswer(chunks=count, is_full=is_full, free_bytes=self._store.extents.free_bytes)
+
+    def _fitting(self, query: AdoptQuery, needed: set[bytes], now: float) -> int:
+        """How many of the offered chunks fit without evicting a hotter one."""
+        needed.update(one.key for one in query.chunks)
+        coldest = (
+            chunk
+            for chunk in self._order.chunks.values()
+            if not (chunk.leases or chunk.pinned or chunk.is_kept or chunk.key in needed)
+        )
+        room_bytes = self._store.extents.free_bytes
+        for count, one in enumerate(query.chunks):
+            room_bytes -= page_aligned(query.chunk_bytes) if self._held.get(one.key) is None else 0
+            while room_bytes < 0:
+                victim = next(coldest, None)
+                if victim is None or victim.used_s > now - one.idle_s:
+                    return count
+                room_bytes += page_aligned(victim.size_bytes)
+        return len(query.chunks)
+
+    async def _fetch(self, keys: Sequence[bytes], query: AdoptQuery, deadline: float) -> None:
+        with self._directory.told(keys, [Run(query.node, len(keys), "ram", 0)]):
+            flights = self._fetcher.fetch(self, keys, FetchRequest(query.space_id, query.chunk_bytes, 1, deadline))
+        landed = asyncio.Event()
+        try:
+            for flight in flights.values():
+                if not flight.is_done:
+                    landed.clear()
+                    flight.watchers.append(landed.set)
+                    await landed.wait()
+        finally:
+            for flight in flights.values():
+                if not flight.is_done:
+                    self._fetcher.flights.leave(self, flight)
+
+    def _retain(self, one: OfferedChunk, now: float, *, is_new: bool) -> None:
+        table, expires_s = self._held.retention, None if one.ttl_s is None else now + one.ttl_s
+        if is_new and expires_s is not None:
+            table.limit(one.key, expires_s)
+        if one.pinned or expires_s is not None:
+            table.prolong([one.key], pinned=one.pinned, expires_s=expires_s)
+        if one.keep is not None:
+            table.keep([one.key], Keep(now + one.keep[0], *one.keep[1:]))
+
+    def _sort(self) -> None:
+        self._will_sort = False
+        self._order.sort()

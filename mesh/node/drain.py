@@ -1,0 +1,244 @@
+"""Drains an agent: its peers fetch what only it has, before it leaves.
+
+Chunks go in *batches*, each a piece of one chain: pinned and kept chunks and those before them first, then the most
+recently used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and
+recency. Otherwise it goes to the peer of the chunk before it, or to the one with the most free memory. Peers that
+decline (`kvmesh.node.adoption`) pass it on to the next. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from kvmesh.discovery import Discovery
+from kvmesh.discovery.journal.journal import DescriptionTable
+from kvmesh.protocol.queries import (
+    ADOPTED_CHUNKS_MAX,
+    DRAIN_FEATURE,
+    AdoptAnswer,
+    AdoptQuery,
+    Call,
+    OfferedChunk,
+    ask_peer,
+)
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import lineage
+from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.tiers.provenance import Labelled
+from kvmesh.transport.limits import MIB
+
+PROBE_S: Final = 1.0
+BATCH_BYTES: Final = 64 * MIB
+"""At least one chunk."""
+BATCH_S: Final = 30.0
+ANSWER_S: Final = 0.25
+"""The part of a batch's time that is left for its answer."""
+BATCHES_AT_ONCE: Final = 4
+LABELS_MAX: Final = 16
+"""That go with one chunk, the newest. A common prefix may have thousands: it is purged with the end of any of them."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    address: str
+    free_bytes: int
+    full_from_s: float = math.inf
+    """It has no room for chunks that were idle for so long."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    chunks: list[Chunk]
+    holder: str
+    """A peer that has them, by the map; empty: none."""
+    is_urgent: bool
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Drain:
+    """One drain. Call `find_peers`, then `run`."""
+
+    def __init__(self, discovery: Discovery, call: Call, held: HeldChunks, descriptions: DescriptionTable) -> None:
+        self.is_done = False
+        self._discovery = discovery
+        self._call = call
+        self._held = held
+        self._descriptions = descriptions
+        self._peers: dict[str, _Peer] = {}
+        self._old_peers: set[str] = set()
+        """Agents of a release that cannot adopt. What they hold is not lost."""
+        self._labels: defaultdict[bytes, list[str]] = defaultdict(list)
+        self._chunks: dict[bytes, Chunk] = {}
+        self._batch_of: dict[bytes, _Batch] = {}
+        self._placed: dict[bytes, str] = {}
+        self._pinned: set[bytes] = set()
+        self._kept: set[bytes] = set()
+        self._total_bytes = self._settled_bytes = 0
+        self._is_late = False
+
+    async def find_peers(self, within_s: float) -> bool:
+        """Whether any peer takes chunks."""
+        own = self._discovery.identity.name
+        query = AdoptQuery(own, [msgspec.json.encode(fact) for fact in self._held.provenance.served])
+
+        async def probe(name: str, address: str) -> None:
+            member = self._discovery.member(name)
+            if member is not None and not member.has_feature(DRAIN_FEATURE):
+                self._old_peers.add(name)
+                return
+            answer = await ask_peer(self._call, address, query, AdoptAnswer, min(within_s, PROBE_S))
+            if answer is not None and not answer.is_stopping:
+                self._peers[name] = _Peer(address, answer.free_bytes)
+
+        await asyncio.gather(*(probe(*one) for one in self._discovery.agents().items() if one[0] != own))
+        return bool(self._peers)
+
+    async def run(self, chunks: Sequence[Chunk], deadline: float) -> None:
+        """Hand over `chunks`, which are ordered by their last use, the latest first."""
+        table = self._held.retention
+        self._chunks = {chunk.key: chunk for chunk in chunks if not chunk.whole and chunk.key not in table.finished}
+        self._pinned, self._kept = table.pinned & self._chunks.keys(), table.kept.keys() & self._chunks.keys()
+        self._total_bytes = sum(chunk.size_bytes for chunk in self._chunks.values())
+        for label, keys in self._held.provenance.labels.items():
+            for key in keys.keys() & self._chunks.keys():
+                self._labels[key].append(label)
+
+        async def work(batches: Iterator[_Batch]) -> None:
+            for batch in batches:
+                if (before := self._batch_of.get(batch.chunks[0].parent)) is not None and before is not batch:
+                    await before.ended.wait()
+                await self._hand_over(batch, deadline)
+                self._settled_bytes += sum(chunk.size_bytes for chunk in batch.chunks)
+                batch.ended.set()
+
+        try:
+            async with asyncio.timeout_at(deadline):
+                batches = iter(await self._batches())
+                await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
+        except TimeoutError:
+            self._is_late = True
+        finally:
+            self.is_done = True
+
+    def document(self) -> dict[str, Any]:
+        """The progress, and at the end where the chunks are."""
+        progress = {"node": self._discovery.identity.name, "done": self.is_done, "bytes": self._total_bytes}
+        if not self.is_done:
+            return progress | {"settled_bytes": self._settled_bytes}
+        totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        for key, chunk in self._chunks.items():
+            if key in self._placed or self._held.get(key) is not None:  # others were deleted meanwhile
+                counts = {
+                    "chunks": 1,
+                    "bytes": chunk.size_bytes,
+                    "pinned": key in self._pinned,
+                    "kept": key in self._kept,
+                }
+                totals[self._placed.get(key, "")].update(counts)
+
+        def row(name: str) -> dict[str, int]:
+            return {field: int(totals[name][field]) for field in ("chunks", "bytes", "pinned", "kept")}
+
+        nodes = [{"name": name, **row(name)} for name in sorted(totals) if name]
+        return progress | {"nodes": nodes, "lost": row(""), "timed_out": self._is_late}
+
+    async def _batches(self) -> list[_Batch]:
+        """In the order of their first chunks. A chunk comes after the one before it in its chain."""
+        batches: list[_Batch] = []
+        met: set[bytes] = set()
+        urgent = [key for some in (self._pinned, self._kept) for key in self._chunks if key in some]
+        for turn, key in enumerate([*urgent, *self._chunks]):
+            if not turn % ADOPTED_CHUNKS_MAX:
+                await asyncio.sleep(0)
+            for chunk in reversed(list(lineage(self._chunks, key, met))):
+                is_urgent, last = turn < len(urgent), self._batch_of.get(chunk.parent)
+                holders = [run.node for run in self._discovery.map.runs([chunk.key])]
+                willing = [name for name in holders if name in self._peers]
+                if not (willing or is_urgent) and (old := self._old_peers.intersection(holders)):
+                    self._placed[chunk.key] = min(old)
+                    self._settled_bytes += chunk.size_bytes
+                    continue
+                holder = last.holder if last is not None and last.holder in willing else min(willing, default="")
+                if last is None or (last.holder, last.is_urgent) != (holder, is_urgent) or not _goes_on(last, chunk):
+                    batches.append(last := _Batch([], holder, is_urgent))
+                last.chunks.append(chunk)
+                self._batch_of[chunk.key] = last
+        return batches
+
+    async def _hand_over(self, batch: _Batch, deadline: float) -> None:
+        chunks, tried = batch.chunks, set[str]()
+        while (chunks := list(itertools.dropwhile(lambda one: not self._held.get(one.key), chunks))) and self._peers:
+            now, first = time.monotonic(), chunks[0]
+            idle_s = 0.0 if batch.is_urgent else max(0.0, now - first.used_s)
+            is_orphan = first.parent in self._chunks and first.parent not in self._placed
+            names = [
+                name
+                for name, peer in self._peers.items()
+                if name not in tried and (name == batch.holder or (idle_s < peer.full_from_s and not is_orphan))
+            ]
+            if not names:
+                await asyncio.sleep(0)
+                return
+            name = max(names, key=lambda one: self._preference(one, batch, first))
+            peer, within_s = self._peers[name], min(BATCH_S, deadline - now)
+            peer.free_bytes -= 0 if name == batch.holder else len(chunks) * first.size_bytes
+            query = self._offer(chunks, max(0.0, within_s - ANSWER_S), now, is_urgent=batch.is_urgent)
+            answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, within_s)
+            if answer is None or answer.is_stopping:
+                self._peers.pop(name, None)
+                continue
+            self._placed.update((chunk.key, name) for chunk in chunks[: answer.chunks])
+            chunks, peer.free_bytes = chunks[answer.chunks :], answer.free_bytes
+            if answer.is_full and chunks:
+                peer.full_from_s = min(peer.full_from_s, query.chunks[answer.chunks].idle_s)
+            if answer.is_full or not answer.chunks:
+                tried.add(name)
+
+    def _preference(self, name: str, batch: _Batch, first: Chunk) -> tuple[bool, bool, int]:
+        """A conversation stays on one node. Where a chain branches, its branches spread."""
+        before, free_bytes = self._batch_of.get(first.parent), self._peers[name].free_bytes
+        goes_on = before is not None and before.chunks[-1].key == first.parent and not before.holder
+        is_home = goes_on and self._placed.get(first.parent) == name and free_bytes >= first.size_bytes
+        return name == batch.holder, is_home, free_bytes
+
+    def _offer(self, chunks: Sequence[Chunk], within_s: float, now: float, *, is_urgent: bool) -> AdoptQuery:
+        table, first = self._held.retention, chunks[0]
+        labelled: defaultdict[str, list[bytes]] = defaultdict(list)
+        offered = []
+        for chunk in chunks:
+            key, keep, expires_s = bytes(chunk.key), table.kept.get(chunk.key), table.expiring.get(chunk.key)
+            for label in self._labels.get(key, [])[-LABELS_MAX:]:
+                labelled[label].append(key)
+            offered.append(
+                OfferedChunk(
+                    key,
+                    0.0 if is_urgent else min(max(0.0, now - chunk.used_s), now),
+                    key in table.pinned,
+                    None if expires_s is None else min(max(0.0, expires_s - now), 1e12),
+                    None if keep is None else (max(0.0, keep.until_s - now), keep.until_used, keep.label),
+                )
+            )
+        facts: list[object] = [Labelled(*one) for one in labelled.items()]
+        with contextlib.suppress(KeyError):
+            facts.append(self._held.provenance.origins[first.space_id])
+        return AdoptQuery(
+            self._discovery.identity.name, list(map(msgspec.json.encode, facts)), offered, bytes(first.parent),
+            first.space_id, self._descriptions.get(first.space_id) or b"", first.size_bytes, within_s,
+        )  # fmt: skip
+
+
+def _goes_on(batch: _Batch, chunk: Chunk) -> bool:
+    """Whether `chunk` may be the next one of the batch."""
+    last, count = batch.chunks[-1], len(batch.chunks)
+    is_next = (last.key, last.space_id, last.size_bytes) == (chunk.parent, chunk.space_id, chunk.size_bytes)
+    return is_next and count < ADOPTED_CHUNKS_MAX and (count + 1) * chunk.size_bytes <= BATCH_BYTES

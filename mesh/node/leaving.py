@@ -1,0 +1,102 @@
+"""How an agent leaves: by ``kvmesh drain``, or by a signal. Either way it drains at most once. Runs on its loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.node.adoption import Adopter
+from kvmesh.node.drain import Drain
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.store import Store
+from kvmesh.transport.errors import CallerError
+
+REPORT_S: Final = 2.0
+"""How long a drained agent waits for its client to read the result."""
+POLL_S: Final = 0.2
+
+log = logging.getLogger(__name__)
+
+
+class Leaving:
+    """`on_disk()`: the chunks on this node's disks, the last used first."""
+
+    def __init__(
+        self,
+        store: Store,
+        fetcher: Fetcher,
+        adopter: Adopter,
+        new_drain: Callable[[], Drain],
+        on_disk: Callable[[], list[Chunk]],
+    ) -> None:
+        self.on_drained: Callable[[], None] = lambda: None
+        """Called when ``kvmesh drain`` is done: the process is to end."""
+        self._store = store
+        self._fetcher = fetcher
+        self._adopter = adopter
+        self._new_drain = new_drain
+        self._on_disk = on_disk
+        self._beginning = asyncio.Lock()
+        self._running: tuple[Drain, asyncio.Task[None]] | None = None
+
+    async def drain(self, timeout_s: float) -> dict[str, Any]:
+        """Begin, unless it has begun, and return the progress. It goes on if the client goes away."""
+        running = await asyncio.shield(self._begin(timeout_s))
+        if running is None:
+            raise CallerError(
+                "no other agent can take this node's chunks: start or upgrade one, or stop this agent with SIGTERM"
+            )
+        drain, task = running
+        await asyncio.wait([task], timeout=POLL_S)
+        if drain.is_done:
+            asyncio.get_running_loop().call_later(POLL_S, self.on_drained)
+        return drain.document()
+
+    async def stop(self, within_s: float) -> None:
+        """A signal has come. Drain for at most so long."""
+        self._adopter.is_stopping = True
+        if within_s > 0 and (self._running or self._store.order.chunks):
+            deadline = time.monotonic() + within_s
+            if running := await self._begin(within_s):
+                await asyncio.wait([running[1]], timeout=deadline + POLL_S - time.monotonic())
+
+    async def close(self) -> None:
+        """End a drain that is under way."""
+        self._adopter.is_stopping = True
+        if self._running is not None:
+            self._running[1].cancel()
+            await asyncio.wait([self._running[1]])
+
+    async def _begin(self, within_s: float) -> tuple[Drain, asyncio.Task[None]] | None:
+        deadline = time.monotonic() + within_s
+        async with self._beginning:
+            if self._running is None:
+                drain, was_stopping = self._new_drain(), self._adopter.is_stopping
+                self._adopter.is_stopping = True  # two that begin together do not count on each other
+                if await drain.find_peers(within_s):
+                    self._running = drain, asyncio.create_task(self._run(drain, deadline))
+                else:
+                    self._adopter.is_stopping = was_stopping
+            return self._running
+
+    async def _run(self, drain: Drain, deadline: float) -> None:
+        self._store.is_draining = True
+        try:
+            await self._adopter.stop()
+            self._fetcher.is_closed = True
+            memory = self._store.hottest()
+            await drain.run([*memory, *(one for one in self._on_disk() if not self._store.get(one.key))], deadline)
+        finally:
+            asyncio.get_running_loop().call_later(REPORT_S, self.on_drained)
+        document = drain.document()
+        lost, late = document["lost"], " at the time limit" if document["timed_out"] else ""
+        log.log(
+            logging.WARNING if lost["pinned"] or lost["kept"] or late else logging.INFO,
+            "drained%s: %d chunks are on %d peers; %d were not taken, of them %d pinned and %d kept",
+            late, sum(node["chunks"] for node in document["nodes"]), len(document["nodes"]), lost["chunks"],
+            lost["pinned"], lost["kept"],
+        )  # fmt: skip

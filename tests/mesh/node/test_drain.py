@@ -1,0 +1,158 @@
+"""A node that drains hands its chunks to its peers, as far as they have room or colder chunks."""
+
+import time
+from random import Random
+
+import pytest
+
+from kvmesh.protocol import queries
+from kvmesh.transport.errors import CallerError, KVMeshError
+from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.support import content
+from tests.support.plane import beside
+
+
+def nodes(agents, disks=(), **memories):
+    """The first one has the disks."""
+    started = []
+    for name, memory in memories.items():
+        join = tuple(node.name for node in started)
+        started.append(Node(agents, name, () if started else disks, memory=memory, join=join))
+    for node in started:
+        agents.wait_alive(node.agent, *memories)
+    return started
+
+
+def put(node, keys, **terms):
+    assert not node.mesh.put(SPACE, {key: content.fill(key) for key in keys}, **terms).refused
+    return keys
+
+
+def held(node, keys):
+    """How many chunks of the chain the node has, which must be right."""
+    count = node.agents.do(lambda: node.agent.held.prefix_length(keys))
+    assert not count or content.get(node.mesh, SPACE, keys[:count], 5)[0] == count
+    return count
+
+
+def known(agents, node, holder, keys):
+    agents.wait_for(lambda: all(node.agent.node.discovery.map.has(holder.name, key) for key in keys))
+
+
+def test_chunks_move_with_their_retention_and_labels(agents):
+    a, b = nodes(agents, a=32, b=32)
+    plain, pinned = put(a, chain(1), label="report"), put(a, chain(2), pin=True)
+    kept, short = put(a, chain(3)), put(a, chain(4), ttl_s=100)
+    a.mesh.keep(kept, 200, until_used=True)
+    document = a.mesh.drain()
+    assert document["nodes"] == [{"name": "b", "chunks": 16, "bytes": 16 * SPACE.chunk_bytes, "pinned": 4, "kept": 4}]
+    assert not any(document["lost"].values())
+    table, now = b.agent.store.retention, time.monotonic()
+    assert (table.pinned, set(table.kept), set(table.expiring)) == (set(pinned), set(kept), set(short))
+    assert table.expiring[short[0]] - now == pytest.approx(95, abs=5)
+    assert (table.kept[kept[0]].until_s - now, table.kept[kept[0]].until_used) == (pytest.approx(195, abs=5), True)
+    assert a.mesh.put(SPACE, {key: content.fill(key) for key in chain(5)}).refused == 4
+    a.stop()
+    assert [held(b, keys) for keys in (plain, pinned, kept, short)] == [4] * 4
+    assert [one["model"] for one in b.mesh.map()["namespaces"]] == [SPACE.model]
+    assert b.mesh.purge(label="report", dry_run=True)["chunks"] == 4
+    assert b.mesh.purge(model=SPACE.model, dry_run=True)["chunks"] == 16
+
+
+def test_a_peer_that_has_a_chunk_gets_only_its_pin(agents):
+    a, b, c = nodes(agents, a=16, b=16, c=64)
+    keys = put(a, chain(1), pin=True)
+    known(agents, a, b, put(b, keys))
+    assert [(one["name"], one["pinned"]) for one in a.mesh.drain()["nodes"]] == [("b", 4)]
+    assert a.mesh.stats()["transport"]["bytes_served"] == 0
+    assert (b.agent.store.retention.pinned, held(c, keys)) == (set(keys), 0)
+
+
+def test_pins_go_first_and_nothing_hotter_is_evicted(agents):
+    a, b = nodes(agents, a=16, b=12)
+    pinned, coldest = put(a, chain(1), pin=True), put(a, chain(2))
+
+    def later(node, seed):
+        time.sleep(0.3)  # ages are compared across nodes, so a message's delay blurs them
+        return put(node, chain(seed))
+
+    *colds, warm, hot = later(b, 3), put(b, chain(4)), later(a, 5), later(b, 6)
+    lost = a.mesh.drain()["lost"]
+    assert (lost["chunks"], lost["pinned"]) == (4, 0)
+    assert [agents.do(lambda k=keys: b.agent.store.prefix_length(k)) for keys in (pinned, warm, hot)] == [4] * 3
+    assert [held(b, keys) for keys in (coldest, *colds)] == [0] * 3
+    agents.wait_for(lambda: b.agent.store.hottest()[-1].key == warm[-1])  # it is as old as it was
+
+
+def test_a_full_peer_takes_the_front_and_the_next_one_the_rest(agents):
+    a, b, c = nodes(agents, a=16, b=8, c=6)
+    keys = put(a, chain(1, 16), pin=True)
+    document = a.mesh.drain()
+    assert ([one["pinned"] for one in document["nodes"]], document["lost"]["pinned"]) == ([8, 6], 2)
+    assert (held(b, keys), held(c, keys[8:])) == (8, 6)
+
+
+def test_a_peer_does_not_evict_what_the_leaving_node_has_read_from_it(agents):
+    a, b = nodes(agents, a=16, b=8)
+    cold, shared = put(b, chain(1)), put(b, chain(2))
+    known(agents, a, b, shared)
+    assert content.get(a.mesh, SPACE, shared, 5)[0] == 4
+    known(agents, b, a, shared)
+    own = put(a, chain(3), pin=True)
+    a.mesh.drain()
+    assert (a.mesh.stats()["transport"]["bytes_read"], held(b, cold)) == (4 * SPACE.chunk_bytes, 0)
+    assert (b.mesh.stats()["transport"]["bytes_read"], held(b, shared), held(b, own)) == (4 * SPACE.chunk_bytes, 4, 4)
+
+
+def test_chunks_on_disk_move_too(agents):
+    a, b = nodes(agents, disks=(64,), a=8, b=64)
+    chains = []
+    for seed in range(5):
+        chains.append(put(a, chain(seed), pin=False))
+        agents.wait_for(lambda: a.agent.disk.get(chains[-1][-1]) is not None and not len(a.agent.disk.offloader))
+    assert not a.mesh.drain()["lost"]["chunks"]
+    assert [held(b, keys) for keys in chains] == [4] * 5
+
+
+def test_without_a_peer_that_takes_chunks_the_node_stays(agents):
+    a, b = nodes(agents, a=16, b=16)
+    put(a, chain(1))
+    agents.run(b.agent.leaving.stop(0))
+    with pytest.raises(CallerError, match="no other agent"):
+        a.mesh.drain()
+    assert held(a, put(a, chain(2))) == 4
+
+
+def test_a_peer_cannot_drain_a_node(agents):
+    _, b = nodes(agents, a=16, b=16)
+    request = queries.CALL_PREFIX + queries.encode(queries.DrainQuery(1.0))
+    with pytest.raises(KVMeshError, match="on the node that is to leave"):
+        agents.run(b.agent.node.transport.call("a:1", request, timeout_s=5))
+
+
+def test_a_drain_ends_at_its_time_limit(agents, monkeypatch):
+    a, b = nodes(agents, a=16, b=16)
+    put(a, chain(1), pin=True)
+    monkeypatch.setattr(b.agent.fetcher.reads.transport, "start", lambda *_, ended, **__: ended)
+    assert a.mesh.drain(timeout_s=0.5)["lost"]["pinned"] == 4
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_nodes_that_drain_together_lose_nothing_while_the_rest_has_room(agents, seed):
+    random = Random(seed)
+    everyone = nodes(agents, a=64, b=64, c=64, d=160, e=160)
+    chains = []
+    for _ in range(12):
+        front = random.choice([[], [7] * 8, [9] * 12])
+        chains.append(SPACE.chain(front + random.choices(range(99), k=4 * random.randint(1, 4))))
+        is_pinned = len(chains) <= 3
+        for node in random.sample(everyone, random.randint(1, 2)):
+            put(node, chains[-1], pin=is_pinned)
+    *leaving, d, e = everyone
+    with beside(leaving[0].mesh.drain), beside(leaving[1].mesh.drain):
+        time.sleep(random.uniform(0, 0.01))
+        leaving[2].mesh.drain()
+    for node in leaving:
+        node.stop()
+    assert all(d.agent.store.get(key) or e.agent.store.get(key) for keys in chains for key in keys)
+    assert d.agent.store.retention.pinned | e.agent.store.retention.pinned == {key for one in chains[:3] for key in one}

@@ -1,0 +1,112 @@
+"""A chunk that a peer has read goes before older ones, but only while it is a duplicate that nothing here needs."""
+
+from collections import defaultdict
+
+import pytest
+
+from kvmesh.store.duplicates import READER_SHOWS_S, DuplicatesFirst
+from kvmesh.store.retention import Keep
+from kvmesh.store.store import Store
+from tests.mesh.store.test_store import PAGE, SPACE, key
+
+OLD, CHAIN = [1, 2, 3], [11, 12, 13]
+
+
+class Node:
+    """Full of `OLD`, then `CHAIN`."""
+
+    def __init__(self, pages=6):
+        self.now, self.holders, self.evicted = 0.0, defaultdict(int), []
+        self.order = DuplicatesFirst(self.holders.__getitem__, lambda: self.now)
+        self.store = Store(pages * PAGE, on_admit=lambda _: None, on_evict=self.evicted.append, order=self.order)
+        self.store.add_owner("me")
+        self.put(OLD)
+        self.put(CHAIN)
+
+    def put(self, chain, parent=0):
+        self.now += 1
+        for before, number in zip([parent, *chain], chain, strict=False):
+            assert self.store.reserve("me", key(number), SPACE, PAGE, parent=key(before)) >= 0
+            self.store.commit("me", key(number), 0)
+        self.store.touch(map(key, chain))
+
+    def read(self, chain, *, reader_has=CHAIN):
+        self.now += 1
+        for number in chain:
+            self.order.lent(key(number))
+        for number in reader_has:
+            self.holders[key(number)] |= 2
+
+    def next_victims(self, count=3):
+        self.put(list(range(100, 100 + count)))
+        numbers = {key(number): number for number in range(100)}
+        return [numbers[chunk.key] for chunk in self.evicted]
+
+
+@pytest.mark.parametrize("read", [CHAIN, CHAIN[:1], CHAIN[2:]], ids=["all", "its share", "what it lacked"])
+def test_what_a_peer_has_fetched_goes_first_from_its_end(read):
+    node = Node()
+    node.read(read)
+    assert node.next_victims(4) == [13, 12, 11, 3]
+    assert node.order.evicted == 3
+
+
+@pytest.mark.parametrize(
+    "needs_it",
+    [
+        lambda node: node.store.touch(map(key, CHAIN)),
+        lambda node: (
+            node.store.lease_all("me", list(map(key, CHAIN)), 0),
+            node.store.drop_owner("me"),
+            node.store.add_owner("me"),
+        ),
+        lambda node: node.store.lease("me", key(13), 0),
+        lambda node: node.store.retention.prolong([key(13)], pinned=True),
+        lambda node: node.store.retention.keep([key(13)], Keep(1e9)),
+        lambda node: node.holders.clear(),
+        lambda node: node.order.forget_readers(),
+    ],
+    ids=["used again", "read again", "leased", "pinned", "kept", "the reader is gone", "the reader drains"],
+)
+def test_it_stays_if_it_is_needed_or_the_last_copy(needs_it):
+    node = Node()
+    node.read(CHAIN)
+    needs_it(node)
+    assert node.next_victims() == [3, 2, 1]
+
+
+def test_a_prefix_that_another_chain_needs_stays():
+    node = Node(pages=7)
+    node.put([21], parent=11)
+    node.read(CHAIN)
+    assert node.next_victims() == [13, 12, 3]
+
+
+def test_a_chunk_that_the_reader_lacks_keeps_those_before_it():
+    node = Node()
+    node.read(CHAIN[:2], reader_has=CHAIN[:2])
+    assert node.next_victims() == [3, 2, 1]
+
+
+def test_the_front_of_a_new_chunk_stays():
+    node = Node()
+    node.read(CHAIN)
+    node.put([14], parent=13)
+    assert [chunk.key for chunk in node.evicted] == [key(3)]
+
+
+def test_two_holders_do_not_count_on_each_other():
+    node = Node()
+    node.holders.update(dict.fromkeys(map(key, CHAIN), 4))
+    node.read(CHAIN, reader_has=[])  # it has read slices, or has died
+    assert node.next_victims() == [3, 2, 1]
+
+
+@pytest.mark.parametrize(("after_s", "victim"), [(1, 13), (READER_SHOWS_S + 1, 2)])
+def test_the_map_may_show_the_reader_late(after_s, victim):
+    node = Node()
+    node.read(CHAIN, reader_has=[])
+    node.now += after_s
+    node.put([50])
+    node.holders[key(13)] = 2
+    assert node.next_victims(1) == [3, victim]
