@@ -91,7 +91,7 @@ def agents(
             own, told = mesh_ports.get(name, (0, 0))
             command = [sys.executable, "-m", module, "agent", "--json", "--name", name, "--mesh-port", str(own)]
             command += ["--gossip-port", "0", "--http-port", "off", "--state-dir", str(folder), "--socket", str(socket)]
-            command += ["--memory", memory, "--log-level", "error", *joins, *closed, *flags]
+            command += ["--memory", memory, "--log-level", "error", "--shutdown-s", "0", *joins, *closed, *flags]
             command += ["--transports", transports] if transports else []
             command += ["--advertise-mesh-port", str(told)] if told else []
             with on(cores.get(name, ALL)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 
 from benchmarks import (
+    cluster,
     crossover,
     disk,
     encoder,
@@ -214,3 +216,16 @@ def test_a_crossing_is_the_length_from_which_on_fetching_always_wins() -> None:
     assert (rows[-1].value, rows[-1].unit) == (48, "tokens")
     never = crossover.figures_of("a link", [(16, 3.0, 2.0)], space)[-1]
     assert never == Figure("over a link fetching wins from", None, "tokens", skipped=never.skipped)
+
+
+@pytest.mark.slow
+def test_the_cluster_in_small(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    rows = [
+        {"timestamp": 1000 * at, "input_length": 2048, "output_length": 1, "hash_ids": [1, at]} for at in range(2, 9)
+    ]
+    (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
+    monkeypatch.setenv("KVMESH_TRACE", str(tmp_path / "trace"))
+    monkeypatch.delenv("KVMESH_BASELINE", raising=False)
+    assert cluster.replayed(1)[1].ratio == 1
+    assert cluster.join(1, peers=5, stock=10_000)[1].value == 20
+    assert cluster.journals(1, peers=4, seconds=1)[1].value > 0
