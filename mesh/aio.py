@@ -94,6 +94,7 @@ class AsyncMesh:
     delete_checked = _as_coroutine(client.Mesh.delete_checked)
     purge = _as_coroutine(client.Mesh.purge)
     drain = _as_coroutine(client.Mesh.drain)
+    await_chunks = _as_coroutine(client.Mesh.await_chunks)
     count_retained = _as_coroutine(client.Mesh.count_retained)
     pin_memory = _as_coroutine(client.Mesh.pin_memory)
     locate = _as_coroutine(client.Mesh.locate)

@@ -96,6 +96,15 @@ class EngineClient(ClusterClient):
         rate: float | None = self._ask(queries.PeersRateQuery(space.id_bytes))["prefill_tokens_per_s"]
         return rate
 
+    def await_chunks(
+        self, node: str, keys: Sequence[bytes], *, known: int = 0, wait_s: float = 0.0
+    ) -> list[int] | None:
+        """Which of the chunk keys `keys` the agent `node` holds (by index), as soon as they are more than `known`, or
+        after `wait_s` (at most 2). Gets here then find them at once, before the cluster index has them. None if `node`
+        is no live agent or does not respond."""
+        held: list[int] | None = self._ask(queries.AwaitQuery(node, protocol.pack_keys(keys), known, wait_s))["held"]
+        return held
+
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",
         "held", "evicted"}`. `since`: the epoch and seq of the previous result. `evicted` is None if the agent has

@@ -1,5 +1,6 @@
-"""The holders of chunks, for an agent whose map has no room for all entries. A controller knows what is missing there.
+"""The holders of chunks: those in the agent's map, its own disks, and those that it was told of.
 
+A prefill engine's node is named before the map shows its new chunks. And a controller knows what a full map lacks.
 A get first uses the agent's own map. A controller is asked only if the map is full and does not have the whole chain.
 It is asked once, and its answer serves this get alone. Without a controller, or if it does not answer in time, the rest
 of the chain is a miss.
@@ -8,8 +9,11 @@ of the chain is a miss.
 from __future__ import annotations
 
 import random
+import time
+from collections import OrderedDict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import takewhile
 from typing import Annotated, Final
 
 import msgspec
@@ -17,10 +21,15 @@ import msgspec
 from kvmesh.discovery import Discovery, Run
 from kvmesh.disk import OWN_DISK
 from kvmesh.disk.tier import DiskTier
-from kvmesh.protocol.messages import pack_keys
-from kvmesh.protocol.queries import Call, LocateQuery, ask_peer
+from kvmesh.protocol.messages import pack_keys, unpack_keys
+from kvmesh.protocol.queries import HANDOVER_FEATURE, Awaited, AwaitQuery, Call, LocateQuery, ask_peer
 
 ASK_TIMEOUT_S: Final = 0.5
+ANSWER_S: Final = 0.25
+"""For the answer of a node that has waited."""
+NAMED_S: Final = 10.0
+"""How long a named holder counts beside the map, which has its chunks long before."""
+NAMED_CHUNKS_MAX: Final = 65_536
 
 
 class _Holder(msgspec.Struct):
@@ -46,25 +55,58 @@ class Directory:
         self._call = call
         self._answers: dict[bytes, tuple[Sequence[Run], int]] = {}
         """By key: the runs that were told of its chain, and its index there."""
+        self._named: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        """By key: the node that has said that it holds the chunk, and until when that counts."""
 
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
         """See `ClusterMap.runs`."""
         found = self._own.runs(keys, start, exclude=exclude)
         if self._disk.disks and OWN_DISK not in exclude and (chunks := self._disk.prefix_length(keys, start)):
             found.append(Run(OWN_DISK, chunks, "disk", 0))
-        answer = self._answers.get(keys[start]) if self._answers and start < len(keys) else None
-        if answer is None:
+        extra = [*self._told_runs(keys, start), *self._named_runs(keys, start)] if self._answers or self._named else ()
+        if not extra:
             return found
-        (told, index), left = answer, len(keys) - start
         longest = {run.node: run for run in found}
-        for run in told:
-            chunks = min(run.run_chunks - index, left)
-            if run.node not in exclude and chunks > (longest[run.node].run_chunks if run.node in longest else 0):
-                longest[run.node] = Run(run.node, chunks, run.tier, 0, min(max(run.fast_chunks - index, 0), chunks))
+        for run in extra:
+            if run.node not in exclude and run.run_chunks > (
+                longest[run.node].run_chunks if run.node in longest else 0
+            ):
+                longest[run.node] = run
         return list(longest.values())
+
+    def _told_runs(self, keys: Sequence[bytes], start: int) -> Iterator[Run]:
+        told, index = self._answers.get(keys[start], ((), 0)) if start < len(keys) else ((), 0)
+        for run in told:
+            chunks = min(run.run_chunks - index, len(keys) - start)
+            yield Run(run.node, chunks, run.tier, 0, min(max(run.fast_chunks - index, 0), chunks))
+
+    def _named_runs(self, keys: Sequence[bytes], start: int) -> Iterator[Run]:
+        named, now = self._named, time.monotonic()
+        while named and next(iter(named.values()))[1] <= now:
+            named.popitem(last=False)
+        if start < len(keys) and keys[start] in named:
+            node, _ = named[keys[start]]
+            yield Run(
+                node, sum(1 for _ in takewhile(lambda key: named.get(key, ("",))[0] == node, keys[start:])), "ram", 0
+            )
+
+    async def await_peer(self, query: AwaitQuery) -> Awaited:
+        """Pass the query on, if it names a live agent of the mesh, and remember what that one holds."""
+        member, reached = self._discovery.member(query.node), self._discovery.reach(query.node)
+        if member is None or reached is None or not member.has_feature(HANDOVER_FEATURE):
+            return Awaited()
+        keys, timeout_s = unpack_keys(query.keys), max(query.wait_s + ANSWER_S, ASK_TIMEOUT_S)
+        answer = await ask_peer(self._call, reached[0], query, Awaited, timeout_s) or Awaited()
+        for key in (keys[index] for index in answer.held or () if index < len(keys)):
+            self._named[key] = query.node, time.monotonic() + NAMED_S
+            self._named.move_to_end(key)
+        while len(self._named) > NAMED_CHUNKS_MAX:
+            self._named.popitem(last=False)
+        return answer
 
     def forget(self, node: str, key: bytes) -> bool:
         """See `ClusterMap.forget`."""
+        self._named.pop(key, None)
         return node != OWN_DISK and self._own.forget(node, key)
 
     def damaged(self, node: str, key: bytes) -> None:

@@ -36,6 +36,7 @@ from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
     CALL_PREFIX,
     DRAIN_FEATURE,
+    HANDOVER_FEATURE,
     PURGE_FEATURE,
     RELAY_FEATURE,
     ExplainQuery,
@@ -171,7 +172,7 @@ async def open_node(
     own_host, _, own_port = node.transport.address.rpartition(":")
     host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
     meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__, PURGE_FEATURE: "1"}
-    meta[FEATURES] = f"{SLOW_POLL_FEATURE},{RELAY_FEATURE},{DRAIN_FEATURE}"
+    meta[FEATURES] = f"{SLOW_POLL_FEATURE},{RELAY_FEATURE},{DRAIN_FEATURE},{HANDOVER_FEATURE}"
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries

@@ -27,6 +27,9 @@ RELAY_FEATURE: Final = "relay"
 """Among the features of a node that takes a `RelayQuery`."""
 DRAIN_FEATURE: Final = "drain"
 """The same for `AdoptQuery`."""
+HANDOVER_FEATURE: Final = "handover"
+"""The same for `AwaitQuery`."""
+AWAIT_S_MAX: Final = 2.0
 ADOPTED_CHUNKS_MAX: Final = 256
 
 AnswerT = TypeVar("AnswerT")
@@ -260,6 +263,22 @@ class DrainQuery(_Query, frozen=True, tag="drain"):
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=1e9)]
 
 
+class AwaitQuery(_Query, frozen=True, tag="await"):
+    """Which of these chunks the agent `node` holds, as soon as they are more than `known`, or after `wait_s`. A
+    client's own agent passes it on, and then fetches from that node without waiting for its map."""
+
+    node: Annotated[str, msgspec.Meta(max_length=256)]
+    keys: bytes
+    known: Annotated[int, msgspec.Meta(ge=0)] = 0
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=AWAIT_S_MAX)] = 0.0
+
+
+class Awaited(msgspec.Struct):
+    """The indexes of the held chunks. None: the node is no live member, or does not answer."""
+
+    held: list[Annotated[int, msgspec.Meta(ge=0)]] | None = None
+
+
 ClusterQuery = (
     NodesQuery
     | MapQuery
@@ -282,6 +301,7 @@ ClusterQuery = (
     | RelayQuery
     | AdoptQuery
     | DrainQuery
+    | AwaitQuery
 )
 _decoder: msgspec.msgpack.Decoder[ClusterQuery] = msgspec.msgpack.Decoder(ClusterQuery)
 

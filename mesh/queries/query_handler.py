@@ -117,6 +117,8 @@ class QueryHandler:
                 return msgspec.json.encode(self._agent().relays.refer(query.node, keys, time.monotonic()))
             case queries.AdoptQuery():
                 return functools.partial(_document, functools.partial(self._agent().adopt, query))
+            case queries.AwaitQuery():
+                return functools.partial(_document, functools.partial(self._await, query, is_local=is_local))
             case queries.DrainQuery():
                 if not is_local:
                     raise CallerError("run `kvmesh drain` on the node that is to leave")
@@ -253,6 +255,14 @@ class QueryHandler:
         paths = [] if self._local is None else self._local.paths()
         paths = [path for path in paths if with_peer_disks or path["tier"] != "disk" or path["peer"] == OWN_DISK]
         return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
+
+    async def _await(self, query: queries.AwaitQuery, *, is_local: bool) -> queries.Awaited:
+        local = self._agent()
+        if query.node == self._discovery.identity.name:
+            return queries.Awaited(
+                await local.held.wait_for(protocol.unpack_keys(query.keys), query.known, query.wait_s)
+            )
+        return await local.directory.await_peer(query) if is_local else queries.Awaited()
 
     async def _keys(self, query: queries.KeysQuery) -> dict[str, Any]:
         return keys_document(await self._discovery.keys(query.operation, query.key))

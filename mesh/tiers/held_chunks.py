@@ -9,6 +9,7 @@ Runs on the agent's loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -25,6 +26,8 @@ AWAITED_S: Final = 60.0
 """How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
 AWAITED_MAX: Final = 100_000
 """Chunks that hints wait for. Beyond it the oldest are given up."""
+WATCHERS_MAX: Final = 256
+"""Decode engines that wait for chunks at once. Further ones are answered without a wait."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""
 
@@ -43,6 +46,7 @@ class HeldChunks:
         self._awaited: OrderedDict[bytes, tuple[Keep | None, float]] = OrderedDict()
         """The hint for a chunk that is still to come (None: nobody comes back for it), and until when it waits."""
         self._arrived: list[bytes] = []
+        self._watchers: dict[asyncio.Event, frozenset[bytes]] = {}
 
     # --- what is here ----------------------------------------------------------------------------------------------
     def get(self, key: bytes) -> Chunk | None:
@@ -52,6 +56,25 @@ class HeldChunks:
     def prefix_length(self, keys: Sequence[bytes], start: int = 0) -> int:
         """The index of the first chunk from `start` on that is not here."""
         return next((index for index in range(start, len(keys)) if not self.get(keys[index])), len(keys))
+
+    async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int]:
+        """The indexes of the held ones, as soon as they are more than `known`, or after `wait_s`."""
+        came = asyncio.Event()
+
+        def held() -> list[int]:
+            return [index for index, key in enumerate(keys) if self.get(key)]
+
+        if wait_s and len(self._watchers) < WATCHERS_MAX:
+            self._watchers[came] = frozenset(keys)
+            try:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        while len(held()) <= known:
+                            came.clear()
+                            await came.wait()
+            finally:
+                del self._watchers[came]
+        return held()
 
     def copies(self) -> Iterator[Chunk]:
         """Every copy of a chunk or a slice in every tier, and those that are being written."""
@@ -110,6 +133,9 @@ class HeldChunks:
                 asyncio.get_running_loop().call_soon(self._apply_hints)  # before the offloader looks
             self._arrived.append(chunk.key)
         self._disk.admitted(chunk)
+        for came, keys in self._watchers.items():
+            if chunk.key in keys:
+                came.set()
 
     def unpin(self, keys: Sequence[bytes]) -> int:
         """Let chunks be evicted again. Returns how many of them are here."""

@@ -90,10 +90,13 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
         self._must_report_caches = False
         self._failed: set[str] = set()
+        self._released: set[str] = set()
         # The scheduler side:
         self._connector_scheduler: MeshConnectorScheduler | None = None
         self._events: BlockEvents | None = None
         self._is_refused = False
+        self._is_alone = True
+        """It is in no MultiConnector, where handovers are for another connector: vLLM fails if two answer."""
         self._weights = WeightUpdates(
             self._settings.get("training_run", ""), self._is_cache_empty, self._rename_weights
         )
@@ -108,6 +111,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             caller = getattr(inspect.currentframe(), "f_back", None)
             if (outer := getattr(caller, "f_locals", {}).get("vllm_config")) is not None:
                 outer.kv_transfer_config.kv_load_failure_policy = "recompute"
+                self._is_alone = outer.kv_transfer_config.kv_connector == transfer.kv_connector
             if reason := identity.unsupported_reason(vllm_config, kv_cache_config, vllm.__version__):
                 self._refuse(reason)
             else:
@@ -187,6 +191,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         super().bind_connector_metadata(connector_metadata)
         if isinstance(connector_metadata, MeshConnectorMetadata):
             self._must_report_caches |= connector_metadata.plan.wants_cache_specs
+            self._released.update(connector_metadata.plan.released)
             if self._connector_worker is not None:
                 self._connector_worker.note_model_work()
                 self._connector_worker.start_kv_transfers(connector_metadata.plan)
@@ -205,13 +210,14 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """The requests whose loads have ended."""
+        """The finished requests whose blocks are released, and the requests whose loads have ended."""
         if self._connector_worker is None:
             return None, None
         self._connector_worker.cancel_loads(finished_req_ids)
         loaded, failed = self._connector_worker.take_finished_loads()
         self._failed |= failed
-        return None, loaded or None
+        released, self._released = self._released, set()
+        return released or None, loaded or None
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         """As `get_finished`, with the requests whose whole load has failed."""
@@ -293,6 +299,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             ahead=identity.lookahead_tokens(config),
             loads=self._kv_transfer_config.is_kv_consumer,
             saves=self._kv_transfer_config.is_kv_producer,
+            handovers=self._is_alone,
             deadline_s=settings.get("deadline_s"),
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
             serves=functools.partial(self._spaces.served, identity.served_names(config)),
@@ -397,10 +404,10 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def request_finished_all_groups(
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        """vLLM may free the request's blocks, even if they are not saved yet."""
+        """vLLM may free the request's blocks, even if they are not saved yet, unless a decode engine needs them."""
         self._early.pop(request.request_id, None)
         if self._connector_scheduler is not None:
-            self._connector_scheduler.request_finished(request, block_ids)
+            return self._connector_scheduler.request_finished(request, block_ids)
         return False, None
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:

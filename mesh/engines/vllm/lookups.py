@@ -8,6 +8,7 @@ longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 import logging
@@ -22,16 +23,23 @@ from typing import Any, Final
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.handover import HANDOVER_LATE_S, Handover, await_chain
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
+from kvmesh.limits import ENGINE_DEADLINE_MIN_S
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import KVMeshError
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S
 
 ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
+HANDOVER_THREADS: Final = 8
+"""Handovers that are waited for at the same time. They delay no other lookup."""
+HANDOVER_LOAD_S_MIN: Final = 2.0
+HANDOVER_LOAD_FACTOR: Final = 2.0
+"""A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
 ENGINE_SHARDINGS_S: Final = 10.0
 """The greatest age of the list of tensor-parallel sizes in the cluster."""
 
@@ -57,6 +65,10 @@ class PrefixLookup:
     asked_at: float
     prefetches: bool = False
     """The agent is to start fetching what can be loaded."""
+    handover: Handover | None = None
+    """Another engine has prefilled the prompt: the lookup waits for its saves."""
+    progress_at: float = field(default_factory=time.monotonic)
+    """When it was made, or last found more of them."""
     done: threading.Event = field(default_factory=threading.Event)
     # The result, complete once `done` is set:
     by_cache: dict[CacheId, Namespace] = field(default_factory=dict)
@@ -91,19 +103,29 @@ class LookupClient:
         self._queue: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
         self._tp_sizes: tuple[float, dict[tuple[Any, ...], set[int]]] = (-ENGINE_SHARDINGS_S, {})
         for _ in range(ENGINE_LOOKUP_THREADS):
-            threading.Thread(target=self._run, name="kvmesh-lookups", daemon=True).start()
+            threading.Thread(target=self._run, args=(self._queue,), name="kvmesh-lookups", daemon=True).start()
+        self._handovers: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
+        self._handover_threads = 0
 
     def submit(self, lookup: PrefixLookup) -> None:
         """Have a thread answer it."""
-        self._queue.put(lookup)
+        if lookup.handover is None:
+            self._queue.put(lookup)
+            return
+        if self._handover_threads < HANDOVER_THREADS:
+            threading.Thread(target=self._run, args=(self._handovers,), name="kvmesh-handovers", daemon=True).start()
+            self._handover_threads += 1
+        self._handovers.put(lookup)
 
     def close(self) -> None:
         """End the threads. This does not wait for them, since the agent may hang."""
         for _ in range(ENGINE_LOOKUP_THREADS):
             self._queue.put(None)
+        for _ in range(self._handover_threads):
+            self._handovers.put(None)
 
-    def _run(self) -> None:
-        while (lookup := self._queue.get()) is not None:
+    def _run(self, lookups: queue.SimpleQueue[PrefixLookup | None]) -> None:
+        while (lookup := lookups.get()) is not None:
             try:
                 self._answer(lookup)
             except (KVMeshError, OSError) as error:
@@ -119,15 +141,44 @@ class LookupClient:
         if not lookup.wants_load or not length:
             return
         with self.link.use() as mesh:
-            best = self._count_loadable(mesh, lookup, None)
+            tp_size = None if lookup.handover is None else self._await(mesh, lookup, lookup.handover)
+            best = self._count_loadable(mesh, lookup, tp_size)
             if best[0] < length:
                 split = [space for which, space in spaces.items() if self._caches[which].shards_max != 1]
-                sizes = self._other_tp_sizes(mesh, split[0]) if split else []
+                sizes: Sequence[int | None] = self._other_tp_sizes(mesh, split[0]) if split else []
+                sizes = [*sizes, None] if tp_size is not None else sizes
                 others = [self._count_loadable(mesh, lookup, size) for size in sizes]
                 best = max([best, *others], key=lambda found: found[0])
             lookup.loadable_chunks, lookup.local_chunks, lookup.writer_tp_size, lookup.reason = best
             if lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks:
                 self._prefetch(mesh, lookup)
+
+    def _await(self, mesh: Mesh, lookup: PrefixLookup, handover: Handover) -> int | None:
+        """Wait for the saves of a prefill engine. Returns its tensor-parallel size, if that is not ours."""
+        for tp_size in (None, handover.tp):
+            sources = self._sources(lookup, tp_size)
+            if chains := handover.chains_of([source for _, source, _ in sources]):
+                break
+        else:
+            _warn(
+                "it has other weights, settings or cache layout, or a tensor-parallel size whose cache this engine "
+                "cannot read"
+            )
+            return None
+
+        def on_progress() -> None:
+            lookup.progress_at = time.monotonic()
+
+        for chain, (cache, source, node) in zip(chains, sources, strict=True):
+            is_late = time.monotonic() - lookup.progress_at > HANDOVER_LATE_S  # it has waited for a thread
+            prefetches = cache.reach is None and source.byte_range is None and node in ("", mesh.node)
+            if is_late or not await_chain(mesh, chain, source, prefetches=prefetches, on_progress=on_progress):
+                _warn("its agent is not alive, or did not get the chunks in time")
+                lookup.rate = PrefillRate(deadline_s=ENGINE_DEADLINE_MIN_S)  # the map may still show that agent
+                return tp_size
+        deadline_s = HANDOVER_LOAD_FACTOR * lookup.rate.deadline_s(len(lookup.tokens))
+        lookup.rate = PrefillRate(deadline_s=min(max(deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S))
+        return tp_size
 
     def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Start to fetch what the workers of this node will load. A prefetch takes whole chunks only."""
@@ -209,6 +260,15 @@ class LookupClient:
                     sizes.setdefault(_common_fields(known.get), set()).add(shard[1])
             self._tp_sizes = time.monotonic(), sizes
         return sorted(sizes.get(_common_fields(lambda name: getattr(space, name)), set()) - {space.shard[1]})
+
+
+def _warn(why: str) -> None:
+    _warn_once(why, int(time.monotonic() / 60))
+
+
+@functools.lru_cache(8)
+def _warn_once(why: str, _minute: int) -> None:
+    log.warning("kvmesh cannot load all that a prefill engine has handed over, so it is computed here: %s", why)
 
 
 def _costs_s(times: Sequence[tuple[WorkerCacheSpec, Sequence[float]]], chunks: int, chunk_tokens: int) -> list[float]:

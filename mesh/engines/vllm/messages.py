@@ -168,6 +168,8 @@ class StepPlan:
     """Saves that must not go on, by `job_id`: from this step on their blocks hold something else."""
     wants_cache_specs: bool = False
     """The workers have to report `StepReport.cache_specs`."""
+    released: Sequence[str] = ()
+    """Finished requests whose blocks were held for a handover. vLLM frees them when the workers name them."""
 
 
 @dataclass(slots=True)

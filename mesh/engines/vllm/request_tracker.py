@@ -50,7 +50,9 @@ class RequestTracker:
     """How many chunks, from the front, are candidates for cache events."""
     # Saving:
     is_kept: bool = False
-    """It has a `keep_s`, which holds only for this node's copies. So it saves also what peers have."""
+    """It has a `keep_s` or a decode engine, which count on this node's copies. So it saves also what peers have."""
+    hands_over: bool = False
+    """Another engine will decode it (`handover`)."""
     preemptions_at_start: int = -1
     """How often the request had been preempted when it last began to run: for the first time, or again after a
     preemption."""

@@ -100,6 +100,16 @@ class SavePlanner:
         """Whether some worker has not ended all saves yet. Cancelled saves count, too."""
         return bool(self._active)
 
+    def saving_upto(self, tracker: RequestTracker) -> dict[int, int]:
+        """By form of layers: where the active saves of a request end, in chunks."""
+        saves = (save for save in self._active.values() if save.tracker is tracker and not save.is_cancelled)
+        return {save.kind: save.chunks.stop for save in sorted(saves, key=lambda save: save.chunks.stop)}
+
+    @property
+    def savers(self) -> list[WorkerCacheSpec]:
+        """The caches that are saved."""
+        return [cache for caches in self._savers.values() for cache in caches]
+
     def take_new(self) -> tuple[list[SaveJob], list[int]]:
         """The saves that the workers have to start, and those that they have to cancel."""
         new, self._new = list(self._new.values()), {}

@@ -7,7 +7,7 @@ The methods have the names of vLLM's hooks that call them:
     update_state_after_alloc      vLLM has blocks for them: a load
     build_connector_meta          one step: its loads, and a save for each chunk that was completed
     update_connector_output       what the workers have ended
-    request_finished
+    request_finished              for a decode engine: see `handover`
 
 These rules keep answers right; those for saves are in `saves`:
 
@@ -31,6 +31,15 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.handover import (
+    HANDOVER_LATE_S,
+    Chain,
+    Handover,
+    HeldBlocks,
+    handover_of,
+    is_for_decoder,
+    tag_of,
+)
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, Media, PrefixLookup
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, LoadJob, LoadPart, StepPlan, StepReport, WorkerCacheSpec
@@ -83,6 +92,7 @@ class MeshConnectorScheduler:
         ahead: int = 0,
         loads: bool = True,
         saves: bool = True,
+        handovers: bool = True,
         deadline_s: float | None = None,
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
         serves: Callable[[], dict[str, Namespace]] = dict,
@@ -90,8 +100,9 @@ class MeshConnectorScheduler:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
-        `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `add_candidate` gets each
-        chunk of a request: its index and its key. `serves`, `url`: see `Reporter`."""
+        `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `handovers`: see
+        `handover`. `add_candidate` gets each chunk of a request: its index and its key.
+        `serves`, `url`: see `Reporter`."""
         self._lookups = lookups
         self._caches = caches
         self._chunk_tokens = chunk_tokens
@@ -108,6 +119,8 @@ class MeshConnectorScheduler:
         self.counts: Counter[str] = Counter()
         """See `stats`."""
         self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens, ahead=ahead)
+        self._handovers = handovers
+        self._held = HeldBlocks(num_blocks, clock)
         self._add_candidate = add_candidate
         self._clock = clock
         self._requests: dict[str, RequestTracker] = {}
@@ -133,7 +146,8 @@ class MeshConnectorScheduler:
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
         """A new request. Another thread calls `spaces`."""
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
-        tracker.is_kept = (hint := hint_of(request)) is not None and bool(hint.keep_s)
+        tracker.hands_over = self._handovers and self._wants_saves and is_for_decoder(request)
+        tracker.is_kept = tracker.hands_over or ((hint := hint_of(request)) is not None and bool(hint.keep_s))
         if self._wants_loads:
             self._waiting[request.request_id] = tracker
         self._look_up(tracker)
@@ -151,6 +165,12 @@ class MeshConnectorScheduler:
             tracker.adopt_newer()
         lookup = tracker.lookup
         assert lookup is not None
+        if lookup.handover is not None and not self._wait_for(lookup):
+            if time.monotonic() - lookup.progress_at < HANDOVER_LATE_S:
+                return None
+            tracker.bypass, tracker.load_reason = True, Reason.LATE
+            self.counts["late_lookups"] += 1
+            return 0
         if not lookup.done.is_set() and not self._wait_for(lookup):
             timeout_s = max(ENGINE_LOOKUP_TIMEOUT_S, ENGINE_LOOKUP_SHARE * self._rate.deadline_s(len(lookup.tokens)))
             hangs = self._late is not None and not self._late.done.is_set()
@@ -201,7 +221,7 @@ class MeshConnectorScheduler:
                 [block_ids[group][i] if i >= cached else NULL_BLOCK_ID for i in indexes] for group in cache.groups
             ]
             parts[kind] = LoadPart(chunks - first_chunk, filled, cache.reach is not None)
-        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, self._rate.deadline_s(tokens))
+        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, lookup.rate.deadline_s(tokens))
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
         self._new_loads.append(load)
@@ -232,7 +252,10 @@ class MeshConnectorScheduler:
             end = min(end, chunks * self._chunk_tokens + self._ahead)
         tokens, now = request.all_token_ids[:end], self._clock()
         tracker.newer = None
-        tracker.lookup = PrefixLookup(tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, now)
+        handover = handover_of(request) if self._handovers and tracker.lookup is None else None
+        tracker.lookup = PrefixLookup(
+            tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, now, handover=handover
+        )
         self._lookups.submit(tracker.lookup)
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
@@ -294,7 +317,9 @@ class MeshConnectorScheduler:
         self._is_idle = not tokens
         if tokens:
             self._step_timer.planned(self._step, tokens, self._clock(), decoded=decoded)
-        plan = StepPlan(self._step, tokens, self._new_loads, *self._saves.take_new())
+        plan = StepPlan(
+            self._step, tokens, self._new_loads, *self._saves.take_new(), released=self._held.take_released()
+        )
         self._new_loads = []
         self._planned_at, self._waited_s = time.monotonic(), 0.0
         return plan
@@ -322,8 +347,11 @@ class MeshConnectorScheduler:
             )
         )  # fmt: skip
 
-    def request_finished(self, request: Any, block_ids: BlockIds) -> None:
-        """The request has ended in some way. It still has its blocks."""
+    def request_finished(self, request: Any, block_ids: BlockIds) -> tuple[bool, dict[str, Any] | None]:
+        """The request has ended in some way. It still has its blocks.
+
+        Returns whether it holds them until a `StepPlan` releases them, and the parameters for a decode engine.
+        """
         self._waiting.pop(request.request_id, None)
         tracker = self._requests.pop(request.request_id, None)
         if tracker is not None:
@@ -332,6 +360,22 @@ class MeshConnectorScheduler:
             self._keep(tracker)
             if not self._requests:
                 self._report_load()
+            if tracker.hands_over and request.num_output_tokens and request.request_id not in self._loads:
+                return self._hand_over(tracker, block_ids)
+        return False, None
+
+    def _hand_over(self, tracker: RequestTracker, block_ids: BlockIds) -> tuple[bool, dict[str, Any] | None]:
+        lookup, savers, saving = tracker.lookup, self._saves.savers, self._saves.saving_upto(tracker)
+        if lookup is None or not lookup.done.is_set() or not lookup.by_cache:
+            return False, None
+        chains = [
+            Chain(tag_of(lookup.by_cache[one.id]), self._lookups.nodes.get(one.rank, ""), saving.get(one.kind, 0))
+            for one in savers
+        ]
+        params = Handover(max(cache.shard[1] for cache in savers), chains).params()
+        blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
+        is_held = self._held.hold(tracker.request.request_id, blocks, lambda: bool(self._saves.saving_upto(tracker)))
+        return is_held, params
 
     def _keep(self, tracker: RequestTracker) -> None:
         """Tell the agent what the request has said of its chunks."""
@@ -416,7 +460,7 @@ class MeshConnectorScheduler:
     @property
     def has_active_saves(self) -> bool:
         """Whether the engine has to take steps, since it learns only with them that saves have ended."""
-        return self._saves.has_active_saves
+        return self._saves.has_active_saves or bool(self._held)
 
     def take_counts(self) -> Counter[str]:
         """The counts since the last call, for the engine's metrics."""

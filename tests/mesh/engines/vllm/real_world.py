@@ -107,7 +107,7 @@ class Engine:
             kv_cache_utils.init_none_hash(_digest)
             self._hasher = kv_cache_utils.get_request_block_hasher(hash_block, _digest, ahead)
             self.sequences, self._output, self._numbers = {}, None, itertools.count()
-            self.weights = 0
+            self.weights, self.responses = 0, {}
             self.loaded_tokens = self.rejected = self.short_loads = 0
             self.run()  # the workers report their caches
 
@@ -140,11 +140,13 @@ class Engine:
             sequence.hashes = _hashes(sequence.tokens, weights)
 
     # --- what a user does --------------------------------------------------------------------------------------------
-    def ask(self, prompt, answer_tokens=4):
+    def ask(self, prompt, answer_tokens=4, params=None):
         tokens = list(prompt)
         while len(tokens) < len(prompt) + answer_tokens + 3 * DRAFTS + 3:
             tokens.append(hash(tuple(tokens)) % 1000)
-        parameters = SamplingParams(max_tokens=answer_tokens, ignore_eos=True)
+        parameters = SamplingParams(
+            max_tokens=answer_tokens, ignore_eos=True, extra_args={"kv_transfer_params": params}
+        )
         request = Request(f"r{next(self._numbers)}", list(prompt), parameters, None, block_hasher=self._hasher)
         self.sequences[request.request_id] = Sequence(request, tokens, _hashes(tokens, self.weights))
         self.scheduler.add_request(request)
@@ -178,7 +180,8 @@ class Engine:
         if self.asynchronous:
             output, self._output = self._output, output
         if output is not None:
-            self.scheduler.update_from_output(*output)
+            for outputs in self.scheduler.update_from_output(*output).values():
+                self.responses |= {one.request_id: one.kv_transfer_params for one in outputs.outputs if one.finished}
             if self.ahead and not self.asynchronous:
                 names = output[1].req_ids
                 self.scheduler.update_draft_token_ids(DraftTokenIds(names, [[1] * DRAFTS for _ in names]))
@@ -200,6 +203,7 @@ class Engine:
             time.sleep(0.0005)
         moved = worker.get_transfer_results(plan.finished_req_ids)
         connector = KVConnectorOutput(
+            finished_sending=moved.finished_sending or None,
             finished_recving=moved.finished_recving or None,
             failed_recving=moved.failed_recving,
             invalid_block_ids=worker.get_block_ids_with_load_errors(),

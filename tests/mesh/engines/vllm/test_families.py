@@ -1,6 +1,9 @@
 """Families of models under vLLM 0.35's own scheduler, with every byte compared: ``make test-newest-vllm``."""
 
+import json
 import random
+import threading
+import time
 
 import pytest
 
@@ -259,3 +262,34 @@ def test_a_reset_that_fails_does_not_name_the_weights(start, caplog):
     update(b, 0, "v1")
     assert a.answer(PROMPT) == b.answer(PROMPT) == 0
     assert "prefix cache has blocks of older weights" in caplog.text
+
+
+@every_family
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
+def test_a_decoder_waits_for_the_saves_of_a_prefiller_whose_blocks_are_held(start, shelf, family, asynchronous):
+    p, d = (start(family, asynchronous=asynchronous, budget=7 * CHUNK + 9) for _ in range(2))
+    pool, may_save, put = p.scheduler.kv_cache_manager.block_pool, threading.Event(), shelf.put
+    free, prompt = pool.get_num_free_blocks(), text(7 * CHUNK + 9)
+
+    def await_chunks(_node, keys, *, known, wait_s):
+        until = time.monotonic() + wait_s
+        while (
+            len(held := [at for at, key in enumerate(keys) if key in shelf.chunks]) <= known
+            and time.monotonic() < until
+        ):
+            time.sleep(0.001)
+        return held
+
+    shelf.await_chunks, shelf.put = await_chunks, lambda *given: may_save.wait(20) and put(*given)
+    request = p.ask(prompt, 1, {"do_remote_decode": True})
+    while request.request_id not in p.responses:
+        p.step()
+    d.ask(prompt, 4, json.loads(json.dumps(p.responses[request.request_id])))
+    for _ in range(20):
+        p.step()
+        d.step()
+    assert pool.get_num_free_blocks() < free
+    may_save.set()
+    d.run()
+    p.run()
+    assert (d.loaded_tokens, pool.get_num_free_blocks()) == (7 * CHUNK, free)

@@ -1,0 +1,33 @@
+"""What any client may send for a handover, and the bounds on held blocks. `test_families` has whole engines."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvmesh.engines.vllm.handover import FIELD, HANDOVER_HOLD_S, Chain, Handover, HeldBlocks, handover_of
+
+
+@pytest.mark.parametrize(
+    "given",
+    [None, 1, "x", {}, {"tp": 0, "chains": []}, {"tp": 10**9, "chains": []}, {"tp": 1, "chains": [["a", "b", -1]]},
+     {"tp": 1, "chains": [["a", "b", 1]] * 257}, {"tp": 1, "chains": [["a", "b" * 999, 1]]}],
+)  # fmt: skip
+def test_a_malformed_handover_is_none(given):
+    assert handover_of(SimpleNamespace(kv_transfer_params={FIELD: given})) is None
+
+
+def test_a_response_is_what_the_decoder_takes():
+    handover = Handover(2, [Chain("tag", "node", 3)])
+    assert handover_of(SimpleNamespace(kv_transfer_params=handover.params())) == handover
+
+
+def test_blocks_are_held_within_a_share_and_a_time():
+    now, saving = [0.0], {"a", "b", "c"}
+    held = HeldBlocks(100, lambda: now[0])
+    wanted = {"saved": 1, "a": 30, "b": 20, "c": 1}
+    taken = [held.hold(name, blocks, lambda name=name: name in saving) for name, blocks in wanted.items()]
+    assert (taken, held.take_released()) == ([False, True, True, False], [])
+    saving.remove("b")
+    assert held.take_released() == ["b"]
+    now[0] = HANDOVER_HOLD_S
+    assert (held.take_released(), bool(held)) == (["a"], False)

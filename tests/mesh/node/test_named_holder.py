@@ -1,0 +1,41 @@
+"""A node that is named answers as its chunks are committed, and is read before the map has them."""
+
+import pytest
+
+from tests.mesh.node.test_drain import nodes, put
+from tests.mesh.tiers.support import SPACE, chain
+from tests.support import content
+from tests.support.plane import beside
+
+
+def test_chunks_are_told_as_they_come_and_fetched_without_the_map(agents, monkeypatch):
+    a, b = nodes(agents, a=16, b=16)
+    monkeypatch.setattr(a.agent.journal, "admit", lambda *_: None)
+    keys = chain(1)
+    assert b.mesh.await_chunks("a", keys) == []
+    with beside(lambda: b.mesh.await_chunks("a", keys, wait_s=2)) as answer:
+        agents.wait_for(lambda: a.agent.held._watchers)
+        put(a, keys[:2])
+        assert answer.result() == [0, 1]
+    put(a, keys)
+    assert content.get(b.mesh, SPACE, keys, 5)[0] == 2
+    assert b.mesh.await_chunks("a", keys, known=2, wait_s=2) == [0, 1, 2, 3]
+    assert content.get(b.mesh, SPACE, keys, 5)[0] == 4
+    assert a.mesh.await_chunks("a", keys, known=4, wait_s=0.01) == [0, 1, 2, 3]
+    assert not a.agent.held._watchers
+
+
+@pytest.mark.parametrize("name", ["", "a:1", "127.0.0.1:7950", "gone"])
+def test_only_live_members_are_asked(agents, monkeypatch, name):
+    _, b, gone = nodes(agents, a=16, b=16, gone=16)
+    gone.stop()
+    agents.wait_for(lambda: b.agent.node.discovery.reach("gone") is None)
+    monkeypatch.setattr(b.agent._directory, "_call", None)
+    assert b.mesh.await_chunks(name, chain(1), wait_s=2) is None
+
+
+def test_a_silent_node_is_given_up(agents):
+    _, b = nodes(agents, a=16, b=16)
+    agents.do(lambda: agents.network.stall("a"))
+    assert b.mesh.await_chunks("a", chain(1), wait_s=0.01) is None
+    agents.do(lambda: agents.network.resume("a"))

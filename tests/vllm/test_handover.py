@@ -1,0 +1,153 @@
+"""One real server prefills, and another one decodes."""
+
+import functools
+import json
+import os
+import random
+import subprocess
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from tests.support.plane import Plane
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+from tests.vllm import hybrid_models
+from tests.vllm.servers import PYTHON, Servers
+from tests.vllm.test_hybrid import CASES, FLAGS, Case, Hybrids, answer_of
+
+TO_PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_engine_id": None, "remote_block_ids": None}
+KINDS = {"llama": Case(lambda: hybrid_models.llama(2), torch.float32, 256, 1e-4), "qwen3_next": CASES["qwen3_next"]}
+
+
+@pytest.fixture(scope="module", params=list(KINDS))
+def engines(request, tmp_path_factory):
+    """`a` prefills, `b` decodes."""
+    case, folder = KINDS[request.param], tmp_path_factory.mktemp(request.param)
+    torch.manual_seed(0)
+    model = hybrid_models.save(case.make(), folder / "model", case.dtype)
+    flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), "--served-model-name", "m")
+    with Plane(folder) as plane, Servers(folder, model) as servers:
+        a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
+        start = functools.partial(servers.start, flags=flags, extra={"chunk_tokens": case.chunk_tokens}, wait=False)
+        started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
+        for server in started:
+            server.wait_ready()
+        hybrids = Hybrids(case, plane, start, flags, *started)
+        for server in started[:2]:
+            wait_until(lambda server=server: prefill(server, text()), 60, "it has read its weights")
+        yield hybrids
+
+
+def text():
+    return random.choices(range(1000), k=random.randint(770, 1000))
+
+
+def prefill(server, prompt):
+    body = {"prompt": prompt, "max_tokens": 1, "kv_transfer_params": TO_PREFILL}
+    with server.post("/v1/completions", body) as response:
+        return json.load(response).get("kv_transfer_params")
+
+
+def decode(server, prompt, params):
+    """Without the prefiller's count of cached tokens, `cached` is the decoder's own."""
+    params = {name: value for name, value in params.items() if name != "remote_prefill_cached_tokens"}
+    return server.ask(prompt, 4, logprobs=1, return_tokens_as_token_ids=True, kv_transfer_params=params)
+
+
+def check(engines, prompt, answer, cached=768):
+    assert answer.cached == cached
+    engines.check(answer, engines.right(prompt, 4, cached))
+
+
+def test_every_handover_is_found_singly_and_in_bursts(engines):
+    prompts = [text() for _ in range(12 if engines.case.states else 100)]
+
+    def hand_over(prompt):
+        return decode(engines.b, prompt, prefill(engines.a, prompt))
+
+    with ThreadPoolExecutor(8) as pool:
+        answers = [*map(hand_over, prompts[::2]), *pool.map(hand_over, prompts[1::2])]
+    assert [answer.cached for answer in answers] == [768] * len(prompts)
+    for prompt, answer in list(zip([*prompts[::2], *prompts[1::2]], answers, strict=True))[::5]:
+        check(engines, prompt, answer)
+    engines.empty(engines.a)  # vLLM refuses this while any block is held
+
+
+def test_behind_vllm_router(engines, tmp_path):
+    if engines.case.states or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
+        pytest.skip("it needs vllm-router, and runs once")
+    port, hits = free_port(), "vllm:external_prefix_cache_hits_total"
+    command = [PYTHON, "-m", "vllm_router.launch_router", "--vllm-pd-disaggregation", "--policy", "round_robin"]
+    command += ["--prefill", engines.a.url, "--decode", engines.b.url, "--host", "127.0.0.1", "--port", str(port)]
+    command += ["--prometheus-host", "127.0.0.1", "--prometheus-port", str(free_port())]
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def ask(prompt):
+        body = {
+            "model": "m",
+            "prompt": prompt,
+            "max_tokens": 4,
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+        }
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{port}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
+        )
+        try:
+            with opener.open(request, timeout=120) as response:
+                return json.load(response)["choices"][0]["token_ids"]
+        except OSError:
+            return None
+
+    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+    with (
+        (tmp_path / "router.log").open("w") as log,
+        subprocess.Popen(command, stdout=log, stderr=log, env=environment) as router,
+    ):
+        try:
+            wait_until(lambda: ask([1, 2, 3]), 60, "the router serves")
+            before, prompts = engines.b.metric(hits), [text() for _ in range(100)]
+            with ThreadPoolExecutor(8) as pool:
+                answers = [*map(ask, prompts[:50]), *pool.map(ask, prompts[50:])]
+        finally:
+            router.kill()
+    assert engines.b.metric(hits) - before == 100 * 768
+    assert answers[::10] == [answer_of(engines.plain, prompt, 4).tokens for prompt in prompts[::10]]
+
+
+def test_a_decoder_of_another_tensor_parallel_size(engines):
+    if engines.case.states:
+        pytest.skip("recurrent states are not shared across sizes")
+    flags = (*engines.flags, "--tensor-parallel-size", "2")
+    two = engines.start("two", engines.plane.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
+    wait_until(lambda: prefill(two, text()), 60, "it has read its weights")
+    for prefiller, decoder in ((engines.a, two), (two, engines.a)):
+        check(engines, prompt := text(), decode(decoder, prompt, prefill(prefiller, prompt)))
+    two.stop()
+
+
+def test_forged_parameters_cost_only_a_prefill(engines):
+    params = prefill(engines.a, text())
+    chains = params["kvmesh_handover"]["chains"]
+    for forged in (chains, [[tag, "127.0.0.1:9", 9] for tag, *_ in chains], [["other", "a", 9]]):
+        answer = decode(engines.b, prompt := text(), {**params, "kvmesh_handover": {"tp": 1, "chains": forged}})
+        check(engines, prompt, answer, 0)
+    assert "other weights" in engines.b.log
+
+
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+def test_a_prefillers_agent_that_fails_fails_no_request(engines, fault):
+    agent, prompt = engines.plane.nodes["a"].process, text()
+    params = wait_until(lambda: prefill(engines.a, prompt), 30, "it hands over")
+    getattr(agent, fault)()
+    try:
+        check(engines, prompt, decode(engines.b, prompt, params), 0)
+        prefill(engines.a, text())
+        wait_until(lambda: json.load(engines.a.post("/reset_prefix_cache"))["success"], 20, "no block is held")
+    finally:
+        if fault == "pause":
+            agent.resume()
