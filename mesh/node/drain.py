@@ -3,7 +3,8 @@
 Chunks go in *batches*, each a piece of one chain: pinned and kept chunks and those before them first, then the most
 recently used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and
 recency. Otherwise it goes to the peer of the chunk before it, or to the one with the most free memory. Peers that
-decline (`kvmesh.node.adoption`) pass it on to the next. Runs on the agent's loop.
+decline (`kvmesh.node.adoption`) pass it on to the next. What a peer has taken before it fails goes
+to others. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from kvmesh.protocol.queries import (
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import lineage
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Labelled
+from kvmesh.tiers.provenance import UNKNOWN, Labelled
 from kvmesh.transport.limits import MIB
 
 PROBE_S: Final = 1.0
@@ -45,7 +46,7 @@ ANSWER_S: Final = 0.25
 """The part of a batch's time that is left for its answer."""
 BATCHES_AT_ONCE: Final = 4
 LABELS_MAX: Final = 16
-"""That go with one chunk, the newest. A common prefix may have thousands: it is purged with the end of any of them."""
+"""That go with one chunk, the newest. A common prefix may have thousands: the others become `UNKNOWN`."""
 
 
 @dataclass(slots=True)
@@ -77,6 +78,7 @@ class Drain:
         self._peers: dict[str, _Peer] = {}
         self._old_peers: set[str] = set()
         """Agents of a release that cannot adopt. What they hold is not lost."""
+        self._failed: set[str] = set()
         self._labels: defaultdict[bytes, list[str]] = defaultdict(list)
         self._chunks: dict[bytes, Chunk] = {}
         self._batch_of: dict[bytes, _Batch] = {}
@@ -123,8 +125,11 @@ class Drain:
 
         try:
             async with asyncio.timeout_at(deadline):
-                batches = iter(await self._batches())
-                await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
+                while True:  # once more after each round in which a peer has failed
+                    failed, batches = len(self._failed), iter(await self._batches())
+                    await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
+                    if len(self._failed) == failed:
+                        break
         except TimeoutError:
             self._is_late = True
         finally:
@@ -144,7 +149,8 @@ class Drain:
                     "pinned": key in self._pinned,
                     "kept": key in self._kept,
                 }
-                totals[self._placed.get(key, "")].update(counts)
+                name = self._placed.get(key, "")
+                totals["" if name in self._failed else name].update(counts)
 
         def row(name: str) -> dict[str, int]:
             return {field: int(totals[name][field]) for field in ("chunks", "bytes", "pinned", "kept")}
@@ -153,9 +159,12 @@ class Drain:
         return progress | {"nodes": nodes, "lost": row(""), "timed_out": self._is_late}
 
     async def _batches(self) -> list[_Batch]:
-        """In the order of their first chunks. A chunk comes after the one before it in its chain."""
+        """Of what is not placed, in the order of their first chunks. A chunk comes after its parent."""
         batches: list[_Batch] = []
-        met: set[bytes] = set()
+        self._placed = {key: name for key, name in self._placed.items() if name not in self._failed}
+        self._settled_bytes = sum(self._chunks[key].size_bytes for key in self._placed)
+        self._batch_of.clear()
+        met = set(self._placed)
         urgent = [key for some in (self._pinned, self._kept) for key in self._chunks if key in some]
         for turn, key in enumerate([*urgent, *self._chunks]):
             if not turn % ADOPTED_CHUNKS_MAX:
@@ -194,6 +203,8 @@ class Drain:
             peer.free_bytes -= 0 if name == batch.holder else len(chunks) * first.size_bytes
             query = self._offer(chunks, max(0.0, within_s - ANSWER_S), now, is_urgent=batch.is_urgent)
             answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, within_s)
+            if answer is None and time.monotonic() < deadline - ANSWER_S:  # later, the time was too short
+                self._failed.add(name)
             if answer is None or answer.is_stopping:
                 self._peers.pop(name, None)
                 continue
@@ -217,7 +228,8 @@ class Drain:
         offered = []
         for chunk in chunks:
             key, keep, expires_s = bytes(chunk.key), table.kept.get(chunk.key), table.expiring.get(chunk.key)
-            for label in self._labels.get(key, [])[-LABELS_MAX:]:
+            labels = self._labels.get(key, [])
+            for label in labels if len(labels) <= LABELS_MAX else {UNKNOWN, *labels[-LABELS_MAX:]}:
                 labelled[label].append(key)
             offered.append(
                 OfferedChunk(

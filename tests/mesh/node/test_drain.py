@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
+from kvmesh.node import drain
 from kvmesh.protocol import queries
-from kvmesh.transport.errors import CallerError, KVMeshError
+from kvmesh.transport.errors import CallerError, KVMeshError, ProtocolError
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 from tests.support.plane import beside
@@ -71,12 +72,10 @@ def test_a_peer_that_has_a_chunk_gets_only_its_pin(agents):
 def test_pins_go_first_and_nothing_hotter_is_evicted(agents):
     a, b = nodes(agents, a=16, b=12)
     pinned, coldest = put(a, chain(1), pin=True), put(a, chain(2))
-
-    def later(node, seed):
-        time.sleep(0.3)  # ages are compared across nodes, so a message's delay blurs them
-        return put(node, chain(seed))
-
-    *colds, warm, hot = later(b, 3), put(b, chain(4)), later(a, 5), later(b, 6)
+    *colds, warm, hot = put(b, chain(3)), put(b, chain(4)), put(a, chain(5)), put(b, chain(6))
+    for node, keys, age_s in ((a, coldest, 40), (b, colds[0] + colds[1], 30), (a, warm, 20), (b, hot, 10)):
+        for key in keys:
+            node.agent.store.get(key).used_s -= age_s
     lost = a.mesh.drain()["lost"]
     assert (lost["chunks"], lost["pinned"]) == (4, 0)
     assert [agents.do(lambda k=keys: b.agent.store.prefix_length(k)) for keys in (pinned, warm, hot)] == [4] * 3
@@ -130,6 +129,36 @@ def test_a_peer_cannot_drain_a_node(agents):
         agents.run(b.agent.node.transport.call("a:1", request, timeout_s=5))
 
 
+@pytest.mark.parametrize(("room", "lost"), [(16, 0), (4, 4)])
+def test_what_a_peer_took_before_it_failed_is_handed_over_again(agents, monkeypatch, room, lost):
+    monkeypatch.setattr(drain, "BATCHES_AT_ONCE", 1)
+    a, b, c = nodes(agents, a=16, b=64, c=room)
+    for seed in (1, 2):
+        put(a, chain(seed), pin=True)
+    local = b.agent.node.queries._local
+
+    async def adopt_once(query):
+        if b.agent.store.retention.pinned:
+            raise ProtocolError("it has failed")
+        return await local.adopt(query)
+
+    b.agent.node.queries._local = local._replace(adopt=adopt_once)
+    document = a.mesh.drain()
+    assert [(one["name"], one["pinned"]) for one in document["nodes"]] == [("c", 8 - lost)]
+    assert (document["lost"]["pinned"], len(c.agent.store.retention.pinned)) == (lost, 8 - lost)
+
+
+def test_a_purge_learns_that_a_chunk_had_more_labels_than_moved_with_it(agents):
+    a, b = nodes(agents, a=16, b=16)
+    keys = put(a, chain(1))
+    for number in range(drain.LABELS_MAX + 1):
+        a.mesh.keep(keys, None, label=f"customer {number}")
+    a.mesh.drain()
+    a.stop()
+    [node] = [one for one in b.mesh.purge(label="customer 0", dry_run=True)["nodes"] if one["name"] == "b"]
+    assert (node["chunks"], node["unattributed"]) == (0, 4)
+
+
 def test_a_drain_ends_at_its_time_limit(agents, monkeypatch):
     a, b = nodes(agents, a=16, b=16)
     put(a, chain(1), pin=True)
@@ -150,7 +179,6 @@ def test_nodes_that_drain_together_lose_nothing_while_the_rest_has_room(agents, 
             put(node, chains[-1], pin=is_pinned)
     *leaving, d, e = everyone
     with beside(leaving[0].mesh.drain), beside(leaving[1].mesh.drain):
-        time.sleep(random.uniform(0, 0.01))
         leaving[2].mesh.drain()
     for node in leaving:
         node.stop()
