@@ -7,7 +7,8 @@ import threading
 
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.zmq.bulk_thread import BulkThread
-from kvmesh.transport.zmq.zmtp import Null, ZmtpConnection
+from kvmesh.transport.zmq.handshake import Null
+from kvmesh.transport.zmq.zmtp import ZmtpConnection
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 

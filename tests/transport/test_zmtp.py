@@ -17,12 +17,12 @@ from kvmesh.transport.limits import (
     QUIET_HEARTBEAT_INTERVAL_S,
 )
 from kvmesh.transport.zmq import zmtp
+from kvmesh.transport.zmq.handshake import Null
 from kvmesh.transport.zmq.zmtp import (
     PARTS_PER_MESSAGE_MAX,
     UNSENT_BYTES_MAX,
     FirstFrame,
     NextFrame,
-    Null,
     ZmtpConnection,
     ZmtpError,
 )

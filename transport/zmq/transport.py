@@ -39,12 +39,13 @@ from kvmesh.transport.limits import COPY_THREADS, FRAME_BYTES_MAX, READ_WINDOW_B
 from kvmesh.transport.read_iterator import check_wants, ended_already, iterated
 from kvmesh.transport.zmq.bulk_thread import BulkThread
 from kvmesh.transport.zmq.calls import Caller
+from kvmesh.transport.zmq.handshake import Null
 from kvmesh.transport.zmq.lanes import Lanes, lane_count
 from kvmesh.transport.zmq.reads import BulkRead
 from kvmesh.transport.zmq.router_socket import check_loopback, listen
 from kvmesh.transport.zmq.server import Server
 from kvmesh.transport.zmq.small_reads import SmallReads
-from kvmesh.transport.zmq.zmtp import Mechanism, Null, ZmtpConnection
+from kvmesh.transport.zmq.zmtp import Mechanism, ZmtpConnection
 
 LOANS_RETURN_S: Final = 5.0
 """How long a closing transport waits until its loans are released. It takes milliseconds."""

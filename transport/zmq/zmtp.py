@@ -32,7 +32,6 @@ from typing import Final, Literal, Protocol
 import msgspec
 import numpy as np
 
-from kvmesh.transport.access import DerivedKeys
 from kvmesh.transport.limits import (
     FRAME_BYTES_MAX,
     HANDSHAKE_TIMEOUT_S,
@@ -148,38 +147,6 @@ class Mechanism(Protocol):
 
     def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
         """The answers to one command of the peer. Raises `ZmtpError`."""
-
-
-class Null(Mechanism):
-    """The mechanism without security: each side only names its type of socket."""
-
-    name = b"NULL"
-    as_server = False
-    record_cipher: RecordCipher | None = None
-    frame_cipher: FrameCipher | None = None
-    identity: DerivedKeys | None = None
-    is_read_only = False
-
-    def __init__(self, ours: bytes = b"DEALER", theirs: bytes = b"ROUTER", *, node: bytes = b"") -> None:
-        """`node`: the name of this node for the peer, at most 255 bytes."""
-        self._ours = ours
-        self._theirs = theirs
-        self._node = node
-        self.peer_node = b""
-        self.ready = False
-
-    def begin(self) -> Iterable[bytes]:
-        return [b"\x05READY" + encode_socket(self._ours, self._node)]
-
-    def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
-        if name != b"READY":
-            raise ZmtpError(f"unexpected command {name!r} in a NULL handshake")
-        properties = decode_properties(data)
-        if properties.get(b"socket-type") != self._theirs:
-            raise ZmtpError(f"the peer is not a {self._theirs.decode()} socket")
-        self.peer_node = properties.get(NODE.lower(), b"")
-        self.ready = True
-        return ()
 
 
 class _Stage(enum.Enum):
@@ -486,28 +453,3 @@ def frame_header(flags: int, size_bytes: int) -> bytes:
     if size_bytes < 256:
         return bytes((flags, size_bytes))
     return bytes((flags | LONG,)) + size_bytes.to_bytes(8, "big")
-
-
-def encode_socket(kind: bytes, node: bytes) -> bytes:
-    """The metadata of a socket. `node`: the name of this process, which all its connections have; empty: none."""
-    found = encode_property(b"Socket-Type", kind) + encode_property(b"Identity", b"")
-    return found + encode_property(NODE, node) if node else found
-
-
-def encode_property(name: bytes, value: bytes) -> bytes:
-    """One property of a handshake's metadata."""
-    return bytes((len(name),)) + name + len(value).to_bytes(4, "big") + value
-
-
-def decode_properties(data: bytes) -> dict[bytes, bytes]:
-    """The properties of a handshake's metadata. Names are in lower case, since their case has no meaning."""
-    found: dict[bytes, bytes] = {}
-    at = 0
-    while at < len(data):
-        value_at = at + 1 + data[at] + 4
-        end = value_at + int.from_bytes(data[value_at - 4 : value_at], "big")
-        if not data[at] or end > len(data):
-            raise ZmtpError("truncated metadata")
-        found[data[at + 1 : value_at - 4].lower()] = data[value_at:end]
-        at = end
-    return found

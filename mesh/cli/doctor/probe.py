@@ -26,7 +26,8 @@ from kvmesh.settings import MESH_PORT_DEFAULT
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
-from kvmesh.transport.zmq.zmtp import Mechanism, Null, RefusedError, ZmtpConnection, ZmtpError
+from kvmesh.transport.zmq.handshake import Null
+from kvmesh.transport.zmq.zmtp import Mechanism, RefusedError, ZmtpConnection, ZmtpError
 
 TIMEOUT_S: Final = 2.0
 PACKETS_TRIED: Final = 3
