@@ -164,6 +164,7 @@ class Store:
             if len(self._refused) > REFUSED_REMEMBERED_MAX:
                 self._refused.popitem(last=False)
             return ReserveRefusal.FULL
+        self._refused.pop(key, None)
         chunk = Chunk(key, space_id, offset, size_bytes, parent=parent, whole=whole)
         reservation = self._reserved[key, owner] = Reservation(chunk, speculative, front, pinned, expires_s)
         if not speculative:
@@ -184,7 +185,6 @@ class Store:
             return None
         chunk.checksum, chunk.made_s, chunk.maker = checksum, made_s, maker
         self._add(chunk)
-        self._refused.pop(key, None)
         if key in self.retention.pinned or key in self.retention.kept:
             self.retain([key], pins=not reservation.is_speculative)
         self._counts["admitted"] += 1

@@ -102,3 +102,15 @@ def test_what_is_put_again_is_kept_as_long_as_asked() -> None:
     assert r.store.commit("fetch", key(4), 7) is not None
     assert r.store.commit("me", key(4), 7) is None, "a peer was first"
     assert r.store.stats().pinned_chunks == 3
+
+
+def test_a_refusal_ends_when_the_chunk_has_room_though_it_is_not_written_yet() -> None:
+    r = Recorder(2)
+    put(r, [11, 12], [0, 1])
+    for owner in ("user", "first read", "second read"):
+        r.store.add_owner(owner)
+    r.store.lease_all("user", [key(11), key(12)], 0.0)
+    assert r.store.reserve("me", key(1), SPACE, PAGE) == ReserveRefusal.FULL
+    r.store.drop_owner("user")
+    assert r.store.reserve("first read", key(1), SPACE, PAGE) >= 0
+    assert r.store.reserve("second read", key(2), SPACE, PAGE, parent=key(1)) >= 0
