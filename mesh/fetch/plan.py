@@ -57,6 +57,7 @@ from kvmesh.fetch.events import (
 )
 from kvmesh.fetch.price import DEADLINE_OPTIMISM
 from kvmesh.fetch.shares import (
+    PLAN_FIRST_SHARE_BYTES,
     PLAN_LATE_S_MIN,
     PLAN_SHARE_S_MIN,
     RELAY_FIRST_BYTES,
@@ -121,8 +122,9 @@ class ReadPlan:
         """Chunks that were asked for again because a holder was dead or slow, or did not have them."""
 
     def await_referral(self) -> None:
-        """A `Referred` will come. Read little until then."""
-        self._window = max(1, RELAY_FIRST_BYTES // self._chunk_bytes)
+        """A `Referred` will come. Read little until then: of several holders, enough to measure each."""
+        each_bytes = RELAY_FIRST_BYTES if len(self._holders) == 1 else PLAN_FIRST_SHARE_BYTES
+        self._window = max(1, each_bytes // self._chunk_bytes) * len(self._holders)
 
     def handle(self, event: Event, now: float) -> list[Action]:
         """The actions that `event` calls for. Events of closed reads, and all events after `FinishFetch`, are

@@ -39,7 +39,7 @@ PLAN_PRIOR_S_MIN: Final = 0.01
 PLAN_LATE_FACTOR: Final = 3
 """A chunk is late when it takes so many times as long as expected, and `PLAN_LATE_S_MIN` longer."""
 RELAY_FIRST_BYTES: Final = MIB // 2
-"""What a plan has asked of the holders at any time, at least one chunk, while it waits for a referral."""
+"""What a plan has asked of its only holder at any time, at least one chunk, while it waits for a referral."""
 RELAY_SHARE_BYTES: Final = MIB
 """One read from a relay, at least one chunk. It is short, since a one-sided read waits for all of its chunks."""
 RELAY_READS_MAX: Final = 4

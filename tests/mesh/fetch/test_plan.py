@@ -317,3 +317,10 @@ def test_a_slow_holder_still_sends_what_nobody_else_can(other_dies_at: float) ->
     world = World(44, [slow, front]).run()
     assert sorted(world.commits) == list(range(44))
     assert other_dies_at <= 0.3 or any(stop.late for _, stop in world.cancels)
+
+
+@pytest.mark.parametrize(("holders", "shares"), [(1, [1]), (2, [4, 4])])
+def test_until_a_referral_each_holder_sends_a_little(holders: int, shares: list[int]) -> None:
+    plan = ReadPlan(40, MIB, [Holder((range(40),), None, 0.0)] * holders, 60.0)
+    plan.await_referral()
+    assert [len(one.chunks) for one in plan.handle(FetchStarted(), 0.0) if isinstance(one, StartRead)] == shares
