@@ -8,7 +8,7 @@ The two sides exchange only each step's metadata and the workers' reports. vLLM 
 also under its MultiConnector. The scheduler side must know what the workers' caches look like. So it starts when the
 first step has reported that, and earlier requests wait.
 
-Written for the interface of vLLM 0.32 to 0.35 (``vllm/distributed/kv_transfer/kv_connector/v1/base.py``).
+Written for the interface of vLLM 0.32 to 0.36 (``vllm/distributed/kv_transfer/kv_connector/v1/base.py``).
 """
 
 from __future__ import annotations
@@ -130,7 +130,10 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         if slides and config.prefix_cache_retention_interval == 0:  # vLLM keeps all of chunked attention
             # For several MTP modules a window has extra tokens, which vLLM keeps only if it keeps all blocks.
             is_dense = identity.lookahead_tokens(self._vllm_config) > 1
-            config.prefix_cache_retention_interval = kinds.alignment(config) if is_dense else self._chunk_tokens()
+            interval: int | None = kinds.alignment(config) if is_dense else self._chunk_tokens()
+            if any(kind.is_state for kind in kinds.kinds_of(config)) and vllm.__version_tuple__[:2] >= (0, 36):
+                interval = None  # all states: this release does not start with an interval for them
+            config.prefix_cache_retention_interval = interval
 
     def _chunk_tokens(self) -> int:
         return identity.chunk_tokens(kinds.alignment(self._kv_cache_config), self._settings.get("chunk_tokens"))

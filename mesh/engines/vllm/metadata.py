@@ -56,6 +56,11 @@ class BlockPoolAdapter:
         pool = self._pool
         return bool(pool.get_num_free_blocks() == pool.num_gpu_blocks - 1 and not len(pool.cached_block_hash_to_block))
 
+    def is_cached(self, block: int, request: Any, tokens: int) -> bool:
+        found = self._blocks[block]
+        # vLLM appends the KV cache group, in 4 bytes, to the request's hash (``kv_cache_utils.get_block_hash``).
+        return found.block_hash_num_tokens == tokens and found.block_hash[:-4] in reversed(request.block_hashes)
+
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         watched = [self._blocks[block] for block in blocks]
         self._touch(watched)  # `unpin_blocks` takes one use of each block away

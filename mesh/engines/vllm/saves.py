@@ -15,7 +15,7 @@ These rules keep wrong bytes out of the mesh:
 - A draft model's layers have read some tokens beyond a chunk, so its save also waits until these are accepted.
 - With speculative decoding, the block of a recurrent state holds drafts until vLLM has copied the accepted state there.
   So states are never taken by position: vLLM names each one. It may do so after a step's output, and release the block
-  before we hear of it. A state counts only if the request still has its block.
+  before we hear of it. A state counts only if vLLM's prefix cache still has its block.
 
 Runs in the scheduler's thread, and never waits.
 """
@@ -26,7 +26,7 @@ import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.lookups import chain_of
@@ -47,6 +47,9 @@ _job_ids = itertools.count()
 
 class BlockPool(Protocol):
     """vLLM's block pool."""
+
+    def is_cached(self, block: int, request: Any, tokens: int) -> bool:
+        """Whether vLLM's prefix cache has this block as the end of the first `tokens` tokens of the request."""
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         """Call `reused` with the first of these blocks that another request gets. It may be called for each."""
@@ -151,7 +154,7 @@ class SavePlanner:
         chunks = range(first // self._chunk_tokens, (first + tokens) // self._chunk_tokens)
         for cache, *_ in self._savers.values():
             if cache.is_state and states:
-                self._add_states(tracker, cache, states, block_ids_of())
+                self._add_states(tracker, cache, states)
             elif not cache.is_state and cache.reach is not None and chunks:
                 self._add_windows(tracker, cache, chunks, block_ids_of())
 
@@ -163,12 +166,10 @@ class SavePlanner:
         for some in filter(None, (chunks[:known], chunks[known:])):
             self._add_pending(tracker, cache, some, self._chunk_block_ids(cache, some, block_ids))
 
-    def _add_states(
-        self, tracker: RequestTracker, cache: WorkerCacheSpec, states: BoundaryStates, block_ids: BlockIds
-    ) -> None:
+    def _add_states(self, tracker: RequestTracker, cache: WorkerCacheSpec, states: BoundaryStates) -> None:
         by_tokens: dict[int, dict[int, int]] = {}
         for group, block, tokens in states:
-            if block in block_ids[group]:
+            if self._pool.is_cached(block, tracker.request, tokens):
                 by_tokens.setdefault(tokens, {})[group] = block
         for tokens, blocks in by_tokens.items():
             if tokens % self._chunk_tokens == 0 and all(group in blocks for group in cache.groups):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID
 
@@ -54,6 +55,9 @@ class Pool:
             assert self.used[block] >= 0
             self._order.remove(block)
             self._order.append(block)
+
+    def is_cached(self, block: int, request: Any, tokens: int) -> bool:
+        return any(row[tokens // BLOCK - 1] == block for row in request.rows)  # states are named in their own step
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         assert NULL_BLOCK_ID not in blocks
