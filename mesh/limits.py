@@ -4,7 +4,7 @@ from typing import Final
 
 from kvmesh.transport.limits import GIB
 
-AGENT_PROTOCOL_VERSION: Final = 9
+AGENT_PROTOCOL_VERSION: Final = 10
 """Of the messages between a client and its agent, over the unix socket. Both must have the same version."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096
@@ -29,3 +29,6 @@ LEASE_S_MAX: Final = 3600.0
 RENEWALS_PER_MESSAGE_MAX: Final = 65_536
 """Gets whose leases one message renews."""
 PREFETCH_DEADLINE_DEFAULT_S: Final = 10.0
+PREFILL_TOKENS_MIN_DEFAULT: Final = 512
+"""A router sends a prompt through a prefill engine if more of its tokens are cached nowhere. Fewer stall the streams of
+a decode engine for less than a handover takes."""

@@ -14,6 +14,7 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.handover import ROLES, Role
 from kvmesh.transport.errors import (
     AgentUnavailableError,
     CallerError,
@@ -42,6 +43,7 @@ class EngineClient(ClusterClient):
         url: str = "",
         open_requests: int = 0,
         serves_all: bool = True,
+        role: Role = "both",
     ) -> None:
         """Report this engine's load, for `route`. Reports expire in 10 s: repeat it often, and after large changes.
 
@@ -49,15 +51,19 @@ class EngineClient(ClusterClient):
         from each `get`. `serves`: the namespace of each served model, by its name in requests, for routers. `url`: the
         engine's URL, if the agent has no `--engine`. `open_requests`: requests that wait, prefill or decode.
         `serves_all`: false if a hit needs other chunks than a prompt's chain in each shard of `serves`, as with hybrid
-        models; `warm` then skips nothing.
+        models; `warm` then skips nothing. `role`: "prefill", "decode" or "both", for `kvmesh router`.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
             raise CallerError(f"open_requests is {open_requests!r}: use an integer, 0 or more")
         if not isinstance(queue_tokens, int) or queue_tokens < 0:
             raise CallerError(f"queue_tokens is {queue_tokens!r}: use an integer, 0 or more")
+        if role not in ROLES:
+            raise CallerError(f"role is {role!r}: use one of {', '.join(ROLES)}")
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
-        report = protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all))
+        report = protocol.LoadReport(
+            0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all), role
+        )
         with self._connection() as connection:
             connection.send(report)
 

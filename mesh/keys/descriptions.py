@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.transport.errors import NamespaceError
 
+TAIL_LAYOUT: Final = "tail of "
+"""How the layout begins in a namespace of the short chunks behind a prompt's whole ones."""
 COMPARED = ("revision", "dtype", "layers", "kv_heads", "head_dim", "layout", "chunk_tokens")
 """Fields that must be equal on all nodes that serve one model for one tenant."""
 
@@ -60,8 +62,10 @@ def description_fields(description: bytes) -> dict[str, Any]:
 
 def differing_fields(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
     """The fields in which two descriptions of the same model and tenant differ, with the values in `theirs`. Empty for
-    another model or tenant."""
+    another model or tenant, and for tails: they differ from whole chunks by design."""
     if any(theirs.get(name) != mine.get(name) for name in ("model", "tenant")):
+        return {}
+    if any(str(one.get("layout")).startswith(TAIL_LAYOUT) for one in (mine, theirs)):
         return {}
     return {name: theirs.get(name) for name in COMPARED if theirs.get(name) != mine.get(name)}
 

@@ -27,6 +27,7 @@ import msgspec
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESSION_SPACES_MAX
+from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import (
     AgentUnavailableError,
@@ -226,6 +227,7 @@ class LoadReport(Message, frozen=True, tag="load"):
     """Where it takes requests. Empty: the agent's settings say it."""
     open_requests: Count = 0
     serves_all: bool = False
+    role: Role = "both"
 
 
 class RequestReport(Message, frozen=True, tag="request"):

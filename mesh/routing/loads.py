@@ -63,6 +63,17 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     serves_with_lookahead: dict[str, str] = {}
     """On the wire, the entries of `serves` with `lookahead_tokens`. Older nodes refuse such a namespace, and ignore
     this field."""
+    roles: dict[str, str] = {}
+    """The role of its engines by their URLs; under "" that of those which report none. Empty if all are "both"."""
+
+    def role_of(self, url: str) -> str | None:
+        """The role of the engine at `url`. None: no engine has reported lately."""
+        return None if self.queue_tokens is None else self.roles.get(url, self.roles.get("", "both"))
+
+    @property
+    def only_prefills(self) -> bool:
+        """Whether no engine of the node decodes."""
+        return set(self.roles.values()) == {"prefill"}
 
     def __post_init__(self) -> None:
         if self.serves_with_lookahead:
@@ -88,6 +99,7 @@ class EngineLoads:
         self._serves: dict[int, tuple[dict[str, str], float]] = {}
         self._told_urls: dict[int, tuple[str, float]] = {}
         self._serves_all: dict[int, tuple[bool, float]] = {}
+        self._roles: dict[int, tuple[str, float]] = {}
         self._ended: set[int] = set()
         """Processes that have no connection any more."""
 
@@ -102,13 +114,14 @@ class EngineLoads:
         serves: dict[str, str] | None = None,
         url: str = "",
         serves_all: bool = False,
+        role: str | None = None,
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
-        where it takes requests. None: not in this report. `serves_all`: see `Mesh.tell_load`."""
+        where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
         queue = None if queue_tokens is None else (queue_tokens, open_requests)
         tables: tuple[tuple[dict[int, tuple[Any, float]], Any], ...] = (
             (self._queues, queue), (self._rates, rate), (self._serves, serves or None),
-            (self._told_urls, url or None), (self._serves_all, serves_all if serves else None),
+            (self._told_urls, url or None), (self._serves_all, serves_all if serves else None), (self._roles, role),
         )  # fmt: skip
         self._ended.discard(engine)
         for table, value in tables:
@@ -136,7 +149,15 @@ class EngineLoads:
         requests = round(fmean(requests for _, requests in queues)) if queues else 0
         told = {url: None for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S}
         urls = tuple(dict.fromkeys(self.urls) | told)
-        return NodeLoad(tokens, self.rate(now), dict(paths), self.serves(now), urls, open_requests=requests)
+        roles: dict[str, str] = {}
+        for engine, (role, at) in self._roles.items():
+            if now - at < QUEUE_KEPT_S and engine not in self._ended:
+                url = self._told_urls.get(engine, ("",))[0]
+                roles[url] = role if roles.get(url, role) == role else "both"  # a router cannot tell them apart
+        roles = roles if set(roles.values()) - {"both"} else {}
+        return NodeLoad(
+            tokens, self.rate(now), dict(paths), self.serves(now), urls, open_requests=requests, roles=roles
+        )
 
     def rate(self, now: float) -> float | None:
         """The mean prefill rate of the engines; None if none has reported one."""

@@ -57,10 +57,12 @@ def _tokens_by_source(
     size, first, end = wanted.chunk_tokens, report.engine_tokens, report.engine_tokens + report.loaded_tokens
     tokens = dict.fromkeys(SOURCES, 0)
     tokens.update(engine=first, memory=end - first, computed=report.prompt_tokens - end)
-    for index in range(first // size, min(len(keys), -(-end // size)) if end > first else 0):
+    whole = min(len(keys), end // size)
+    for index in range(first // size, whole if end > first else 0):
         chunk = store.get(keys[index]) or (wanted.part and store.get(part_key(keys[index], wanted.part)))
         if chunk and chunk.fetched_from:
-            loaded = min(end, (index + 1) * size) - max(first, index * size)
+            # A tail behind the last whole chunk counts as coming from the same source.
+            loaded = (end if index + 1 >= whole else (index + 1) * size) - max(first, index * size)
             tokens[chunk.fetched_from] += loaded
             tokens["memory"] -= loaded
             chunk.fetched_from = ""

@@ -244,6 +244,7 @@ class Session(asyncio.Protocol):
                     serves={name: served_space(held, name, space) for name, space in request.serves.items()},
                     url=request.url,
                     serves_all=request.serves_all,
+                    role=request.role,
                 )
                 return None
             case protocol.RequestReport():

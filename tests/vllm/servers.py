@@ -143,7 +143,12 @@ class Server:
 
     def kill(self) -> None:
         """End it and its children without warning."""
-        os.killpg(self._process.pid, signal.SIGKILL)
+        os.killpg(self._process.pid, signal.SIGSTOP)
+        for command in Path("/proc").glob("[0-9]*/cmdline"):
+            with contextlib.suppress(OSError):
+                if os.getpgid(pid := int(command.parent.name)) == self._process.pid:
+                    # Python's resource tracker removes what the others leave in /dev/shm.
+                    os.kill(pid, signal.SIGCONT if b"resource_tracker" in command.read_bytes() else signal.SIGKILL)
         self._process.wait()
 
     def stop(self) -> None:
@@ -190,15 +195,18 @@ class Servers:
         port: int | None = None,
     ) -> Server:
         """Start a server on one core (or "0|1": a core for each worker), with the connector when there is an `agent`
-        (its socket)."""
+        (its socket). Most tests count whole chunks, so tails are off unless `extra` has them."""
         port = port or free_port()
         command = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--model", str(self._model), "--port", str(port)]
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
         # On a CPU vLLM computes a float32 model in bfloat16 unless it is told; compiling takes minutes.
         command += ["--dtype", "float32", "--enforce-eager", *flags]
         if agent is not None:
-            command += ["--kv-transfer-config", json.dumps(transfer_config({"socket": str(agent)} | (extra or {})))]
-        server = Server(name, command, port, _environment(core), self._folder / f"{name}.vllm.log")
+            command += [
+                "--kv-transfer-config",
+                json.dumps(transfer_config({"socket": str(agent), "tails": False} | (extra or {}))),
+            ]
+        server = Server(name, command, port, environment_of(core), self._folder / f"{name}.vllm.log")
         self._servers.append(server)
         if wait:
             server.wait_ready()
@@ -215,7 +223,7 @@ def transfer_config(extra: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _environment(core: int | str) -> dict[str, str]:
+def environment_of(core: int | str) -> dict[str, str]:
     package = Path(kvmesh.__path__[0]).resolve()  # the links of the editable install
     return {
         **{name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")},

@@ -69,9 +69,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     """Shares the engine's KV cache through the local agent of kvmesh.
 
     Settings, all optional, in ``kv_connector_extra_config``: `socket`, the agent's; `model`, `revision` and `tenant`,
-    which name what is shared; `chunk_tokens`; `deadline_s`, the longest time that a load may take; `fixed_weights`, a
-    promise that this engine never gets other weights while it runs; `training_run`, with which engines share after
-    weight updates.
+    which name what is shared; `chunk_tokens`; `tails`; `role`, for routers; `deadline_s`, the longest time that a load
+    may take; `fixed_weights`, a promise that this engine never gets other weights while it runs; `training_run`, with
+    which engines share after weight updates.
 
     It supports vLLM's hybrid cache manager, for layers of several kinds. `identity.unsupported_reason` says which
     caches are not shared.
@@ -298,6 +298,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             list(caches.values()),
             chunk_tokens=chunk_tokens,
             num_blocks=self._kv_cache_config.num_blocks,
+            tail_tokens=kinds.alignment(self._kv_cache_config),
+            tails=settings.get("tails", True),
             has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
             ahead=identity.lookahead_tokens(config),
             loads=self._kv_transfer_config.is_kv_consumer,
@@ -307,6 +309,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
             serves=functools.partial(self._spaces.served, identity.served_names(config)),
             url=settings.get("engine_url", ""),
+            role=settings.get("role", "both"),
         )
 
     @safe(lambda: None)

@@ -1,8 +1,11 @@
 """Prefill/decode disaggregation, by the ``kv_transfer_params`` that proxies send for vLLM's NixlConnector.
 
     to the prefill engine    {"do_remote_decode": true}
-    in its response          {"do_remote_prefill": true, "kvmesh_handover": {"tp": 1, "chains": [[tag, node, 7]]}}
+    in its response          {"do_remote_prefill": true, "kvmesh_handover": {"tp": 1, "chains": [[tag, node, 7, 2]]}}
     to the decode engine     what the response had
+
+Our router asks both engines at once. It tells the decode engine which node to expect the prompt from, and how long it
+may take to begin: ``{"kvmesh_handover": {"tp": 1, "node": "p", "wait_s": 10}}``.
 
 The prefill engine responds before its last chunks are saved, and holds their blocks until they are. The decode engine
 asks the named nodes, which answer as the chunks are committed. Whatever does not come is computed.
@@ -16,15 +19,13 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Final, NamedTuple
-
-import msgspec
+from typing import Any, Final, NamedTuple
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol.handover import Chain, Handover, handover_in
 
-FIELD: Final = "kvmesh_handover"
 HANDOVER_WAIT_S: Final = 1.75
 """How long a decode engine waits for the next chunk. With the time for an answer, a silent node costs 2 s."""
 HANDOVER_LATE_S: Final = 2.25
@@ -33,34 +34,6 @@ HANDOVER_HOLD_S: Final = 10.0
 """How long a prefill engine holds the blocks of a finished request at most."""
 HANDOVER_HOLD_SHARE: Final = 2
 """At most this fraction (1/n) of its blocks are held. Further requests are saved as any other."""
-CHAINS_MAX: Final = 256
-
-
-class Chain(msgspec.Struct, frozen=True, array_like=True):
-    """The chunks of one worker and form of layers."""
-
-    space: Annotated[str, msgspec.Meta(max_length=16)]
-    """See `tag_of`."""
-    node: Annotated[str, msgspec.Meta(max_length=253)]
-    saving: Annotated[int, msgspec.Meta(ge=0)]
-    """Up to so many chunks from the front were still being saved. Others are there already, or never."""
-
-
-class Handover(msgspec.Struct, frozen=True):
-    """Where a prefill engine has put a prompt. `tp`: its tensor-parallel size."""
-
-    tp: Annotated[int, msgspec.Meta(ge=1, le=CHAINS_MAX)]
-    chains: Annotated[list[Chain], msgspec.Meta(max_length=CHAINS_MAX)]
-
-    def params(self) -> dict[str, Any]:
-        """For the response."""
-        return {"do_remote_prefill": True, "do_remote_decode": False, FIELD: msgspec.to_builtins(self)}
-
-    def chains_of(self, sources: Sequence[HeadSlice]) -> list[Chain]:
-        """The chain of each source; none if any is missing."""
-        by_space = {chain.space: chain for chain in self.chains}
-        found = [by_space.get(tag_of(source.space)) for source in sources]
-        return [chain for chain in found if chain is not None] if all(found) else []
 
 
 def tag_of(space: Namespace) -> str:
@@ -75,30 +48,59 @@ def is_for_decoder(request: Any) -> bool:
 
 
 def handover_of(request: Any) -> Handover | None:
-    """None unless another engine has prefilled this request."""
-    params = getattr(request, "kv_transfer_params", None)
-    try:
-        return msgspec.convert(params[FIELD], Handover) if isinstance(params, dict) and FIELD in params else None
-    except msgspec.ValidationError:
-        return None
+    """None unless another engine prefills this request."""
+    return handover_in(getattr(request, "kv_transfer_params", None))
+
+
+def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int) -> list[Chain]:
+    """The chain of each source; none if any is missing. All of a prompt is expected of a prefill that has not ended."""
+    if handover.node:
+        return [Chain("", handover.node, len(source.keys), tail_chunks) for source in sources]
+    by_space = {chain.space: chain for chain in handover.chains}
+    found = [by_space.get(tag_of(source.space)) for source in sources]
+    return [chain for chain in found if chain is not None] if all(found) else []
+
+
+class Patience:
+    """How long a request still waits for its handover. The scheduler and a thread of lookups share it."""
+
+    def __init__(self, handover: Handover) -> None:
+        self.prefill_s = handover.wait_s
+        """How long a chunk may take to be computed, beside being saved."""
+        self._progress_at = time.monotonic()
+        self.is_cancelled = False
+
+    def note_progress(self) -> None:
+        """More chunks are there."""
+        self._progress_at = time.monotonic()
+
+    def left_s(self, saving_s: float = HANDOVER_WAIT_S) -> float:
+        """Until the request gives up, if nothing more comes."""
+        return 0.0 if self.is_cancelled else self._progress_at + self.prefill_s + saving_s - time.monotonic()
 
 
 def await_chain(
-    mesh: Mesh, chain: Chain, source: HeadSlice, *, prefetches: bool, on_progress: Callable[[], None]
+    mesh: Mesh, chain: Chain, whole: HeadSlice, tail: HeadSlice | None, patience: Patience, *, prefetches: bool
 ) -> bool:
     """Wait until the node has saved the chain. False if it is dead or silent, or stops before the end."""
-    last, known = min(chain.saving, len(source.keys)) - 1, 0
-    while True:
-        held = mesh.await_chunks(chain.node, source.keys, known=known, wait_s=HANDOVER_WAIT_S if last >= 0 else 0.0)
-        if held is None or (last >= 0 and last not in held and len(held) <= known):
+    keys, known = [*whole.keys, *(tail.keys if tail else ())], 0
+    last = min(chain.saving, len(whole.keys)) - 1
+    if chain.tail and len(keys) > len(whole.keys):
+        last = min(len(whole.keys) + chain.tail, len(keys)) - 1
+    while keys:
+        wait_s = min(max(patience.left_s(), 0.0), HANDOVER_WAIT_S) if last >= 0 else 0.0
+        if (held := mesh.await_chunks(chain.node, keys, known=known, wait_s=wait_s)) is None:
             return False
-        if held:
-            on_progress()
+        if len(held) > known:
+            patience.note_progress()
         if last < 0 or last in held:
-            return True
+            break
+        if patience.left_s() <= 0:
+            return False
+        if prefetches and len(held) > known:  # these travel while the others are computed and saved
+            mesh.prefetch(whole.space, whole.keys)
         known = len(held)
-        if prefetches:  # these travel while the others are saved
-            mesh.prefetch(source.space, source.keys)
+    return True
 
 
 class _Held(NamedTuple):

@@ -35,6 +35,7 @@ from kvmesh.engines.weights import (
 )
 from kvmesh.keys.namespace import DTYPE_BYTES
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
+from kvmesh.protocol.handover import ROLES
 from kvmesh.settings import parse_url
 from kvmesh.transport.errors import UnsupportedModelError
 
@@ -298,10 +299,19 @@ def media_marks(features: Any) -> list[tuple[int, int, bytes]]:
 def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     """The connector's own settings, from ``kv_connector_extra_config``. Raises `ValueError`."""
     where = "kv_connector_extra_config"
-    own = {"chunk_tokens": int, "fixed_weights": bool, "training_run": str, "engine_url": str}
+    own = {
+        "chunk_tokens": int,
+        "fixed_weights": bool,
+        "training_run": str,
+        "engine_url": str,
+        "tails": bool,
+        "role": str,
+    }
     found = check_settings(extra, COMMON | own, where)
     if found.get("fixed_weights") and found.get("training_run"):
         raise ValueError(f"{where}: 'training_run' is for weights that change: remove it or 'fixed_weights'")
+    if found.get("role", "both") not in ROLES:
+        raise ValueError(f"{where}: 'role' cannot be {found['role']!r}; valid: {', '.join(ROLES)}")
     if url := found.get("engine_url"):
         found["engine_url"] = parse_url(url, flag=f"engine_url in {where}")
     return found

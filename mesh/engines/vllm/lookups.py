@@ -9,7 +9,6 @@ longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
 from __future__ import annotations
 
 import functools
-import hashlib
 import itertools
 import logging
 import math
@@ -23,20 +22,22 @@ from typing import Any, Final
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.handover import HANDOVER_LATE_S, Handover, await_chain
+from kvmesh.engines.vllm.chains import Media, chain_of, tail_of
+from kvmesh.engines.vllm.handover import Patience, await_chain, chains_of
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading
-from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
+from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S
+from kvmesh.protocol.handover import Handover
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S
 
 ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
-HANDOVER_THREADS: Final = 8
-"""Handovers that are waited for at the same time. They delay no other lookup."""
+HANDOVER_THREADS: Final = 24
+"""Handovers that are waited for at the same time, the oldest first. They leave connections for other lookups."""
 HANDOVER_LOAD_S_MIN: Final = 2.0
 HANDOVER_LOAD_FACTOR: Final = 2.0
 """A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
@@ -45,8 +46,6 @@ ENGINE_SHARDINGS_S: Final = 10.0
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
-Media = Sequence[tuple[int, int, bytes]]
-"""The images, sounds and so on of a prompt: (first token, end, identifier)."""
 FindSpaces = Callable[[], dict[CacheId, Namespace]]
 """Finds the namespaces of the workers' caches for a request. May be slow, and raise `KVMeshError` or `OSError`."""
 
@@ -66,9 +65,10 @@ class PrefixLookup:
     prefetches: bool = False
     """The agent is to start fetching what can be loaded."""
     handover: Handover | None = None
-    """Another engine has prefilled the prompt: the lookup waits for its saves."""
-    progress_at: float = field(default_factory=time.monotonic)
-    """When it was made, or last found more of them."""
+    """Another engine prefills the prompt: the lookup waits for its saves, with this `patience`."""
+    patience: Patience | None = None
+    tail_tokens: int = 0
+    """The length of the short chunks of a tail (`chains`). 0: no tail is looked for."""
     done: threading.Event = field(default_factory=threading.Event)
     # The result, complete once `done` is set:
     by_cache: dict[CacheId, Namespace] = field(default_factory=dict)
@@ -79,6 +79,9 @@ class PrefixLookup:
     """How many chunks, from the front, can be loaded for every worker."""
     local_chunks: int = 0
     """How many of them are in this node."""
+    tail_chunks: int = 0
+    """How many short chunks can be loaded behind them."""
+    is_tail_local: bool = False
     writer_tp_size: int | None = None
     """The tensor-parallel size of the engine that stored them; None: our own."""
     reason: str = ""
@@ -88,7 +91,8 @@ class PrefixLookup:
         """The same question, with the namespaces and the keys that are known."""
         return PrefixLookup(
             self.tokens, self.media, self.spaces, self.rate, self.wants_load, now, prefetches,
-            by_cache=self.by_cache, chains=dict(self.chains),
+            tail_tokens=self.tail_tokens, by_cache=self.by_cache, chains=dict(self.chains),
+            writer_tp_size=self.writer_tp_size,
         )  # fmt: skip
 
 
@@ -138,10 +142,12 @@ class LookupClient:
         spaces = lookup.by_cache or lookup.spaces()
         length = min((len(_chain(lookup, space)) for space in spaces.values()), default=0)
         lookup.by_cache = spaces  # now that all keys are known
-        if not lookup.wants_load or not length:
+        if not lookup.wants_load or not (length or lookup.handover):
             return
         with self.link.use() as mesh:
-            tp_size = None if lookup.handover is None else self._await(mesh, lookup, lookup.handover)
+            tp_size = lookup.writer_tp_size
+            if lookup.handover is not None and lookup.patience is not None:
+                tp_size = self._await(mesh, lookup, lookup.handover, lookup.patience)
             best = self._count_loadable(mesh, lookup, tp_size)
             if best[0] < length:
                 split = [space for which, space in spaces.items() if self._caches[which].shards_max != 1]
@@ -150,14 +156,16 @@ class LookupClient:
                 others = [self._count_loadable(mesh, lookup, size) for size in sizes]
                 best = max([best, *others], key=lambda found: found[0])
             lookup.loadable_chunks, lookup.local_chunks, lookup.writer_tp_size, lookup.reason = best
+            if lookup.tail_tokens:
+                self._count_tail(mesh, lookup)
             if lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks:
                 self._prefetch(mesh, lookup)
 
-    def _await(self, mesh: Mesh, lookup: PrefixLookup, handover: Handover) -> int | None:
+    def _await(self, mesh: Mesh, lookup: PrefixLookup, handover: Handover, patience: Patience) -> int | None:
         """Wait for the saves of a prefill engine. Returns its tensor-parallel size, if that is not ours."""
         for tp_size in (None, handover.tp):
             sources = self._sources(lookup, tp_size)
-            if chains := handover.chains_of([source for _, source, _ in sources]):
+            if chains := chains_of(handover, [source for _, source, _ in sources], CHAIN_CHUNKS_MAX):
                 break
         else:
             _warn(
@@ -165,17 +173,14 @@ class LookupClient:
                 "cannot read"
             )
             return None
-
-        def on_progress() -> None:
-            lookup.progress_at = time.monotonic()
-
         for chain, (cache, source, node) in zip(chains, sources, strict=True):
-            is_late = time.monotonic() - lookup.progress_at > HANDOVER_LATE_S  # it has waited for a thread
+            tail = tail_slice(lookup, cache, source, len(source.keys)) if lookup.tail_tokens else None
             prefetches = cache.reach is None and source.byte_range is None and node in ("", mesh.node)
-            if is_late or not await_chain(mesh, chain, source, prefetches=prefetches, on_progress=on_progress):
+            if not await_chain(mesh, chain, source, tail, patience, prefetches=prefetches):
                 _warn("its agent is not alive, or did not get the chunks in time")
                 lookup.rate = PrefillRate(deadline_s=ENGINE_DEADLINE_MIN_S)  # the map may still show that agent
                 return tp_size
+            patience.prefill_s = 0.0  # all workers and layers compute a prompt in the same steps
         deadline_s = HANDOVER_LOAD_FACTOR * lookup.rate.deadline_s(len(lookup.tokens))
         lookup.rate = PrefillRate(deadline_s=min(max(deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S))
         return tp_size
@@ -227,6 +232,26 @@ class LookupClient:
             reason = Reason.ABSENT
         return chunks, min(local, chunks), tp_size, reason
 
+    def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
+        """How much of the tail behind the loadable chunks there is for every worker."""
+        size, rate = lookup.tail_tokens, lookup.rate.break_even_tokens_per_s
+        times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
+        chunks, first, deadline_s = CHAIN_CHUNKS_MAX, 0, 0.0
+        for cache, whole, node in self._sources(lookup, lookup.writer_tp_size):
+            tail = tail_slice(lookup, cache, whole, lookup.loadable_chunks)
+            if not (keys := tail.keys[:chunks]):
+                return
+            first = lookup.loadable_chunks * whole.space.chunk_tokens // size
+            deadline_s = lookup.rate.deadline_s((first + len(keys)) * size)
+            found = mesh.lookup(
+                tail.space, keys, deadline_s=deadline_s, part=tail.part, prefill_tokens_per_s=rate, each=True, node=node
+            )
+            lookup.is_tail_local = lookup.is_tail_local if times else found.local > 0
+            times.append((cache, found.fetch_s))
+            chunks = found.chunks if cache.reach is None else len(keys)
+        if times:
+            lookup.tail_chunks = chunks_worth_loading(_costs_s(times, chunks, size, first), size, rate, deadline_s)
+
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice, str]]:
         """All slices that must be there, each once for each node that needs it: workers with equal heads share them.
         Empty if one cannot exist."""
@@ -262,6 +287,11 @@ class LookupClient:
         return sorted(sizes.get(_common_fields(lambda name: getattr(space, name)), set()) - {space.shard[1]})
 
 
+def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
+    """The tail of a lookup's tokens behind the first `chunks` chunks of `whole`."""
+    return tail_of(whole, cache, lookup.tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)
+
+
 def _warn(why: str) -> None:
     _warn_once(why, int(time.monotonic() / 60))
 
@@ -271,17 +301,21 @@ def _warn_once(why: str, _minute: int) -> None:
     log.warning("kvmesh cannot load all that a prefill engine has handed over, so it is computed here: %s", why)
 
 
-def _costs_s(times: Sequence[tuple[WorkerCacheSpec, Sequence[float]]], chunks: int, chunk_tokens: int) -> list[float]:
+def _costs_s(
+    times: Sequence[tuple[WorkerCacheSpec, Sequence[float]]], chunks: int, chunk_tokens: int, first: int = 0
+) -> list[float]:
     """For each length of a prefix, from one chunk on: how long it takes to fetch what all workers need of it.
 
-    They fetch at the same time, and most often over one link, so their times add up. `times`: those of each source.
+    They fetch at the same time, and most often over one link, so their times add up. `times`: those of each source,
+    for the chunks from `first` on.
     """
     costs_s = [0.0] * chunks
     for cache, fetch_s in times:
         if cache.reach is None:
             own = list(itertools.accumulate(fetch_s[:chunks]))
         else:
-            own = [sum(fetch_s[cache.needed_chunks(end, chunk_tokens).start : end]) for end in range(1, chunks + 1)]
+            starts = (cache.needed_chunks(first + end, chunk_tokens).start - first for end in range(1, chunks + 1))
+            own = [sum(fetch_s[max(start, 0) : end]) for end, start in enumerate(starts, 1)]
         costs_s = [before + more for before, more in zip(costs_s, own, strict=True)]
     return costs_s
 
@@ -297,27 +331,3 @@ def _chain(lookup: PrefixLookup, space: Namespace) -> list[bytes]:
         tokens = lookup.tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens + space.lookahead_tokens]
         lookup.chains[space.digest] = chain_of(space, tokens, lookup.media)
     return lookup.chains[space.digest]
-
-
-def chain_of(
-    space: Namespace, tokens: Sequence[int], media: Media = (), *, parent: bytes = ROOT_KEY, first: int = 0
-) -> list[bytes]:
-    """The keys of the whole chunks of `tokens`, which begin at token `first` of the prompt, after the chunk `parent`.
-
-    The tokens of an image or a sound are all the same. So its identifier, and where in the chunk it begins, are hashed
-    into the parent of each chunk that has some of these tokens.
-    """
-    if not media:
-        return space.extend(parent, tokens)
-    step, ahead = space.chunk_tokens, space.lookahead_tokens
-    if ahead and not first:
-        parent = lookahead_root(tokens[:ahead])
-    keys: list[bytes] = []
-    for start in range(0, len(tokens) - ahead - step + 1, step):
-        at = first + start
-        marks = [(begin - at, what) for begin, end, what in media if begin < at + step + ahead and end > at]
-        if marks:
-            parent = hashlib.blake2b(parent + repr(marks).encode(), digest_size=32, person=b"kvmesh-media").digest()
-        keys += space.extend(parent, tokens[start : start + step + ahead])
-        parent = keys[-1]
-    return keys

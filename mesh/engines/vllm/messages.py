@@ -129,16 +129,19 @@ class LoadJob:
     reports_invalid_blocks: bool
     """After a partial load, vLLM continues at the first invalid block. If this is false, it discards the whole load."""
     deadline_s: float
+    tails: dict[int, LoadPart] = field(default_factory=dict)
+    """The same for the tail (`chains`), which is of use only if all `parts` arrive."""
 
     @cached_property
     def num_blocks(self) -> int:
         """The number of blocks that wait for this load. The forms of a group have the same ones."""
-        return len({block for part in self.parts.values() for block in part.filled_block_ids(part.chunks)})
+        parts = (*self.parts.values(), *self.tails.values())
+        return len({block for part in parts for block in part.filled_block_ids(part.chunks)})
 
 
 @dataclass(frozen=True, slots=True)
 class SaveJob:
-    """Store whole chunks for one form of layers, unless something else is written to their blocks.
+    """Store chunks for one form of layers, unless something else is written to their blocks.
 
     See `StepPlan.cancelled_saves`.
     """
@@ -153,6 +156,7 @@ class SaveJob:
     """A chunk is not stored again if another node has it, and if it could be fetched within this time and sooner than
     it is computed."""
     prefill_tokens_per_s: float | None
+    ttl_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.hints import Hint
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol.handover import Role
 from kvmesh.transport.errors import KVMeshError
 
 ENGINE_TELL_S: Final = 3.0
@@ -70,15 +71,16 @@ class Reporter:
         rate: PrefillRate,
         serves: Callable[[], dict[str, Namespace]],
         url: str,
+        role: Role,
         *,
         serves_all: bool,
     ) -> None:
         """For routers: `serves` gives the models of this engine by their names in requests, and `url` is where it takes
-        them. `serves_all`: see `Mesh.tell_load`."""
+        them. `role`, `serves_all`: see `Mesh.tell_load`."""
         self._link = link
         self._rate = rate
         self._serves = serves
-        self._about: dict[str, Any] = {"url": url, "serves_all": serves_all}
+        self._about: dict[str, Any] = {"url": url, "role": role, "serves_all": serves_all}
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
         self._load = EngineLoad(0)
         self._ask_peers_at = 0.0

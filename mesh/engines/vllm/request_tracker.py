@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvmesh.engines.vllm.lookups import FindSpaces, Media, PrefixLookup
+from kvmesh.engines.vllm.chains import Media
+from kvmesh.engines.vllm.lookups import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.messages import CacheId
 
 REQUEST_FIELDS: Final = (
@@ -62,8 +63,17 @@ class RequestTracker:
     """The keys of its chunks in each worker's cache, as far as they were needed."""
     saved_chunks: int = 0
     """How many chunks, from the front, need no save any more."""
+    has_saved_hit_end: bool = False
+    """The tail where its cache hit ended needs no save any more."""
+    tail_keys: list[list[bytes]] = field(default_factory=list)
+    """The chains of the tails that it has saved."""
     pending_saves: list[int] = field(default_factory=list)
     """Saves, by `job_id`, that wait for the output of their step."""
+
+    @property
+    def awaits_handover(self) -> bool:
+        """Whether another engine is computing its prompt."""
+        return self.lookup is not None and self.lookup.handover is not None and not self.lookup.done.is_set()
 
     def adopt_newer(self) -> None:
         """Use the repeated lookup, if it is done."""

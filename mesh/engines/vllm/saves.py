@@ -17,19 +17,23 @@ These rules keep wrong bytes out of the mesh:
   So states are never taken by position: vLLM names each one. It may do so after a step's output, and release the block
   before we hear of it. A state counts only if vLLM's prefix cache still has its block.
 
+A tail (`chains`) is saved where another request is likely to continue: at the end of a request, at the end of a prompt
+that is handed over, and where a cache hit has ended, since a shared prefix ends there.
+
 Runs in the scheduler's thread, and never waits.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from dataclasses import dataclass, replace
+from typing import Any, Final, Protocol
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.lookups import chain_of
+from kvmesh.engines.vllm.chains import TAIL_TTL_S, chain_of, tail_of
+from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LOOKUP_FRESH_S
 from kvmesh.engines.vllm.request_tracker import RequestTracker
@@ -40,6 +44,9 @@ BoundaryStates = Sequence[tuple[int, int, int]]
 """The recurrent states that a step leaves: (KV cache group, block, tokens up to there)."""
 BlockIds = Sequence[Sequence[int]]
 """The blocks of a request: a list for each of vLLM's KV cache groups."""
+
+HIT_ENDS_MAX: Final = 4096
+"""The last chunks of hits that the planner remembers, so that it guesses at the tail behind each only once."""
 
 _job_ids = itertools.count()
 """Unique in a process, also if it has several engines: see `metadata.MeshConnectorMetadata`."""
@@ -68,6 +75,8 @@ class _ActiveSave:
     """Those of the first worker that saves. Empty while the save waits for an output."""
     is_cancelled: bool = False
     """Its blocks hold something else by now."""
+    is_tail: bool = False
+    """Then `chunks` are the indexes of its short chunks in the tail."""
 
 
 class SavePlanner:
@@ -97,16 +106,19 @@ class SavePlanner:
         self._new: dict[int, SaveJob] = {}
         self._cancelled: list[int] = []
         self._completed: Counter[int] = Counter()
+        self._hit_ends: OrderedDict[bytes, None] = OrderedDict()
 
     @property
     def has_active_saves(self) -> bool:
         """Whether some worker has not ended all saves yet. Cancelled saves count, too."""
         return bool(self._active)
 
-    def saving_upto(self, tracker: RequestTracker) -> dict[int, int]:
-        """By form of layers: where the active saves of a request end, in chunks."""
+    def saving_upto(self, tracker: RequestTracker) -> dict[tuple[int, bool], int]:
+        """By form of layers, and whether it is the tail: where the active saves of a request end, in chunks."""
         saves = (save for save in self._active.values() if save.tracker is tracker and not save.is_cancelled)
-        return {save.kind: save.chunks.stop for save in sorted(saves, key=lambda save: save.chunks.stop)}
+        return {
+            (save.kind, save.is_tail): save.chunks.stop for save in sorted(saves, key=lambda save: save.chunks.stop)
+        }
 
     @property
     def savers(self) -> list[WorkerCacheSpec]:
@@ -133,7 +145,7 @@ class SavePlanner:
             if save is None or save.is_cancelled:
                 continue
             save.is_cancelled = True
-            if self._savers[save.kind][0].reach is None:
+            if self._savers[save.kind][0].reach is None and not save.is_tail:
                 save.tracker.saved_chunks = min(save.tracker.saved_chunks, save.chunks.start)
             if save.keys and self._new.pop(job_id, None) is None:
                 self._cancelled.append(job_id)
@@ -157,6 +169,9 @@ class SavePlanner:
                 self._add_states(tracker, cache, states)
             elif not cache.is_state and cache.reach is not None and chunks:
                 self._add_windows(tracker, cache, chunks, block_ids_of())
+        if tracker.hands_over and first <= (end := self._handed_tokens(tracker)) < first + tokens:
+            for save in self._tail_saves(tracker, end, block_ids_of()):  # this step reads what a decode engine needs
+                self._add_waiting(save)
 
     def _add_windows(self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds) -> None:
         if self._chunk_block_ids(cache, chunks[:1], block_ids) is None:
@@ -180,10 +195,13 @@ class SavePlanner:
         self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds | None
     ) -> None:
         if block_ids is not None and chunks.stop <= CHAIN_CHUNKS_MAX:
-            job_id = next(_job_ids)
-            self._watch(job_id, block_ids)
-            self._active[job_id] = _ActiveSave(tracker, cache.kind, chunks, block_ids)
-            tracker.pending_saves.append(job_id)
+            self._add_waiting(_ActiveSave(tracker, cache.kind, chunks, block_ids))
+
+    def _add_waiting(self, save: _ActiveSave) -> None:
+        job_id = next(_job_ids)
+        self._watch(job_id, save.block_ids)
+        self._active[job_id] = save
+        save.tracker.pending_saves.append(job_id)
 
     def drop_pending_saves(self, tracker: RequestTracker) -> None:
         """The request has finished or lost its blocks: drop the saves that wait for an output."""
@@ -197,13 +215,9 @@ class SavePlanner:
 
         Its lookup must be done, and no load of it may be active.
         """
-        request, lookup = tracker.request, tracker.lookup
-        assert lookup is not None
-        computed = request.num_computed_tokens - request.num_in_flight_tokens
-        if tracker.preemptions_at_start != request.num_preemptions or computed <= tracker.cached_tokens:
+        if not (final := self._final_tokens(tracker)):
             return
-        chunks = min(computed, request.num_tokens - self._ahead) // self._chunk_tokens
-        chunks = min(chunks, CHAIN_CHUNKS_MAX)
+        chunks = min(final // self._chunk_tokens, CHAIN_CHUNKS_MAX)
         first = tracker.saved_chunks = max(tracker.saved_chunks, _held_chunks(tracker))
         if chunks > first:
             self._extend_keys(tracker, chunks)
@@ -214,30 +228,110 @@ class SavePlanner:
                     if (block_ids := self._chunk_block_ids(cache, new, block_ids_of())) is not None:
                         self._start(next(_job_ids), _ActiveSave(tracker, cache.kind, new, block_ids))
         # These chunks have their output, so what waited for it is saved, too.
-        waiting = [job_id for job_id in tracker.pending_saves if job_id in self._active]
-        tracker.pending_saves = [job_id for job_id in waiting if self._active[job_id].chunks.stop > chunks]
+        waiting = {job_id: self._active[job_id] for job_id in tracker.pending_saves if job_id in self._active}
+        tracker.pending_saves = [job_id for job_id, one in waiting.items() if one.is_tail or one.chunks.stop > chunks]
         ready = {job_id: self._active.pop(job_id) for job_id in waiting if job_id not in tracker.pending_saves}
         if ready:
             self._extend_keys(tracker, chunks)
         for job_id, save in ready.items():
             self._start(job_id, save)
+        if not tracker.has_saved_hit_end and not tracker.hands_over:
+            self._save_hit_end(tracker, final, block_ids_of)
 
-    def _start(self, job_id: int, save: _ActiveSave) -> None:
+    def _final_tokens(self, tracker: RequestTracker) -> int:
+        """How many tokens of a request, from the front, may be saved."""
+        request = tracker.request
+        computed: int = request.num_computed_tokens - request.num_in_flight_tokens
+        if tracker.preemptions_at_start != request.num_preemptions or computed <= tracker.cached_tokens:
+            return 0
+        return max(0, min(computed, int(request.num_tokens) - self._ahead))
+
+    def _save_hit_end(self, tracker: RequestTracker, final: int, block_ids_of: Callable[[], BlockIds]) -> None:
+        """A hit that ends within a chunk shows where a shared prefix ends. One that ends with a chunk does not: then
+        all blocks of the next chunk are saved, and later requests take as many as they share."""
+        lookup, end, size = tracker.lookup, tracker.cached_tokens, self._chunk_tokens
+        assert lookup is not None
+        found = lookup.loadable_chunks * size + lookup.tail_chunks * lookup.tail_tokens
+        is_guess, last = end % size == 0, end + size - lookup.tail_tokens
+        if is_guess and end and final < last:
+            return  # if it never gets there, the tail at its end has these blocks
+        tracker.has_saved_hit_end = True
+        if not lookup.tail_tokens or not size <= end < CHAIN_CHUNKS_MAX * size or found >= end + is_guess:
+            return
+        if is_guess:
+            self._extend_keys(tracker, end // size)
+            if (key := tracker.keys[self.savers[0].id][end // size - 1]) in self._hit_ends:
+                return
+            self._hit_ends[key] = None
+            if len(self._hit_ends) > HIT_ENDS_MAX:
+                self._hit_ends.popitem(last=False)
+        self._save_tail(tracker, min(last if is_guess else end, final), block_ids_of())
+
+    def save_end(self, tracker: RequestTracker, block_ids: BlockIds) -> None:
+        """Save the tail of a request that has finished, after `save`."""
+        final = self._final_tokens(tracker)
+        if not tracker.hands_over:
+            if final >= self._chunk_tokens:  # shorter prompts are not looked up
+                self._save_tail(tracker, final, block_ids)
+        elif final >= (end := self._handed_tokens(tracker)):
+            for job_id in [one for one in tracker.pending_saves if one in self._active and self._active[one].is_tail]:
+                tracker.pending_saves.remove(job_id)
+                self._start_tail(job_id, self._active.pop(job_id), end)
+
+    def _handed_tokens(self, tracker: RequestTracker) -> int:
+        """How much of a prompt a decode engine loads."""
+        request, size = tracker.request, (tracker.lookup and tracker.lookup.tail_tokens) or self._chunk_tokens
+        return max(0, int(request.num_tokens - request.num_output_tokens) - max(self._ahead, 1)) // size * size
+
+    def _save_tail(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> None:
+        for save in self._tail_saves(tracker, end, block_ids):
+            self._start_tail(next(_job_ids), save, end)
+
+    def _tail_saves(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> list[_ActiveSave]:
+        """For the whole blocks between the last whole chunk and the token `end`. None if a window that a hit there
+        needs has been released."""
+        size, chunks = tracker.lookup.tail_tokens if tracker.lookup else 0, end // self._chunk_tokens
+        if not size or end % self._chunk_tokens < size or chunks >= CHAIN_CHUNKS_MAX:
+            return []
+        saves, first = [], chunks * self._chunk_tokens // size
+        for kind, (cache, *_) in self._savers.items():
+            # Where chunked attention starts anew, a hit needs none. But a decode engine waits for the last one.
+            own = range(max(first, min(cache.needed_chunks(end // size, size).start, end // size - 1)), end // size)
+            if (blocks := self._chunk_block_ids(cache, own, block_ids, size)) is not None:
+                saves.append(
+                    _ActiveSave(tracker, kind, range(own.start - first, own.stop - first), blocks, is_tail=True)
+                )
+            elif cache.needed_tokens(own.stop * size):
+                return []
+        return saves
+
+    def _start_tail(self, job_id: int, save: _ActiveSave, end: int) -> None:
+        tracker, chunks = save.tracker, end // self._chunk_tokens
+        assert tracker.lookup is not None
+        self._extend_keys(tracker, chunks)
+        tokens, size = tracker.request.all_token_ids[: end + self._ahead], tracker.lookup.tail_tokens
+        tails = {
+            cache.rank: tail_of(_slice(tracker, cache), cache, tokens, tracker.media, chunks=chunks, tail_tokens=size)
+            for cache in self._savers[save.kind]
+        }
+        tracker.tail_keys += [list(tail.keys) for tail in tails.values()]
+        self._start(job_id, save, tails)
+
+    def _start(self, job_id: int, save: _ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
         """Have the workers save it. It becomes active when nothing can fail any more, since it would never end."""
         tracker, savers = save.tracker, self._savers[save.kind]
-        lookup, chunks = tracker.lookup, slice(save.chunks.start, save.chunks.stop)
-        assert lookup is not None
-        keys = tracker.keys[savers[0].id][chunks]
+        slices = {
+            rank: replace(one, keys=one.keys[save.chunks.start : save.chunks.stop])
+            for rank, one in (tails or {cache.rank: _slice(tracker, cache) for cache in savers}).items()
+        }
+        keys = slices[savers[0].rank].keys
         others = [other.keys for other in self._active.values() if keys[0] in other.keys and not other.is_cancelled]
         if not tracker.is_kept and any(keys[-1] in other for other in others):
             return  # another request saves the same chunks
         save.keys = keys
-        slices = {
-            cache.rank: HeadSlice(lookup.by_cache[cache.id], tracker.keys[cache.id][chunks], None, (0, cache.heads))
-            for cache in savers
-        }
         deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(len(keys) * self._chunk_tokens)
-        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, self._rate.break_even_tokens_per_s)
+        rate, ttl_s = self._rate.break_even_tokens_per_s, _tail_ttl_s(tracker) if save.is_tail else None
+        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s)
         self._watch(job_id, save.block_ids)
         self._active[job_id], self._new[job_id] = save, job
         self._counts["computed_chunks"] += len(keys) * len(savers)
@@ -249,9 +343,11 @@ class SavePlanner:
             others = [other for other in self._readers.get(block, ()) if other in self._active and other != job_id]
             self._readers[block] = [*others, job_id]
 
-    def _chunk_block_ids(self, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds) -> BlockIds | None:
-        """The blocks of these chunks; None if the request does not have all of them any more."""
-        indexes = cache.block_indexes(chunks, self._chunk_tokens)
+    def _chunk_block_ids(
+        self, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds, tail_tokens: int = 0
+    ) -> BlockIds | None:
+        """The blocks of these chunks, whole or short; None if the request does not have all of them any more."""
+        indexes = cache.block_indexes(chunks, tail_tokens or self._chunk_tokens)
         if any(len(block_ids[group]) <= indexes[-1] for group in cache.groups):
             return None
         found = [[block_ids[group][index] for index in indexes] for group in cache.groups]
@@ -269,6 +365,17 @@ class SavePlanner:
                 tokens = tracker.request.all_token_ids[first : last + self._ahead]
                 parent = keys[-1] if keys else ROOT_KEY
                 keys += chain_of(space, tokens, tracker.media, parent=parent, first=first)
+
+
+def _slice(tracker: RequestTracker, cache: WorkerCacheSpec) -> HeadSlice:
+    """All heads of a worker, and the keys that are known of a request's chunks there."""
+    assert tracker.lookup is not None
+    return HeadSlice(tracker.lookup.by_cache[cache.id], tracker.keys[cache.id], None, (0, cache.heads))
+
+
+def _tail_ttl_s(tracker: RequestTracker) -> float:
+    hint = hint_of(tracker.request)
+    return max(TAIL_TTL_S, (hint and hint.keep_s) or 0.0)
 
 
 def _held_chunks(tracker: RequestTracker) -> int:

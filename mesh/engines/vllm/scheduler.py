@@ -27,28 +27,22 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Final
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.handover import (
-    HANDOVER_LATE_S,
-    Chain,
-    Handover,
-    HeldBlocks,
-    handover_of,
-    is_for_decoder,
-    tag_of,
-)
+from kvmesh.engines.vllm.chains import Media
+from kvmesh.engines.vllm.handover import HANDOVER_LATE_S, HeldBlocks, Patience, handover_of, is_for_decoder, tag_of
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
-from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, Media, PrefixLookup
-from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, LoadJob, LoadPart, StepPlan, StepReport, WorkerCacheSpec
+from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
+from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
+from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LookupRefresher
 from kvmesh.engines.vllm.reports import EngineLoad, Keeping, Reporter, ScheduledRequest
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
 from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol.handover import Chain, Handover, Role
 from kvmesh.protocol.reasons import Reason
 
 ENGINE_LOOKUP_WAIT_S: Final = 0.001
@@ -71,6 +65,8 @@ ENGINE_LOADS_SHARE: Final = 2
 ENGINE_IDLE_OFFERS_MAX: Final = 8
 """How often vLLM may find no room for a request's load while nothing runs or loads. Then the request is computed: vLLM
 asks for more free blocks for a load than for a prefill, and would wait for them for ever."""
+TAIL_ALONE_S: Final = 0.02
+"""A load costs its request a step. So a tail is loaded without any whole chunk only if its prefill takes longer."""
 
 _NO_STATES: Final[Mapping[str, BoundaryStates]] = {}
 
@@ -88,6 +84,8 @@ class MeshConnectorScheduler:
         *,
         chunk_tokens: int,
         num_blocks: int,
+        tail_tokens: int = 0,
+        tails: bool = True,
         has_one_group: bool = True,
         ahead: int = 0,
         loads: bool = True,
@@ -97,25 +95,26 @@ class MeshConnectorScheduler:
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
         serves: Callable[[], dict[str, Namespace]] = dict,
         url: str = "",
+        role: Role = "both",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
+        """`tail_tokens`: the length of a tail's short chunks (`chains`); without `tails`, only handovers have one.
+        `has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
         `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `handovers`: see
         `handover`. `add_candidate` gets each chunk of a request: its index and its key.
-        `serves`, `url`: see `Reporter`."""
+        `serves`, `url`, `role`: see `Reporter`."""
         self._lookups = lookups
         self._caches = caches
         self._chunk_tokens = chunk_tokens
-        self._kinds: dict[int, WorkerCacheSpec] = {}
-        for cache in caches:
-            self._kinds.setdefault(cache.kind, cache)
+        self._tail_tokens = 0 if tail_tokens == chunk_tokens or any(one.is_state for one in caches) else tail_tokens
+        self._tails = tails
         self._reports_invalid_blocks = has_one_group and {(one.reach, one.groups) for one in caches} == {(None, (0,))}
         self._num_blocks = num_blocks
         self._ahead = ahead
         self._wants_loads, self._wants_saves = loads, saves
         self._rate = PrefillRate(deadline_s=deadline_s)
         self._step_timer = StepTimer(self._rate)
-        self._refresher = LookupRefresher(lookups.submit, len(caches))
+        self._refresher = LookupRefresher(lookups.submit, len(caches) * (2 if tails and self._tail_tokens else 1))
         self.counts: Counter[str] = Counter()
         """See `stats`."""
         self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens, ahead=ahead)
@@ -140,7 +139,7 @@ class MeshConnectorScheduler:
         self._late: PrefixLookup | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
         serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
-        self._reporter = Reporter(lookups.link, self._rate, serves, url, serves_all=serves_all)
+        self._reporter = Reporter(lookups.link, self._rate, serves, url, role, serves_all=serves_all)
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
@@ -165,9 +164,11 @@ class MeshConnectorScheduler:
             tracker.adopt_newer()
         lookup = tracker.lookup
         assert lookup is not None
-        if lookup.handover is not None and not self._wait_for(lookup):
-            if time.monotonic() - lookup.progress_at < HANDOVER_LATE_S:
+        patience = lookup.patience
+        if patience is not None and not (lookup.done.is_set() if patience.prefill_s else self._wait_for(lookup)):
+            if patience.left_s(HANDOVER_LATE_S) > 0:
                 return None
+            patience.is_cancelled = True
             tracker.bypass, tracker.load_reason = True, Reason.LATE
             self.counts["late_lookups"] += 1
             return 0
@@ -180,13 +181,14 @@ class MeshConnectorScheduler:
             tracker.bypass, tracker.load_reason = True, Reason.LATE
             self.counts["late_lookups"] += 1
             return 0
-        tokens = lookup.loadable_chunks * self._chunk_tokens - computed
-        if tokens <= 0:
+        whole = lookup.loadable_chunks * self._chunk_tokens - computed
+        tokens, rate = whole + lookup.tail_chunks * lookup.tail_tokens, lookup.rate.break_even_tokens_per_s
+        if tokens <= 0 or (whole <= 0 and rate is not None and tokens < TAIL_ALONE_S * rate):
             return 0
         waiting = sum(load.num_blocks for load in self._loads.values())
-        if waiting and (waiting + self._count_blocks(tokens)) * ENGINE_LOADS_SHARE > self._num_blocks:
+        if waiting and (waiting + count_blocks(self._caches, tokens)) * ENGINE_LOADS_SHARE > self._num_blocks:
             return None
-        if self._is_being_loaded(tracker, computed):
+        if whole > 0 and self._is_being_loaded(tracker, computed):
             return None
         tracker.idle_offers = tracker.idle_offers + 1 if self._is_idle and not self._loads else 0
         if tracker.idle_offers > ENGINE_IDLE_OFFERS_MAX:
@@ -195,13 +197,6 @@ class MeshConnectorScheduler:
         tracker.offered_from = computed
         return tokens
 
-    def _count_blocks(self, tokens: int) -> int:
-        """How many blocks a load of `tokens` tokens fills."""
-        return sum(
-            len(cache.groups) * -(-min(tokens, cache.reach or tokens) // cache.block_tokens)
-            for cache in {cache.groups: cache for cache in self._kinds.values()}.values()
-        )
-
     def update_state_after_alloc(self, request: Any, block_ids: BlockIds, tokens: int) -> None:
         """vLLM has accepted an offer of `tokens` tokens. `block_ids`: all blocks of the request."""
         tracker = self._requests.get(request.request_id)
@@ -209,38 +204,40 @@ class MeshConnectorScheduler:
             return
         lookup = tracker.lookup
         assert lookup is not None
-        first, chunks = tracker.offered_from, -(-(tracker.offered_from + tokens) // self._chunk_tokens)
-        parts: dict[int, LoadPart] = {}
-        for kind, cache in self._kinds.items():
-            first_chunk = max(cache.needed_chunks(chunks, self._chunk_tokens).start, first // self._chunk_tokens)
-            if first_chunk == chunks:
-                continue  # chunked attention starts anew here
-            indexes = cache.block_indexes(range(first_chunk, chunks), self._chunk_tokens)
-            cached = first // cache.block_tokens  # vLLM has these blocks already, and other requests may use them
-            filled = [
-                [block_ids[group][i] if i >= cached else NULL_BLOCK_ID for i in indexes] for group in cache.groups
-            ]
-            parts[kind] = LoadPart(chunks - first_chunk, filled, cache.reach is not None)
-        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, lookup.rate.deadline_s(tokens))
+        first, chunks, size, short = (
+            tracker.offered_from,
+            lookup.loadable_chunks,
+            self._chunk_tokens,
+            lookup.tail_tokens,
+        )
+        chunks, tail = min(chunks, -(-(first + tokens) // size)), range(0)
+        if first + tokens > chunks * size:
+            tail = range(chunks * size // short, -(-(first + tokens) // short))
+        hit = range(first, max(chunks * size, tail.stop * short))
+        parts = load_parts(self._caches, range(chunks), size, hit, block_ids)
+        tails = load_parts(self._caches, tail, short, hit, block_ids) if tail else {}
+        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, lookup.rate.deadline_s(tokens), tails)
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
         self._new_loads.append(load)
         self.counts["loads"] += 1
         self._waiting.pop(request.request_id, None)
         tracker.loaded_from, tracker.load_reason = first, ""
-        for cache in (cache for cache in self._caches if cache.kind in parts):
-            part = parts[cache.kind]
-            part.slices[cache.rank] = tuple(
-                replace(source, keys=source.keys[chunks - part.chunks : chunks])
-                for source in self._lookups.head_slices(lookup, cache.id, lookup.writer_tp_size)
-            )
+
+        def whole(cache: WorkerCacheSpec) -> Sequence[HeadSlice]:
+            return self._lookups.head_slices(lookup, cache.id, lookup.writer_tp_size)
+
+        add_slices(parts, self._caches, chunks, whole)
+        add_slices(tails, self._caches, len(tail), lambda one: [tail_slice(lookup, one, s, chunks) for s in whole(one)])
 
     def local_tokens(self, request: Any, tokens: int) -> int:
         """How many of the `tokens` tokens that are loaded for a request were in this node."""
         tracker = self._requests.get(request.request_id)
         if tracker is None or tracker.lookup is None:
             return 0
-        return min(tokens, max(0, tracker.lookup.local_chunks * self._chunk_tokens - tracker.offered_from))
+        lookup, first = tracker.lookup, tracker.offered_from
+        tail = tokens - max(0, lookup.loadable_chunks * self._chunk_tokens - first) if lookup.is_tail_local else 0
+        return min(tokens, max(0, lookup.local_chunks * self._chunk_tokens - first) + max(0, tail))
 
     def _look_up(self, tracker: RequestTracker, chunks: int | None = None) -> None:
         """Ask the agent for a request, or only for its first `chunks` chunks."""
@@ -253,9 +250,12 @@ class MeshConnectorScheduler:
         tokens, now = request.all_token_ids[:end], self._clock()
         tracker.newer = None
         handover = handover_of(request) if self._handovers and tracker.lookup is None else None
+        has_tail = self._tails or tracker.hands_over or handover is not None
+        patience = None if handover is None else Patience(handover)
         tracker.lookup = PrefixLookup(
-            tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, now, handover=handover
-        )
+            tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, now,
+            handover=handover, patience=patience, tail_tokens=self._tail_tokens * has_tail,
+        )  # fmt: skip
         self._lookups.submit(tracker.lookup)
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
@@ -355,7 +355,9 @@ class MeshConnectorScheduler:
         self._waiting.pop(request.request_id, None)
         tracker = self._requests.pop(request.request_id, None)
         if tracker is not None:
-            self._save(tracker, lambda: block_ids)
+            if tracker.lookup is not None and tracker.lookup.patience is not None:
+                tracker.lookup.patience.is_cancelled = True
+            self._save(tracker, lambda: block_ids, is_end=True)
             self._saves.drop_pending_saves(tracker)
             self._keep(tracker)
             if not self._requests:
@@ -369,9 +371,12 @@ class MeshConnectorScheduler:
         if lookup is None or not lookup.done.is_set() or not lookup.by_cache:
             return False, None
         chains = [
-            Chain(tag_of(lookup.by_cache[one.id]), self._lookups.nodes.get(one.rank, ""), saving.get(one.kind, 0))
+            Chain(
+                tag_of(lookup.by_cache[one.id]), self._lookups.nodes.get(one.rank, ""),
+                saving.get((one.kind, False), 0), saving.get((one.kind, True), 0),
+            )
             for one in savers
-        ]
+        ]  # fmt: skip
         params = Handover(max(cache.shard[1] for cache in savers), chains).params()
         blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
         is_held = self._held.hold(tracker.request.request_id, blocks, lambda: bool(self._saves.saving_upto(tracker)))
@@ -386,13 +391,13 @@ class MeshConnectorScheduler:
             space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
             for cache_id, space in lookup.by_cache.items()
         }
-        self._reporter.send(Keeping([chain for chain in chains.values() if chain], hint))
+        self._reporter.send(Keeping([chain for chain in (*chains.values(), *tracker.tail_keys) if chain], hint))
 
     def _report_load(self) -> None:
         """Tell the agent how busy this engine is. Routers ask it."""
-        requests = [tracker.request for tracker in self._requests.values()]
+        requests = [one.request for one in self._requests.values() if not one.awaits_handover]
         queue_tokens = sum(max(request.num_tokens - request.num_computed_tokens, 0) for request in requests)
-        self._reporter.send(EngineLoad(queue_tokens, len(requests)))
+        self._reporter.send(EngineLoad(queue_tokens, len(self._requests)))
         self._report_load_at = self._clock() + ENGINE_LOAD_INTERVAL_S
 
     def _save(
@@ -401,6 +406,8 @@ class MeshConnectorScheduler:
         block_ids_of: Callable[[], BlockIds],
         computes: int = 0,
         states: BoundaryStates = (),
+        *,
+        is_end: bool = False,
     ) -> None:
         """Save the chunks that were completed, and record those that the next step completes with `computes` tokens."""
         tracker.adopt_newer()
@@ -410,6 +417,8 @@ class MeshConnectorScheduler:
                 if lookup is not None and lookup.done.is_set() and tracker.request.request_id not in self._loads:
                     if lookup.by_cache:
                         self._saves.save(tracker, block_ids_of)
+                        if is_end:
+                            self._saves.save_end(tracker, block_ids_of())
                     elif self._clock() - lookup.asked_at > ENGINE_ASK_AGAIN_S:  # the weights were being read
                         self._look_up(tracker)
                 if computes:

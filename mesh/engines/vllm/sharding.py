@@ -40,7 +40,7 @@ def space_of(
         chunk_tokens=chunk_tokens,
         shard=cache.shard,
         tenant=tenant,
-        tensors={PAGES: _pages(cache.heads, cache, chunk_tokens)},
+        tensors={PAGES: pages_of(cache.heads, cache, chunk_tokens)},
         lookahead_tokens=lookahead_tokens,
     )
 
@@ -65,7 +65,7 @@ def source_shards(
     found = []
     for writer in range(first // width, -(-end // width)):
         left, right = max(first, writer * width), min(end, (writer + 1) * width)
-        pages = {PAGES: _pages(width, cache, space.chunk_tokens)}
+        pages = {PAGES: pages_of(width, cache, space.chunk_tokens)}
         theirs = replace(space, shard=(writer, tp_size), tensors=pages)
         found.append((theirs, (left - writer * width, right - writer * width), (left - first, right - first)))
     return found
@@ -80,6 +80,7 @@ def head_slice(space: Namespace, keys: Sequence[bytes], theirs: tuple[int, int],
     return HeadSlice(space, keys, (theirs[0] * head_bytes, theirs[1] * head_bytes), ours)
 
 
-def _pages(heads: int, cache: WorkerCacheSpec, chunk_tokens: int) -> TensorSpec:
+def pages_of(heads: int, cache: WorkerCacheSpec, chunk_tokens: int) -> TensorSpec:
+    """The tensor of a chunk with so many heads."""
     blocks = len(cache.block_indexes(range(1), chunk_tokens))
     return TensorSpec("uint8", (heads, cache.layers, blocks, cache.head_bytes))

@@ -29,14 +29,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 import torch
 
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, SaveJob, StepPlan, StepReport
+from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.protocol.reasons import Reason
@@ -48,6 +48,15 @@ ENGINE_THREADS_START_S: Final = 5.0
 """How long a thread waits at the start for the others."""
 
 log = logging.getLogger("vllm.kvmesh")
+
+
+@dataclass(slots=True)
+class _Progress:
+    """A part of a load, and how many of its chunks are there, from the front."""
+
+    kind: int
+    part: LoadPart
+    good: int = 0
 
 
 class MeshConnectorWorker:
@@ -169,36 +178,46 @@ class MeshConnectorWorker:
     def _load(self, load: LoadJob, cancelled: threading.Event, wait_for_model: Callable[[], object]) -> None:
         start = time.monotonic()
         counts: Counter[str] = Counter()
-        good: dict[int, int] = {}
+        own = [  # other stages of the pipeline may have other forms of layers
+            [_Progress(kind, part) for kind, part in parts.items() if kind in self._caches]
+            for parts in (load.parts, load.tails)
+        ]
         try:
-            until, wanted = start + load.deadline_s, None
-            for kind, part in load.parts.items():
-                if kind not in self._caches:  # another stage of the pipeline has such layers
-                    continue
-                if wanted is not None and (part.is_all_or_nothing or not wanted):
-                    break  # after a partial load, only the front of the other forms is of use
-                good[kind] = min(
-                    self._load_slice(load, kind, _front(source, wanted), until, cancelled, wait_for_model, counts)
-                    for source in part.slices[self._rank]
-                )
-                wanted = good[kind] if good[kind] < part.chunks else None
+            for parts in own:
+                wanted = None
+                for one in parts:
+                    if wanted is not None and (one.part.is_all_or_nothing or not wanted):
+                        break  # after a partial load, only the front of the other forms is of use
+                    until = start + load.deadline_s
+                    one.good = min(
+                        self._load_slice(load, one, _front(source, wanted), until, cancelled, wait_for_model, counts)
+                        for source in one.part.slices[self._rank]
+                    )
+                    wanted = one.good if one.good < one.part.chunks else None
+                if wanted is not None:
+                    break
         except Exception:
             log.exception("internal error in kvmesh: a load failed; its tokens are recomputed")
         counts["load_us"] += round((time.monotonic() - start) * 1e6)
-        self._end_load(load, good, counts)
+        self._end_load(load, own[0], own[1], counts)
         self._connect()
 
-    def _end_load(self, load: LoadJob, good: dict[int, int], counts: Counter[str]) -> None:
-        """A load has ended. `good`: for each form of layers, how many chunks are there, from the front."""
-        parts = {kind: part for kind, part in load.parts.items() if kind in self._caches}
-        filled = {kind: set(part.filled_block_ids(good.get(kind, 0))) for kind, part in parts.items()}
-        invalid = {one for kind, part in parts.items() for one in {*part.filled_block_ids(part.chunks)} - filled[kind]}
-        counts["loaded_blocks"] += len(set().union(*filled.values()) - invalid)
+    def _end_load(self, load: LoadJob, whole: list[_Progress], tails: list[_Progress], counts: Counter[str]) -> None:
+        """A load has ended."""
+        parts = whole + tails
+        invalid = {
+            block
+            for one in parts
+            for block in {*one.part.filled_block_ids(one.part.chunks)} - {*one.part.filled_block_ids(one.good)}
+        }
+        counts["loaded_blocks"] += len(
+            {block for one in parts for block in one.part.filled_block_ids(one.good)} - invalid
+        )
         with self._lock:
             self._report.counts += counts
             self._report.load_s[load.request_id] = counts["load_us"] / 1e6
-            if any(good.get(kind, 0) < part.chunks for kind, part in parts.items()):
-                front = [good.get(kind, 0) for kind, part in parts.items() if not part.is_all_or_nothing]
+            if any(one.good < one.part.chunks for one in parts):
+                front = [one.good for one in whole if not one.part.is_all_or_nothing]
                 self._report.partial_loads[load.request_id] = min(front, default=0)
                 if load.reports_invalid_blocks:
                     self._invalid_block_ids |= invalid
@@ -209,7 +228,7 @@ class MeshConnectorWorker:
     def _load_slice(
         self,
         load: LoadJob,
-        kind: int,
+        progress: _Progress,
         source: HeadSlice,
         until: float,
         cancelled: threading.Event,
@@ -217,7 +236,7 @@ class MeshConnectorWorker:
         counts: Counter[str],
     ) -> int:
         """Fill some heads of the blocks. Returns how many chunks are good, from the front."""
-        part = load.parts[kind]
+        kind, part = progress.kind, progress.part
         shape = list(next(iter(source.space.tensors.values())).shape)
         shape[0] = source.heads[1] - source.heads[0]
 
@@ -286,7 +305,8 @@ class MeshConnectorWorker:
             known = chunks_worth_loading(costs_s, space.chunk_tokens, rate, save.deadline_s)
             counts["known_chunks"] += known
             if known < len(keys):
-                result = mesh.put(space, {keys[index]: partial(copy, index) for index in range(known, len(keys))})
+                chunks = {keys[index]: partial(copy, index) for index in range(known, len(keys))}
+                result = mesh.put(space, chunks, ttl_s=save.ttl_s)
                 counts["saved_chunks"] += result.stored
                 counts["saved_bytes"] += result.bytes_stored
                 counts["known_chunks"] += result.existed

@@ -79,7 +79,8 @@ class Engine:
         self.rng, self.ahead, self.asynchronous = rng, ahead, asynchronous
         family = family.with_draft(ahead) if ahead else family
         self.layers = {f"model.layers.{number}.attn": layer for number, layer in enumerate(family.layers)}
-        config = self._config(folder, budget, {"revision": "r", "chunk_tokens": CHUNK, "deadline_s": 10, **settings})
+        settings = {"revision": "r", "chunk_tokens": CHUNK, "deadline_s": 10, "tails": False, **settings}
+        config = self._config(folder, budget, settings)
         config.cache_config.kv_cache_layout = family.layout
         clock = itertools.count(0.0, 60.0)  # a lost agent is tried again at once
 

@@ -6,6 +6,7 @@ import itertools
 import math
 import random
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -39,6 +40,7 @@ class Shelf:
         self.requests: list[dict[str, Any]] = []
         self.lookups = 0
         self.puts: list[bytes] = []
+        self.ttls: dict[bytes, float | None] = {}
         self.loads: list[int] = []
         """What the agent was told of the queue."""
         self.serves_all: bool | None = None
@@ -61,7 +63,7 @@ class Shelf:
             trouble = self._rng.choice(("short", "gone", "lease"))
         return _Hit(self, space, found, part, trouble)
 
-    def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]]) -> Any:
+    def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]], ttl_s=None) -> Any:
         self.takes.wait(20)
         self.spaces[space.digest] = space
         new = {key: fill for key, fill in chunks.items() if key not in self.chunks}
@@ -70,9 +72,18 @@ class Shelf:
             fill(view)
             self.chunks[key] = view
             self.puts.append(key)
+            self.ttls[key] = ttl_s
         size = space.chunk_bytes * len(new)
         counts = {"stored": len(new), "bytes_stored": size, "existed": len(chunks) - len(new), "refused": 0}
         return type("PutResult", (), counts)()
+
+    def await_chunks(self, _node, keys, *, known, wait_s):
+        until = time.monotonic() + wait_s
+        while len(held := [at for at, key in enumerate(keys) if key in self.chunks]) <= known:
+            if time.monotonic() >= until:
+                break
+            time.sleep(0.001)
+        return held
 
     def keep(self, chain: Sequence[bytes], keep_s: float | None, *, until_used: bool, label: str) -> int:
         assert until_used

@@ -1,13 +1,14 @@
 """Families of models under vLLM 0.35's own scheduler, with every byte compared: ``make test-newest-vllm``."""
 
+import itertools
 import json
 import random
 import threading
-import time
 
 import pytest
 
 from kvmesh.engines.vllm import forms, saves
+from kvmesh.protocol.handover import Handover
 from tests.mesh.engines.vllm.shelf import Shelf
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")
@@ -283,17 +284,7 @@ def test_a_decoder_waits_for_the_saves_of_a_prefiller_whose_blocks_are_held(star
     p, d = (start(family, asynchronous=asynchronous, budget=7 * CHUNK + 9) for _ in range(2))
     pool, may_save, put = p.scheduler.kv_cache_manager.block_pool, threading.Event(), shelf.put
     free, prompt = pool.get_num_free_blocks(), text(7 * CHUNK + 9)
-
-    def await_chunks(_node, keys, *, known, wait_s):
-        until = time.monotonic() + wait_s
-        while (
-            len(held := [at for at, key in enumerate(keys) if key in shelf.chunks]) <= known
-            and time.monotonic() < until
-        ):
-            time.sleep(0.001)
-        return held
-
-    shelf.await_chunks, shelf.put = await_chunks, lambda *given: may_save.wait(20) and put(*given)
+    shelf.put = lambda *given, **more: may_save.wait(20) and put(*given, **more)
     request = p.ask(prompt, 1, {"do_remote_decode": True})
     while request.request_id not in p.responses:
         p.step()
@@ -306,3 +297,65 @@ def test_a_decoder_waits_for_the_saves_of_a_prefiller_whose_blocks_are_held(star
     d.run()
     p.run()
     assert (d.loaded_tokens, pool.get_num_free_blocks()) == (7 * CHUNK, free)
+
+
+# --- tails ------------------------------------------------------------------------------------------------------------
+TAILS = {"tails": True, "chunk_tokens": 3 * CHUNK}
+
+
+def block_of(engine):
+    """The tokens that a tail is made of."""
+    return engine.scheduler.connector._connector_scheduler._tail_tokens or TAILS["chunk_tokens"]
+
+
+@every_family
+@pytest.mark.parametrize(("ahead", "asynchronous"), [(0, False), (1, True), (3, False)])
+def test_no_wrong_byte_with_tails(start, shelf, family, ahead, asynchronous):
+    engines = traffic(start, shelf, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64)
+    if family is not FAMILIES["DeepSeek V4"]:  # its windows are shorter than a block, and gone when a request ends
+        has_tails = bool(engines[0].scheduler.connector._connector_scheduler._tail_tokens)
+        assert any(shelf.ttls.get(keys[0]) for keys in shelf.gets if keys) == has_tails
+
+
+def test_a_tail_with_an_unfinished_block_is_noticed(start, monkeypatch):
+    save = saves.SavePlanner._save_tail
+    monkeypatch.setattr(saves.SavePlanner, "_save_tail", lambda self, one, end, ids: save(self, one, end + 1, ids))
+    a, b = start(PLAIN, **TAILS), start(PLAIN, **TAILS)
+    request = a.ask(text(5 * CHUNK - 1), 1)
+    a.run()
+    with pytest.raises(WrongBytesError):
+        b.answer([*request.all_token_ids, 1])
+
+
+@every_family
+@pytest.mark.parametrize("ahead", [0, 1], ids=["no draft", "EAGLE"])
+def test_a_decoder_computes_at_most_one_block(start, family, ahead):
+    p, d = (start(family, ahead=ahead, chunk_tokens=3 * CHUNK, budget=3 * CHUNK) for _ in range(2))
+    for length, at_once in itertools.product((CHUNK + 5, 6 * CHUNK, 6 * CHUNK + 1, 8 * CHUNK + 9), (False, True)):
+        prompt, before = text(length, random.random()), d.loaded_tokens
+        if at_once:
+            d.ask(prompt, 4, Handover(1, node="shelf", wait_s=20).params())
+            d.step()
+        request = p.ask(prompt, 1, {"do_remote_decode": True})
+        p.run()
+        if not at_once:
+            d.ask(prompt, 4, json.loads(json.dumps(p.responses[request.request_id])))
+        d.run()
+        assert d.loaded_tokens - before == (length - 1) // block_of(d) * block_of(d), (length, at_once)
+
+
+def test_a_decoder_stops_waiting_for_a_prefill_that_never_comes(start, monkeypatch, caplog):
+    monkeypatch.setattr("kvmesh.engines.vllm.handover.Patience.left_s.__defaults__", (0.0,))
+    d = start(PLAIN)
+    request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=0.05).params())
+    d.run()
+    assert (request.is_finished(), d.loaded_tokens) == (True, 0)
+
+
+def test_a_request_that_is_aborted_frees_its_waiting_thread(start):
+    d = start(PLAIN)
+    request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=60).params())
+    lookup = d.scheduler.connector._connector_scheduler._requests[request.request_id].lookup
+    d.step()
+    d.scheduler.finish_requests(request.request_id, type(request.status).FINISHED_ABORTED)
+    assert lookup.done.wait(10)

@@ -4,13 +4,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.engines.vllm.handover import FIELD, HANDOVER_HOLD_S, Chain, Handover, HeldBlocks, handover_of
+from kvmesh.engines.vllm.handover import HANDOVER_HOLD_S, HeldBlocks, handover_of
+from kvmesh.protocol.handover import FIELD, Chain, Handover
 
 
 @pytest.mark.parametrize(
     "given",
     [None, 1, "x", {}, {"tp": 0, "chains": []}, {"tp": 10**9, "chains": []}, {"tp": 1, "chains": [["a", "b", -1]]},
-     {"tp": 1, "chains": [["a", "b", 1]] * 257}, {"tp": 1, "chains": [["a", "b" * 999, 1]]}],
+     {"tp": 1, "chains": [["a", "b", 1]] * 257}, {"tp": 1, "chains": [["a", "b" * 999, 1]]},
+     {"tp": 1, "node": "b", "wait_s": 61}, {"tp": 1, "node": "b", "wait_s": float("nan")}],
 )  # fmt: skip
 def test_a_malformed_handover_is_none(given):
     assert handover_of(SimpleNamespace(kv_transfer_params={FIELD: given})) is None

@@ -130,15 +130,16 @@ class Engine:
         if told is not None:
             self.scheduler.connector.set_xfer_handshake_metadata_pp_aware({(0, 0): told})
         self.requests: dict[str, Any] = {}
+        self.responses: dict[str, Any] = {}
         self.held: dict[str, list[int]] = {}
         self.window: dict[str, dict[int, int]] = {}
         """By request: which block its window has had at a place."""
         self.given_up: dict[str, int] = {}
         """By request: how many blocks its window had no more while it ran."""
 
-    def ask(self, name: str, tokens: list[int]) -> Any:
+    def ask(self, name: str, tokens: list[int], params: Any = None) -> Any:
         """A new request for one token."""
-        parameters = SamplingParams(max_tokens=2, ignore_eos=True)
+        parameters = SamplingParams(max_tokens=2, ignore_eos=True, extra_args={"kv_transfer_params": params})
         self.requests[name] = Request(name, tokens, parameters, None, block_hasher=self._hasher)
         self.scheduler.add_request(self.requests[name])
         return self.requests[name]
@@ -158,6 +159,7 @@ class Engine:
                 self.given_up[name] = max(row.count(0), self.given_up.get(name, 0))
         moved = self.worker.get_transfer_results(plan.finished_req_ids)
         output = KVConnectorOutput(
+            finished_sending=moved.finished_sending or None,
             finished_recving=moved.finished_recving or None,
             failed_recving=moved.failed_recving,
             invalid_block_ids=self.worker.get_block_ids_with_load_errors(),
@@ -175,7 +177,8 @@ class Engine:
         }
         known = {field.name for field in dataclasses.fields(ModelRunnerOutput)}
         runner = ModelRunnerOutput(**{name: value for name, value in fields.items() if name in known})
-        self.scheduler.update_from_output(plan, runner)
+        for outputs in self.scheduler.update_from_output(plan, runner).values():
+            self.responses |= {one.request_id: one.kv_transfer_params for one in outputs.outputs if one.finished}
 
     def run(self) -> None:
         """Until nothing is left to do."""
@@ -263,6 +266,17 @@ def test_one_engine_stores_and_another_loads(start: Start) -> None:
     for name, layer in a.cache.items():
         assert torch.equal(b.cache[name][b.held["second"][:6]], layer[a.held["first"][:6]])
         assert not torch.equal(b.cache[name][b.held["second"][6]], layer[a.held["first"][6]])
+
+
+def test_beside_another_connector_the_handover_is_left_to_that(start: Start) -> None:
+    a, b = start(), start()
+    is_alone = a.config.kv_transfer_config.kv_connector == "MeshConnector"
+    a.ask("first", TOKENS, {"do_remote_decode": True})
+    a.run()
+    assert bool(a.responses["first"]) == is_alone
+    if not is_alone:  # it would wait for a minute
+        b.ask("second", TOKENS[::-1], {"kvmesh_handover": {"tp": 1, "node": "a", "wait_s": 60}})
+        b.run()
 
 
 def test_of_a_window_its_end_is_stored_and_loaded(start: Start) -> None:

@@ -92,6 +92,7 @@ class Engine:
         ahead: int = 0,
         kinds: Sequence[Kind] = PLAIN,
         name: str = "e",
+        tails: bool = False,
     ) -> None:
         """`replicas`: so many workers hold the same heads. `budget`: tokens a step. `ahead`: a draft model reads so
         many tokens more than the model has computed."""
@@ -136,7 +137,13 @@ class Engine:
         self.movers = [MeshConnectorWorker(self.link, pages[rank], rank) for rank in range(tp * stages)]
         self.lookups = LookupClient(self.link, self.ranks)
         self.planner = MeshConnectorScheduler(
-            self.lookups, self.pool, list(self.ranks.values()), chunk_tokens=CHUNK, num_blocks=blocks, ahead=ahead
+            self.lookups,
+            self.pool,
+            list(self.ranks.values()),
+            chunk_tokens=CHUNK,
+            num_blocks=blocks,
+            ahead=ahead,
+            tail_tokens=BLOCK * tails,
         )
         self.requests: dict[str, Request] = {}
         self._finished: set[str] = set()

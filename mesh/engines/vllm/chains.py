@@ -1,0 +1,79 @@
+"""The keys of a prompt: those of its whole chunks, and those of its tail.
+
+The tail is the whole blocks behind the last whole chunk that is of use. Each of them is a short chunk in a namespace of
+its own, and their chain continues that of the whole chunks. So a tail also serves a prompt that shares only its front:
+
+    tokens    0               256             512   560
+    chunks    └───────────────┴───────────────┘
+    tail                                      └─┴─┴─┘
+
+With layers of several block sizes, a block here is whole blocks of all of them (`kinds.alignment`). A part of a block
+is never stored: its other bytes are those of earlier requests. Pure functions.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from kvmesh.discovery.limits import SPACES_MAX
+from kvmesh.engines.vllm.messages import HeadSlice, WorkerCacheSpec
+from kvmesh.engines.vllm.sharding import PAGES, pages_of
+from kvmesh.keys.descriptions import TAIL_LAYOUT
+from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
+
+TAIL_TTL_S: Final = 600.0
+"""When a tail expires on the node that saved it. Most are of no use after the next turn, which completes the chunk."""
+
+Media = Sequence[tuple[int, int, bytes]]
+"""The images, sounds and so on of a prompt: (first token, end, identifier)."""
+
+
+def chain_of(
+    space: Namespace, tokens: Sequence[int], media: Media = (), *, parent: bytes = ROOT_KEY, first: int = 0
+) -> list[bytes]:
+    """The keys of the whole chunks of `tokens`, which begin at token `first` of the prompt, after the chunk `parent`.
+
+    The tokens of an image or a sound are all the same. So its identifier, and where in the chunk it begins, are hashed
+    into the parent of each chunk that has some of these tokens.
+    """
+    if not media:
+        return space.extend(parent, tokens)
+    step, ahead = space.chunk_tokens, space.lookahead_tokens
+    if ahead and not first:
+        parent = lookahead_root(tokens[:ahead])
+    keys: list[bytes] = []
+    for start in range(0, len(tokens) - ahead - step + 1, step):
+        at = first + start
+        marks = [(begin - at, what) for begin, end, what in media if begin < at + step + ahead and end > at]
+        if marks:
+            parent = hashlib.blake2b(parent + repr(marks).encode(), digest_size=32, person=b"kvmesh-media").digest()
+        keys += space.extend(parent, tokens[start : start + step + ahead])
+        parent = keys[-1]
+    return keys
+
+
+def tail_of(
+    whole: HeadSlice, cache: WorkerCacheSpec, tokens: Sequence[int], media: Media, *, chunks: int, tail_tokens: int
+) -> HeadSlice:
+    """The same heads of the tail that follows the first `chunks` chunks of `whole`, as far as `tokens` have one.
+
+    `tokens`: those of the prompt, from its start. `tail_tokens`: the length of each short chunk.
+    """
+    space, size = _tail_space(whole.space, cache, tail_tokens), whole.space.chunk_tokens
+    first, parent = chunks * size, whole.keys[chunks - 1] if chunks else ROOT_KEY
+    own = tokens[first : first + size - tail_tokens + space.lookahead_tokens]
+    byte_range = None
+    if whole.byte_range is not None:
+        start, end = (at * space.chunk_bytes // whole.space.chunk_bytes for at in whole.byte_range)
+        byte_range = start, end
+    return HeadSlice(space, chain_of(space, own, media, parent=parent, first=first), byte_range, whole.heads)
+
+
+@functools.lru_cache(SPACES_MAX)
+def _tail_space(space: Namespace, cache: WorkerCacheSpec, tail_tokens: int) -> Namespace:
+    pages = {PAGES: pages_of(space.tensors[PAGES].shape[0], cache, tail_tokens)}
+    return replace(space, layout=TAIL_LAYOUT + space.layout, chunk_tokens=tail_tokens, tensors=pages)

@@ -1,0 +1,55 @@
+"""The ``kv_transfer_params`` of a handover from a prefill engine to a decode engine, and the roles of engines.
+
+Engines and routers exchange them in JSON, through clients and other proxies: so they may be anything. See
+`kvmesh.engines.vllm.handover` for their meaning.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal, get_args
+
+import msgspec
+
+FIELD: Final = "kvmesh_handover"
+CHAINS_MAX: Final = 256
+PREFILL_WAIT_S_MAX: Final = 60.0
+
+Role = Literal["prefill", "decode", "both"]
+ROLES: Final = get_args(Role)
+_Node = Annotated[str, msgspec.Meta(max_length=253)]
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Chain(msgspec.Struct, frozen=True, array_like=True):
+    """The chunks of one worker and form of layers."""
+
+    space: Annotated[str, msgspec.Meta(max_length=16)]
+    """A hash of the namespace."""
+    node: _Node
+    saving: _Count
+    """Up to so many chunks from the front were still being saved. Others are there already, or never."""
+    tail: _Count = 0
+    """The same for the short chunks of the tail."""
+
+
+class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Where a prefill engine has put a prompt, or will put it. `tp`: its tensor-parallel size."""
+
+    tp: Annotated[int, msgspec.Meta(ge=1, le=CHAINS_MAX)]
+    chains: Annotated[list[Chain], msgspec.Meta(max_length=CHAINS_MAX)] = []
+    node: _Node = ""
+    """In place of `chains`, if the prefill has not ended: where all of them are expected."""
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=PREFILL_WAIT_S_MAX)] = 0.0
+    """How long that prefill may go without a new chunk."""
+
+    def params(self) -> dict[str, Any]:
+        """For a decode engine."""
+        return {"do_remote_prefill": True, "do_remote_decode": False, FIELD: msgspec.to_builtins(self)}
+
+
+def handover_in(params: Any) -> Handover | None:
+    """The handover in ``kv_transfer_params``, if they have a valid one."""
+    try:
+        return msgspec.convert(params[FIELD], Handover) if isinstance(params, dict) and FIELD in params else None
+    except msgspec.ValidationError:
+        return None

@@ -1,0 +1,110 @@
+"""The blocks behind the last whole chunk, in the simulated engine. `test_families` has vLLM's own scheduler."""
+
+import json
+import random
+
+import pytest
+
+from kvmesh.engines.vllm.chains import TAIL_TTL_S
+from kvmesh.keys.descriptions import describe, mismatch_notes
+from tests.mesh.engines.vllm.pool import BLOCK
+from tests.mesh.engines.vllm.shelf import Shelf
+from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.support.waiting import wait_until
+
+PROMPT = random.Random(0).choices(range(1000), k=3 * CHUNK + BLOCK + 1)
+
+
+@pytest.fixture
+def shelf():
+    return Shelf()
+
+
+@pytest.fixture
+def start(shelf, caplog):
+    engines = []
+
+    def begin(**how):
+        engines.append(Engine(shelf, **{"tails": True, **how}))
+        return engines[-1]
+
+    yield begin
+    for engine in engines:
+        engine.close()
+    assert "internal error" not in caplog.text
+
+
+def tails(shelf):
+    return [key for key, ttl_s in shelf.ttls.items() if ttl_s]
+
+
+@pytest.mark.parametrize(
+    ("writer", "reader"),
+    [({}, {}), ({"tp": 2}, {}), ({}, {"tp": 4}), ({"tp": 2, "stages": 2}, {"stages": 2}), ({"ahead": 1}, {"ahead": 1})],
+    ids=str,
+)
+def test_the_next_turn_loads_the_tail(start, writer, reader):
+    start(**writer).answer(PROMPT, 1)
+    assert start(**reader).answer([*PROMPT, 1, 2, 3]).loaded_tokens == 3 * CHUNK + BLOCK
+
+
+def test_a_part_of_a_block_is_never_stored_and_tails_expire(start, shelf):
+    start().answer(PROMPT[: 3 * CHUNK + BLOCK - 1], 1)
+    assert not tails(shelf)
+    start().answer(PROMPT, 1)
+    assert [shelf.ttls[key] for key in tails(shelf)] == [TAIL_TTL_S]
+
+
+def test_a_tail_is_not_found_after_another_prefix(start):
+    start().answer(PROMPT, 1)
+    start().answer(other := [7, *PROMPT[1 : 3 * CHUNK], 1], 1)
+    assert start().answer([*other[:-1], *PROMPT[3 * CHUNK :]]).loaded_tokens == 3 * CHUNK
+
+
+@pytest.mark.parametrize("is_same_engine", [True, False], ids=["its own hit", "a hit in the mesh"])
+def test_the_end_of_a_shared_prefix_is_saved_after_a_hit(start, is_same_engine):
+    def prompt(number):
+        return [*PROMPT[:-1], *[number] * (BLOCK + 1)]
+
+    a = start()
+    a.answer(prompt(1), 1)
+    (a if is_same_engine else start()).answer(prompt(2), 1)
+    assert start().answer(prompt(3)).loaded_tokens == 3 * CHUNK + BLOCK
+
+
+def test_an_engine_guesses_once_at_the_tail_behind_a_prefix(start, shelf):
+    a = start()
+    for number in range(4):
+        a.answer([*PROMPT[: 3 * CHUNK], *[number] * (CHUNK + 1)], 1)
+    assert len(tails(shelf)) == 1
+
+
+def test_a_tail_that_fails_is_computed_and_the_chunks_count(start, shelf):
+    start().answer(PROMPT, 1)
+    shelf.troubles = ["", "gone"]
+    start().answer(PROMPT)
+    assert [len(keys) for keys in shelf.gets] == [3, 1]
+    assert shelf.requests[-1]["loaded_tokens"] == 3 * CHUNK
+
+
+def test_no_tail_is_loaded_after_a_partial_load(start, shelf):
+    start().answer(PROMPT, 1)
+    shelf.troubles = ["short"]
+    start().answer(PROMPT)
+    assert [len(keys) for keys in shelf.gets] == [3]
+
+
+def test_a_label_covers_the_tail_so_that_a_purge_does(start, shelf):
+    a = start()
+    a.ask(PROMPT, 1, kv_transfer_params={"kvmesh": {"label": "x", "keep_s": 2 * TAIL_TTL_S}})
+    a.run()
+    (tail,) = tails(shelf)
+    wait_until(lambda: ((tail,), 2 * TAIL_TTL_S, "x") in shelf.kept, 10, "the agent is told")
+    assert shelf.ttls[tail] == 2 * TAIL_TTL_S
+
+
+def test_a_tail_is_no_mismatch_of_settings(start, shelf):
+    start().answer(PROMPT, 1)
+    whole, tail = shelf.spaces.values()
+    assert mismatch_notes(whole, [json.dumps(describe(tail)).encode()]) == []
+    assert mismatch_notes(tail, [json.dumps(describe(whole)).encode()]) == []
