@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlsplit
 
 from kvmesh.discovery.limits import LABEL_BYTES_MAX, MAP_ENTRIES_MAX, NAME_BYTES_MAX
-from kvmesh.limits import ARENA_BYTES_DEFAULT, EXTENT_ALIGNMENT_BYTES
+from kvmesh.limits import ARENA_BYTES_DEFAULT, EXTENT_ALIGNMENT_BYTES, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
 
@@ -265,12 +265,16 @@ class RouterSettings(NodeSettings):
     """Whether this port uses TLS."""
     shutdown_s: float = 20.0
     """How long answers may go on after a signal to end."""
+    prefill_tokens: int = PREFILL_TOKENS_MIN_DEFAULT
+    """A request goes through a prefill engine if it has more uncached tokens than this."""
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)
         parse_port(str(self.port), flag="--port")
         if not self.max_wait_s > 0:
             raise SettingsError(f"--max-wait {self.max_wait_s}: use a number of seconds above 0")
+        if self.prefill_tokens < 0:
+            raise SettingsError(f"--prefill-tokens {self.prefill_tokens}: use a number of tokens, 0 or more")
         _check_shutdown(self.shutdown_s)
         for backend in self.backends:
             parse_backend(backend)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 from kvmesh.cli.node_flags import AgentNodeFlags, Config, NodeFlags, OutputFlags, flag, split_addresses
-from kvmesh.limits import ARENA_BYTES_DEFAULT
+from kvmesh.limits import ARENA_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.settings import (
     ROUTER_PORT_DEFAULT,
     TRANSPORTS,
@@ -191,6 +191,14 @@ def router(
             help="Reject a request with status 429 if it would queue longer than this at every engine.",
         ),
     ] = None,
+    prefill_tokens: Annotated[
+        int,
+        flag(
+            "--prefill-tokens",
+            metavar="N",
+            help="If engines have roles, use a prefill engine for prompts with more uncached tokens than this.",
+        ),
+    ] = PREFILL_TOKENS_MIN_DEFAULT,
     gateway_port: Annotated[
         str | None,
         flag(
@@ -217,6 +225,7 @@ def router(
         max_wait_s=inf if max_wait is None else max_wait,
         gateway_port=None if gateway_port is None else parse_port(gateway_port, flag="--gateway-port"),
         gateway_tls=gateway_tls,
+        prefill_tokens=prefill_tokens,
         shutdown_s=shutdown_s,
     )
     from kvmesh.router.process import run

@@ -71,6 +71,8 @@ class Engine:
     """When its models were last read with a client's key."""
     told_at: float = field(default_factory=time.monotonic)
     """When its agent last told of it, or was gone."""
+    role: str = "both"
+    """As it last told its agent: see `disaggregation`."""
     health: dict[str, Health] = field(default_factory=dict)
 
     def health_for(self, model: str) -> Health:
@@ -107,6 +109,8 @@ class EnginePool:
         self.session = session
         self.loads: Mapping[str, NodeLoad] = {}
         """What agents last reported, by node."""
+        self.has_roles = False
+        """Whether some engine only prefills or only decodes."""
         self._backends = dict.fromkeys(backends)
         self._known = {backend: Engine(*backend) for backend in self._backends}
         self._must_check = asyncio.Event()
@@ -126,6 +130,9 @@ class EnginePool:
         if not keys.keys() <= self._known.keys():
             self.check_soon()
         self._known = {key: self._known.get(key) or Engine(*key) for key in keys}
+        for engine in self.all():
+            engine.role = (engine.node in loads and loads[engine.node].role_of(engine.url)) or engine.role
+        self.has_roles = any(engine.role != "both" for engine in self.all())
 
     def all(self) -> list[Engine]:
         """All engines, in any order."""
@@ -135,7 +142,8 @@ class EnginePool:
         """The engines that could take a request for `model`: for each node the one with the fewest requests.
 
         Those that are known to have the model, else those of which it is not known. If there are none, all are
-        candidates, and the chosen one gives the error. Engines that do not answer are left out if others are there."""
+        candidates, and the chosen one gives the error. Engines that do not answer, and then those that only
+        prefill, are left out if others are there."""
         found = self.all()
         if model:
             unknown = [engine for engine in found if not engine.models and engine.is_up]
@@ -144,8 +152,20 @@ class EnginePool:
         found = [engine for engine in found if engine.is_up] or found
         now = time.monotonic()
         found = [engine for engine in found if not engine.health_for(model).rests(now)] or found
-        found.sort(key=lambda engine: -engine.running_requests)
-        return {engine.node: engine for engine in found}
+        return _by_node([engine for engine in found if engine.role != "prefill"] or found)
+
+    def prefillers(self, model: str, decoder: Engine) -> dict[str, Engine]:
+        """The working engines that could prefill for `decoder`, by node: those with the role "prefill", or else, if
+        `decoder` only decodes, those with "both"."""
+        now = time.monotonic()
+        found = [
+            engine
+            for engine in self.all()
+            if engine.is_up and engine.node in self.loads and not engine.health_for(model).rests(now)
+            if not model or not engine.models or model in engine.models
+        ]
+        roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
+        return _by_node(next(filter(None, ([one for one in found if one.role == role] for role in roles)), []))
 
     def least_busy(self, model: str) -> Engine | None:
         """The engine with the fewest requests of those that have the model."""
@@ -185,6 +205,11 @@ class EnginePool:
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             if not is_own_fault(error):
                 engine.note(str(error) or type(error).__name__)
+
+
+def _by_node(engines: list[Engine]) -> dict[str, Engine]:
+    """For each node the engine with the fewest requests."""
+    return {engine.node: engine for engine in sorted(engines, key=lambda engine: -engine.running_requests)}
 
 
 def is_own_fault(error: Exception) -> bool:

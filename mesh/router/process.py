@@ -133,7 +133,8 @@ async def open_router(
         await node.discovery.start()
         tasks.start()
         new_connections = await stack.enter_async_context(open_session(keep=False))
-        proxy = Proxy(engines, node.queries.route.routes, tasks.prefetch, new_connections, settings.max_wait_s)
+        routes, limits = node.queries.route.routes, (settings.max_wait_s, settings.prefill_tokens)
+        proxy = Proxy(engines, routes, tasks.prefetch, new_connections, *limits)
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:
             addresses["gateway_address"] = await gateway.serve(stack, settings, gateway.EndpointPicker(proxy))

@@ -8,6 +8,7 @@ the tokens stay unknown, and there is one warning in the log.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -24,6 +25,9 @@ PATHS: Final = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1
 """Requests to these have a prompt."""
 ANSWER_TIMEOUT_S: Final = 1.0
 """A prompt of 100,000 tokens takes a fifth of it. An engine that takes longer is busy, and the request waits."""
+_ABSENT: Final = msgspec.Raw()
+_SEVERAL: Final = re.compile(rb'\[\s*["\[]')
+"""A list of texts, or of lists of tokens."""
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +38,18 @@ class _Head(msgspec.Struct):
     model: str | None = None
     cache_salt: str | None = None
     stream: Any = None
+    kv_transfer_params: msgspec.Raw = _ABSENT
+    prompt: msgspec.Raw = _ABSENT
+    prompt_logprobs: Any = None
+    echo: Any = None
+    use_beam_search: Any = None
+    background: Any = None
+
+    @property
+    def may_disaggregate(self) -> bool:
+        """Not with several prompts, with results for each prompt token, or if the response precedes the work."""
+        is_special = self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background
+        return not is_special and not _SEVERAL.match(memoryview(self.prompt))
 
 
 class _Rendered(msgspec.Struct):
@@ -75,7 +91,9 @@ class PromptReader:
                         engine.note(str(error) or type(error).__name__)  # the next one also knows the tokens
             except NO_TOKENS as error:
                 log.debug("could not tokenize a prompt: %s", error)
-        return InferenceRequest(model, head.cache_salt or "", tokens, head.stream is True, more)
+        has_params, may_disaggregate = len(head.kv_transfer_params) > 0, tokens is not None and head.may_disaggregate
+        salt = head.cache_salt or ""
+        return InferenceRequest(model, salt, tokens, head.stream is True, more, has_params, may_disaggregate)
 
     async def _count(
         self, path: str, body: bytes, engine: str, headers: Mapping[str, str]

@@ -1,10 +1,10 @@
 """The proxy: takes requests over HTTP, passes each to an engine, and streams the answer back.
 
-It changes only the headers that belong to a connection, and the order of documents where a request allows that
-(`documents`). An answer has two more headers: the node that it came from (``x-kvmesh-node``) and why
-(``x-kvmesh-reason``). If an engine fails before its answer has begun, another one gets the
-request, unless the first may have changed something. If it fails later, the client's connection breaks too. If a client
-disconnects, its request is cancelled, as without a proxy. Runs on the loop.
+It changes only the headers that belong to a connection, the order of documents where a request allows that
+(`documents`), and the parameters of a handover (`disaggregation`). An answer has two more headers: the node that it
+came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its answer has begun, another one
+gets the request, unless the first may have changed something. If it fails later, the client's connection breaks too. If
+a client disconnects, its request is cancelled, as without a proxy. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import os
 import random
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +25,8 @@ import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
+from kvmesh.limits import PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.router.disaggregation import DisaggregatedRequest, Prefill, choose_prefiller, without_handover
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.engines import KEY_HEADERS, MODELS_TIMEOUT, UNREACHABLE, Engine, EnginePool, is_own_fault
 from kvmesh.router.headers import VIA, from_engine, to_engine
@@ -61,6 +65,8 @@ class Decision(NamedTuple):
     reason: str
     expected_s: float | None = None
     """Until its first token. None: the engine was chosen by load alone."""
+    prefill: Prefill | None = None
+    """Another engine prefills it."""
 
 
 class Proxy:
@@ -73,6 +79,7 @@ class Proxy:
         prefetch: Callable[[str, ChunkedPrompt], None],
         new_connections: aiohttp.ClientSession,
         max_wait_s: float = inf,
+        prefill_tokens_min: int = PREFILL_TOKENS_MIN_DEFAULT,
     ) -> None:
         """`prefetch` is called with the chosen node and the prompt if the node has chunks to fetch. `new_connections`:
         a session that uses none twice."""
@@ -80,6 +87,7 @@ class Proxy:
         self._routes = routes
         self._prefetch = prefetch
         self._max_wait_s = max_wait_s
+        self._prefill_tokens_min = prefill_tokens_min
         self._new_connections = new_connections
         self._prompts = PromptReader(engines.session)
         self._orders = DocumentOrders()
@@ -91,9 +99,12 @@ class Proxy:
         plain = decompressed(body, headers.get("content-encoding", ""))
         return await self._prompts.read(target, plain, self.engines.least_busy, key)
 
-    def select(self, request: InferenceRequest, excluded: Collection[Engine]) -> Decision | web.Response | None:
+    def select(
+        self, request: InferenceRequest, excluded: Collection[Engine], *, disaggregates: bool = False
+    ) -> Decision | web.Response | None:
         """The engine that gets a request, the refusal if all are too busy, or None if no engine is left. No I/O: it
-        needs only the map and what agents last reported. Later decisions count on the request being sent there."""
+        needs only the map and what agents last reported. Later decisions count on the request being sent there.
+        `disaggregates`: the caller can send it to two engines."""
         candidates, loads = self.engines.candidates(request.model, excluded), self.engines.loads
         if not candidates:
             return None
@@ -105,12 +116,22 @@ class Proxy:
         length = max(len(request.tokens) + request.more_tokens, 1)
         prompts = prompts_of(request, length, loads_of(running, loads))
         waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
-        prompt, best, _ = self._routes.weigh(prompts, waiting, running, max_wait_s=self._max_wait_s)
+        prompt, best, _ = self._routes.weigh(prompts, waiting, running, will_send=False, max_wait_s=self._max_wait_s)
         if best.queue_s > self._max_wait_s:
             return refusal(429, "every engine has too many requests waiting: try again later")
         if best.fetch_chunks:
             self._prefetch(best.node, prompt)
-        return Decision(candidates[best.node], reason(best), best.total_s)
+        engine = candidates[best.node]
+        if (
+            disaggregates and self.engines.has_roles and request.may_disaggregate
+            and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min
+            and (prefill := choose_prefiller(self.engines, self._routes, request, prompt, engine))
+        ):  # fmt: skip
+            if prefill.cost.fetch_chunks:
+                self._prefetch(prefill.engine.node, prefill.prompt)
+            return Decision(engine, f"{uncached} uncached tokens; disaggregated", prefill.cost.total_s, prefill)
+        self._routes.sent(prompt, best, next(group[best.node] for _, group in prompts if best.node in group))
+        return Decision(engine, reason(best), best.total_s)
 
     def app(self) -> web.Application:
         """The application of the HTTP server."""
@@ -125,26 +146,30 @@ class Proxy:
             return refusal(508, "routing loop: a --backend or an agent's --engine points to this router")
         body = await _read(request)
         order: list[int] = []
-        if hdrs.CONTENT_ENCODING not in request.headers:
+        if is_plain := hdrs.CONTENT_ENCODING not in request.headers:
             body, order = self._orders.arrange(body) or (body, order)
         prompt = await self.read(request.rel_url.raw_path_qs, body, request.headers)
+        if is_plain and prompt.has_transfer_params:
+            body = without_handover(body, has_roles=self.engines.has_roles)
         may_repeat = request.method in SAFE_METHODS or request.path in REPEATABLE
         failed: dict[Engine, str] = {}
         gone: set[Engine] = set()
         tries = 0
         # The only engine gets a request again, over a new connection: it may have closed the kept one at that moment.
-        while (decision := self.select(prompt, failed) or self.select(prompt, gone)) is not None:
+        while (
+            decision := self.select(prompt, failed, disaggregates=is_plain) or self.select(prompt, gone)
+        ) is not None:
             if isinstance(decision, web.Response):
                 return decision
             engine = decision.engine
-            with engine.request(prompt.model, is_stream=prompt.is_stream) as attempt:
+            with engine.request(prompt.model, is_stream=prompt.is_stream) as attempt, ExitStack() as scope:
                 try:
                     if is_websocket(request):
                         attempt.status = 101
                         return await pass_websocket(request, self._new_connections, engine.url)
                     is_first = may_repeat and not tries
                     session = self.engines.session if is_first else self._new_connections
-                    answer, data = await _send(session, engine, request, body)
+                    answer, data, decision = await self._begin(scope, session, decision, request, body, prompt.model)
                 except aiohttp.WSServerHandshakeError as error:
                     return refusal(max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}")
                 except (aiohttp.ClientError, TimeoutError) as error:
@@ -168,6 +193,26 @@ class Proxy:
             if tries == TRIES_MAX or not (may_repeat or engine in gone):
                 break
         return refusal(502 if failed else 503, "; ".join(failed.values()) or NO_ENGINE)
+
+    async def _begin(
+        self,
+        scope: ExitStack,
+        session: aiohttp.ClientSession,
+        decision: Decision,
+        request: web.Request,
+        body: bytes,
+        model: str,
+    ) -> tuple[aiohttp.ClientResponse, bytes, Decision]:
+        """As `_send`, with what has become of the decision."""
+        if decision.prefill is None:
+            return *await _send(session, decision.engine, request, body), decision
+        both = DisaggregatedRequest(scope, decision.prefill, model, request.path)
+        # The router reads the prefill engine's response itself.
+        to_prefiller = partial(_send, session, decision.prefill.engine, request, is_plain=True)
+        answer, data = await both.begin(body, to_prefiller, partial(_send, session, decision.engine, request))
+        if both.has_failed:
+            decision = Decision(decision.engine, "the prefill engine failed; prefilled here")
+        return answer, data, decision
 
     async def models(self, request: web.Request) -> web.StreamResponse:
         """The models of all engines, each once, for the web pages that may ask an engine."""
@@ -205,14 +250,17 @@ async def _read(request: web.Request) -> bytes:
 
 
 async def _send(
-    session: aiohttp.ClientSession, engine: Engine, request: web.Request, body: bytes
+    session: aiohttp.ClientSession, engine: Engine, request: web.Request, body: bytes, *, is_plain: bool = False
 ) -> tuple[aiohttp.ClientResponse, bytes]:
-    """The engine's answer as soon as it has begun, and its first bytes."""
+    """The engine's answer as soon as it has begun, and its first bytes. `is_plain`: it must not be compressed."""
+    headers = to_engine(request.headers)
+    if is_plain:
+        headers.popall(hdrs.ACCEPT_ENCODING, None)
     answer = await session.request(
         request.method,
         URL(engine.url + request.rel_url.raw_path_qs, encoded=True),
         data=body or None,
-        headers=to_engine(request.headers),
+        headers=headers,
         allow_redirects=False,
     )
     try:
@@ -234,6 +282,8 @@ async def _pass_on(
     headers = from_engine(answer.headers, decision.engine.url)
     headers["x-kvmesh-node"] = decision.engine.node
     headers["x-kvmesh-reason"] = decision.reason
+    if decision.prefill is not None:
+        headers["x-kvmesh-prefill-node"] = decision.prefill.engine.node
     if order:
         headers["x-kvmesh-order"] = ",".join(map(str, order))
     response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)

@@ -32,6 +32,10 @@ class InferenceRequest(NamedTuple):
     """The answer is to begin with its first token."""
     more_tokens: int = 0
     """About how many follow `tokens`, from the first image on."""
+    has_transfer_params: bool = False
+    """The client has set ``kv_transfer_params``."""
+    may_disaggregate: bool = False
+    """It has one prompt, whose cache an engine could take from another one."""
 
 
 class ChunkedPrompt(NamedTuple):

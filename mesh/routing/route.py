@@ -84,10 +84,20 @@ class PromptRouter:
         best = self._selector.choose([cost for cost in costs if cost.queue_s <= max_wait_s] or costs)
         prompt, load = next((prompt, loads[best.node]) for prompt, loads in prompts if best.node in loads)
         if will_send and best.queue_s <= max_wait_s:
-            self._selector.sent(prompt.keys, best, now + MAP_DELAY_S)
-            load.sent_tokens += best.prefill_s * (load.prefill_tokens_per_s or mean)
-            self._remember(prompt.keys, best, now)
+            self.sent(prompt, best, load)
         return prompt, best, costs
+
+    def sent(self, prompt: ChunkedPrompt, cost: Cost, load: NodeLoad) -> None:
+        """The prompt goes to the node of `cost`, which has this load. See `will_send` of `weigh`."""
+        now = time.monotonic()
+        self._selector.sent(prompt.keys, cost, now + MAP_DELAY_S)
+        load.sent_tokens += max(prompt.tokens - (cost.held_chunks + cost.fetch_chunks) * prompt.chunk_tokens, 1)
+        self._remember(prompt.keys, cost, now)
+
+    def uncached_tokens(self, prompt: ChunkedPrompt, cost: Cost) -> int:
+        """The tokens of a prompt that no agent has, nor the engines of the node of `cost`."""
+        chunks = max([cost.held_chunks, *(run.run_chunks for run in self._map.runs(prompt.keys))])
+        return prompt.tokens - chunks * prompt.chunk_tokens
 
     def _remember(self, keys: Sequence[bytes], cost: Cost, now: float) -> None:
         """For all nodes, since an agent may fail at any time."""
@@ -145,6 +155,7 @@ class RouteQueryHandler:
         keys = protocol.unpack_keys(query.keys)
         prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
         loads = await self.loads(query.nodes)
+        loads = {name: loads[name] for name in _decoding(loads, loads)}
         running = {name: load.open_requests for name, load in loads.items()}
         return self._document([(prompt, loads)], NOTHING, running, will_send=query.will_send)[1] if loads else NOBODY
 
@@ -162,7 +173,7 @@ class RouteQueryHandler:
         loads = await self.loads(reserved)
         if not loads:
             return ChunkedPrompt((), length), NOBODY
-        prompts = prompts_of(request, length, loads_of(reserved, loads))
+        prompts = prompts_of(request, length, loads_of(_decoding(reserved, loads), loads))
         return self._document(prompts, reserved, running, will_send=will_send)
 
     def _document(
@@ -181,6 +192,11 @@ class RouteQueryHandler:
             "reason": reason(best),
             "candidates": [_candidate(cost, loads[cost.node]) for cost in costs],
         }
+
+
+def _decoding(nodes: Collection[str], loads: Mapping[str, NodeLoad]) -> Collection[str]:
+    """`nodes` without those that only prefill, if any are left."""
+    return [node for node in nodes if node not in loads or not loads[node].only_prefills] or nodes
 
 
 def _queue_tokens(load: NodeLoad, reserved: float) -> float:

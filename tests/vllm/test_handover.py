@@ -1,12 +1,14 @@
 """One real server prefills, and another one decodes."""
 
+import copy
+import dataclasses
 import functools
 import json
 import os
 import random
 import subprocess
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import pytest
 import torch
@@ -19,26 +21,64 @@ from tests.vllm.servers import PYTHON, Servers
 from tests.vllm.test_hybrid import CASES, FLAGS, Case, Hybrids, answer_of
 
 TO_PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_engine_id": None, "remote_block_ids": None}
-KINDS = {"llama": Case(lambda: hybrid_models.llama(2), torch.float32, 256, 1e-4), "qwen3_next": CASES["qwen3_next"]}
+BLOCK = 32
+KINDS = {
+    "llama": Case(lambda: hybrid_models.llama(2), torch.float32, 256, 1e-4, ("--block-size", str(BLOCK))),
+    "gpt_oss": dataclasses.replace(CASES["gpt_oss"], chunk_tokens=256),
+    "qwen3_next": CASES["qwen3_next"],
+}
 
 
 @pytest.fixture(scope="module", params=list(KINDS))
-def engines(request, tmp_path_factory):
-    """`a` prefills, `b` decodes."""
+def deployment(request, tmp_path_factory):
+    """`a` prefills, `b` decodes. With them, the router as a `Server`."""
     case, folder = KINDS[request.param], tmp_path_factory.mktemp(request.param)
     torch.manual_seed(0)
     model = hybrid_models.save(case.make(), folder / "model", case.dtype)
-    flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), "--served-model-name", "m")
+    flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), "--served-model-name", "m", *case.flags)
     with Plane(folder) as plane, Servers(folder, model) as servers:
         a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
-        start = functools.partial(servers.start, flags=flags, extra={"chunk_tokens": case.chunk_tokens}, wait=False)
-        started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
+        extra = {"chunk_tokens": case.chunk_tokens, "tails": True}
+        start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
+
+        def with_role(name, socket, core, role):
+            port = free_port()
+            own = extra | {"role": role, "engine_url": f"http://127.0.0.1:{port}"}
+            return start(name, socket, core=core, port=port, extra=own)
+
+        started = [with_role("a", a, 0, "prefill"), with_role("b", b, 1, "decode"), start("plain", None, core=1)]
         for server in started:
             server.wait_ready()
         hybrids = Hybrids(case, plane, start, flags, *started)
         for server in started[:2]:
             wait_until(lambda server=server: prefill(server, text()), 60, "it has read its weights")
-        yield hybrids
+        process = plane.cluster.router("r", join=[plane.nodes["b"].process.gossip_address], flags=["--port", "0"])
+        routed = copy.copy(hybrids.b)
+        routed.url = f"http://{process.ready['proxy_address']}"
+        wait_until(lambda: prefill_node(routed, text()) == "a", 60, "it disaggregates")
+        yield hybrids, routed
+
+
+@pytest.fixture
+def engines(deployment):
+    return deployment[0]
+
+
+@pytest.fixture
+def router(deployment):
+    return deployment[1]
+
+
+def count(engines):
+    return 100 if engines.case is KINDS["llama"] else 12
+
+
+def prefill_node(router, prompt):
+    try:
+        with router.post("/v1/completions", {"prompt": prompt, "max_tokens": 2}) as response:
+            return response.headers.get("x-kvmesh-prefill-node", "")
+    except OSError:
+        return None
 
 
 def text():
@@ -57,27 +97,56 @@ def decode(server, prompt, params):
     return server.ask(prompt, 4, logprobs=1, return_tokens_as_token_ids=True, kv_transfer_params=params)
 
 
-def check(engines, prompt, answer, cached=768):
+def loadable(engines, prompt):
+    """All but the last block."""
+    block = engines.case.chunk_tokens if engines.case.states else BLOCK
+    return (len(prompt) - 1) // block * block
+
+
+def check(engines, prompt, answer, cached=None):
+    cached = loadable(engines, prompt) if cached is None else cached
     assert answer.cached == cached
     engines.check(answer, engines.right(prompt, 4, cached))
 
 
 def test_every_handover_is_found_singly_and_in_bursts(engines):
-    prompts = [text() for _ in range(12 if engines.case.states else 100)]
+    prompts = [text() for _ in range(count(engines))]
 
     def hand_over(prompt):
         return decode(engines.b, prompt, prefill(engines.a, prompt))
 
     with ThreadPoolExecutor(8) as pool:
         answers = [*map(hand_over, prompts[::2]), *pool.map(hand_over, prompts[1::2])]
-    assert [answer.cached for answer in answers] == [768] * len(prompts)
+    assert [answer.cached for answer in answers] == [loadable(engines, one) for one in (*prompts[::2], *prompts[1::2])]
     for prompt, answer in list(zip([*prompts[::2], *prompts[1::2]], answers, strict=True))[::5]:
         check(engines, prompt, answer)
     engines.empty(engines.a)  # vLLM refuses this while any block is held
 
 
+def test_behind_kvmesh_router(engines, router):
+    prompts = [text() for _ in range(count(engines))]
+    half, ask = len(prompts) // 2, functools.partial(answer_of, router, max_tokens=4)
+    with ThreadPoolExecutor(32) as pool:
+        answers = [*map(ask, prompts[:half]), *pool.map(ask, prompts[half:])]
+    assert [answer.cached for answer in answers] == [loadable(engines, prompt) for prompt in prompts]
+    for prompt, answer in list(zip(prompts, answers, strict=True))[::5]:
+        check(engines, prompt, answer)
+    engines.empty(engines.a)
+    assert prefill_node(router, prompts[0] + text()[:100]) == "", "a cached prompt skips the prefiller"
+
+
+def test_the_next_turn_at_the_prefiller_loads_what_the_decoder_has_computed(engines, router):
+    prompt = text()
+    turn = [*prompt, *answer_of(router, prompt, 400).tokens]
+    engines.empty(engines.b)
+    engines.empty(engines.a)
+    a, b = engines.plane.nodes["a"].mesh, engines.plane.nodes["b"].mesh
+    wait_until(lambda: a.map()["entries"] == b.map()["entries"], 10, "the map has the decoder's chunks")
+    assert engines.ask(engines.a, [*turn, 1, 2], 4).cached == loadable(engines, turn)
+
+
 def test_behind_vllm_router(engines, tmp_path):
-    if engines.case.states or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
+    if count(engines) < 100 or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
         pytest.skip("it needs vllm-router, and runs once")
     port, hits = free_port(), "vllm:external_prefix_cache_hits_total"
     command = [PYTHON, "-m", "vllm_router.launch_router", "--vllm-pd-disaggregation", "--policy", "round_robin"]
@@ -115,13 +184,13 @@ def test_behind_vllm_router(engines, tmp_path):
                 answers = [*map(ask, prompts[:50]), *pool.map(ask, prompts[50:])]
         finally:
             router.kill()
-    assert engines.b.metric(hits) - before == 100 * 768
+    assert engines.b.metric(hits) - before == sum(loadable(engines, prompt) for prompt in prompts)
     assert answers[::10] == [answer_of(engines.plain, prompt, 4).tokens for prompt in prompts[::10]]
 
 
 def test_a_decoder_of_another_tensor_parallel_size(engines):
-    if engines.case.states:
-        pytest.skip("recurrent states are not shared across sizes")
+    if count(engines) < 100:
+        pytest.skip("it runs once; recurrent states are not shared across sizes")
     flags = (*engines.flags, "--tensor-parallel-size", "2")
     two = engines.start("two", engines.plane.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
     wait_until(lambda: prefill(two, text()), 60, "it has read its weights")
@@ -151,3 +220,18 @@ def test_a_prefillers_agent_that_fails_fails_no_request(engines, fault):
     finally:
         if fault == "pause":
             agent.resume()
+
+
+@pytest.mark.parametrize("victim", ["agent", "engine"])
+def test_a_prefiller_that_is_killed_under_load_fails_no_request(engines, router, victim):
+    if not engines.plane.nodes["a"].process.alive:
+        engines.plane.start("a", memory="512MiB")
+    wait_until(lambda: prefill_node(router, text()) == "a", 60, "it disaggregates again")
+    prompts = [text() for _ in range(24)]
+    with ThreadPoolExecutor(24) as pool:
+        answers = [pool.submit(answer_of, router, prompt, 4) for prompt in prompts]
+        next(as_completed(answers))
+        (engines.a if victim == "engine" else engines.plane.nodes["a"].process).kill()
+    assert any(answer.result().cached < loadable(engines, one) for one, answer in zip(prompts, answers, strict=True))
+    for prompt, answer in zip(prompts, answers, strict=True):
+        check(engines, prompt, answer.result(), answer.result().cached)

@@ -1,0 +1,210 @@
+"""Which requests a router sends to a prefill and a decode engine, with what fields, and what a failure costs."""
+
+import asyncio
+import json
+import random
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from kvmesh.discovery import Run
+from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.protocol.handover import FIELD, Chain, Handover
+from kvmesh.router.connections import open_session
+from kvmesh.router.engines import EnginePool
+from kvmesh.router.server import Proxy
+from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.route import PromptRouter
+from tests.support.chunks import SPACE
+from tests.support.engine import StubEngine
+from tests.support.waiting import wait_until_async
+
+PATH = "/v1/completions"
+PARAMS = "kv_transfer_params"
+
+
+def load(role, url, space=SPACE):
+    engines = EngineLoads((url,))
+    engines.tell(1, 0.0, queue_tokens=0, rate=1000.0, serves={"m": namespace_to_json(space).decode()}, role=role)
+    return engines.load(0.0, {})
+
+
+def prefilled(node="p", tp=1):
+    return web.json_response({PARAMS: Handover(tp, [Chain("tag", node, 2, 1)]).params()})
+
+
+class Routed:
+    """A router for the engines `p` and `d`."""
+
+    async def start(self, stack, roles, space):
+        self.p, self.d = [await stack.enter_async_context(StubEngine(name)) for name in "pd"]
+        self.p.answer, self.runs = prefilled(), []
+        self.session = await stack.enter_async_context(open_session())
+        self.pool = EnginePool(self.session, ())
+        self.pool.update_from_agents({"p": load(roles[0], self.p.url, space), "d": load(roles[1], self.d.url)})
+        routes = PromptRouter(SimpleNamespace(runs=lambda keys, **_: self.runs))
+        self.proxy = Proxy(self.pool, routes, lambda *_: None, self.session)
+        server = await stack.enter_async_context(TestServer(self.proxy.app(), handler_cancellation=True))
+        self.url, self.client = str(server.make_url("")), await stack.enter_async_context(aiohttp.ClientSession())
+
+    async def ask(self, tokens=600, path=PATH, **more):
+        body = {"model": "m", "prompt": random.choices(range(1000), k=tokens), "stream": True, **more}
+        async with self.client.post(self.url + path, json=body) as answer:
+            return answer.status, await answer.read(), answer.headers
+
+    def got(self, engine):
+        return [document for path, document, _ in engine.asked if "token" not in path and "render" not in path]
+
+
+def run(work, roles=("prefill", "decode"), space=SPACE):
+    async def main():
+        async with AsyncExitStack() as stack:
+            await (routed := Routed()).start(stack, roles, space)
+            await work(routed)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("roles", [("prefill", "decode"), ("prefill", "both")], ids=str)
+def test_both_engines_are_asked_at_once(roles):
+    async def work(r):
+        r.p.hangs = True
+        forged = {"kvmesh": {"keep_s": 5}, FIELD: {"tp": 1, "node": "x"}, "remote_host": "x", "do_remote_decode": True}
+        status, text, headers = await r.ask(max_tokens=99, min_tokens=9, n=2, stream_options={}, **{PARAMS: forged})
+        assert (status, text) == (200, b"data: one\n\ndata: two\n\n")
+        assert (headers["x-kvmesh-node"], headers["x-kvmesh-prefill-node"]) == ("d", "p")
+        (prefill,), (decode,) = r.got(r.p), r.got(r.d)
+        assert prefill == {
+            "model": "m", "prompt": decode["prompt"], "stream": False, "max_tokens": 1,
+            PARAMS: {"kvmesh": {"keep_s": 5}, "do_remote_decode": True, "do_remote_prefill": False},
+        }  # fmt: skip
+        assert (decode["max_tokens"], decode["n"]) == (99, 2)
+        assert decode[PARAMS] == {"kvmesh": {"keep_s": 5}, **Handover(1, node="p", wait_s=10).params()}
+        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+
+    run(work, roles)
+
+
+@pytest.mark.parametrize(
+    "more",
+    [{"tokens": 512}, {"prompt": [[1] * 600, [2] * 600]}, {"echo": True}, {"prompt_logprobs": 0}],
+    ids=["short", "several prompts", "echo", "prompt_logprobs"],
+)
+def test_other_requests_go_to_the_decoder_alone(more):
+    async def work(r):
+        _, _, headers = await r.ask(**more)
+        assert (headers["x-kvmesh-node"], r.got(r.p), PARAMS in r.got(r.d)[0]) == ("d", [], False)
+
+    run(work)
+
+
+def test_a_prompt_that_any_node_has_skips_the_prefiller():
+    async def work(r):
+        r.runs.append(Run("elsewhere", 96 // SPACE.chunk_tokens, "ram", 0))
+        await r.ask()
+        assert (r.got(r.p), len(r.got(r.d))) == ([], 1)
+
+    run(work)
+
+
+def test_a_burst_with_one_new_prefix_goes_through_the_prefiller():
+    async def work(r):
+        r.p.hangs = True
+        for _ in range(3):
+            assert (await r.ask(prompt=[5] * 600))[2]["x-kvmesh-prefill-node"] == "p"
+
+    run(work)
+
+
+def test_a_prefiller_with_other_weights_is_not_used():
+    async def work(r):
+        await r.ask()
+        assert r.got(r.p) == []
+
+    run(work, space=replace(SPACE, revision="other"))
+
+
+@pytest.mark.parametrize("fault", ["drops", "500", "no handover", "no JSON", "gone", "other node", "other size"])
+def test_the_decoder_is_asked_again_if_the_handover_is_not_as_expected(fault):
+    async def work(r):
+        handle = r.d._stream
+
+        async def waits_for_what_never_comes(request):
+            if (await request.json()).get(PARAMS, {}).get(FIELD, {}).get("node"):
+                await asyncio.Event().wait()
+            return await handle(request)
+
+        r.d._stream = waits_for_what_never_comes
+        r.p.drops, r.p.status = int(fault == "drops"), 500 * (fault == "500")
+        r.p.answer = {
+            "no JSON": web.Response(text="<"), "other node": prefilled("q"), "other size": prefilled(tp=2)
+        }.get(fault, web.json_response({}))  # fmt: skip
+        if fault == "gone":
+            await r.p.stop()
+        status, text, headers = await r.ask()
+        assert (status, text) == (200, b"data: one\n\ndata: two\n\n")
+        is_handed_over = fault.startswith("other")
+        assert ("x-kvmesh-prefill-node" in headers) == is_handed_over
+        assert r.got(r.d)[-1].get(PARAMS) == (json.loads(r.p.answer.text)[PARAMS] if is_handed_over else None)
+
+    run(work)
+
+
+def test_the_decoder_is_asked_once_if_all_goes_well():
+    async def work(r):
+        handle = r.d._stream
+
+        async def after_the_prefill(request):
+            await wait_until_async(lambda: r.got(r.p) and not r.pool.all()[0].running_requests, 10, "it is prefilled")
+            return await handle(request)
+
+        r.d._stream = after_the_prefill
+        assert ((await r.ask())[0], len(r.got(r.d))) == (200, 1)
+
+    run(work)
+
+
+def test_a_client_that_leaves_cancels_both_requests():
+    async def work(r):
+        r.p.hangs = r.d.hangs = True
+        asking = asyncio.create_task(r.ask())
+        await wait_until_async(lambda: r.got(r.p) and r.got(r.d), 10, "both have it")
+        asking.cancel()
+        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+
+    run(work)
+
+
+def test_a_prefill_engine_serves_alone_if_no_other_is_left():
+    async def work(r):
+        await r.d.stop()
+        r.p.answer, r.p.drops = None, 0
+        status, _, headers = await r.ask()
+        assert (status, headers["x-kvmesh-node"], PARAMS in r.got(r.p)[-1]) == (200, "p", False)
+
+    run(work)
+
+
+def test_without_roles_only_a_forged_handover_is_removed():
+    async def work(r):
+        r.p.answer = None
+        await r.ask(**{PARAMS: {"do_remote_decode": True, FIELD: {"tp": 1}}})
+        assert [one[PARAMS] for one in r.got(r.p) + r.got(r.d)] == [{"do_remote_decode": True}]
+
+    run(work, ("both", "both"))
+
+
+def test_roles_are_by_url_and_outlast_an_agent():
+    engines = EngineLoads()
+    for engine, role in enumerate(("prefill", "decode")):
+        engines.tell(engine, 0.0, queue_tokens=0, url=f"http://{role}", role=role)
+    pool = EnginePool(None, ())
+    for loads in ({"n": engines.load(0.0, {})}, {}, {"n": EngineLoads().load(0.0, {})}):
+        pool.update_from_agents(loads)
+        assert {one.url: one.role for one in pool.all()} == {"http://prefill": "prefill", "http://decode": "decode"}
+        assert [one.role for one in pool.candidates("m").values()] == ["decode"]
