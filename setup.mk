@@ -42,7 +42,7 @@ BASELINES_DEBIAN := redis-server redis-tools libjemalloc2 liblzf1 libatomic1 lib
 	libnuma1 nginx libpcre2-8-0
 # The rivals of the serving benchmark, and what they need beyond vLLM's environment. They are installed without their
 # other dependencies, which are built for CUDA.
-RIVALS := lmcache==0.5.7.post1 $(filter mooncake-%,$(BASELINES))
+RIVALS := lmcache==0.5.7.post1 $(filter mooncake-%,$(BASELINES)) $(NIXL) $(subst -cu12,,$(NIXL))
 RIVALS_NEED := aiofile==3.12.3 aiofiles==25.1.0 caio==1.0.0 nvtx==0.2.17 opentelemetry-exporter-prometheus==0.67b1 \
 	redis==8.2.1
 RIVALS_DEBIAN := libibverbs1 libnl-3-200 libnl-route-3-200 libnuma1

@@ -58,7 +58,7 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
     systems, workloads = [*dict.fromkeys(told.system or SYSTEMS)], [*dict.fromkeys(told.workload or WORKLOADS)]
     seeds = [*dict.fromkeys(told.seed or [1])]
     if not (runs := plan_runs(systems, workloads, seeds, told.scale)):
-        parser.error("the workload kill needs the system kvmesh-router")
+        parser.error("the workload kill needs the system kvmesh-router; disaggregated goes with kvmesh-pd and nixl-pd")
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
     model = Path()
     if python.is_file():

@@ -7,7 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks.figures import Figure
-from benchmarks.serving.results import SYSTEMS
+from benchmarks.serving.results import DISAGGREGATING, SYSTEMS
+from benchmarks.serving.workloads import DISAGGREGATED
 
 Row = Mapping[str, Any]
 """See `Run.summary`."""
@@ -46,8 +47,21 @@ def _goals(workload: str, runs: Mapping[str, Row]) -> Iterator[Figure]:
         name = f"throughput, {system}"
         return Figure(name, rate, "req/s", SYSTEMS[other], base, goal_ratio=goal_ratio, skipped=why(system, other))
 
+    def at_most(name: str, field: str, unit: str, systems: tuple[str, str], times: float) -> Figure:
+        own, base = (value(system, field) for system in systems)
+        goal, baseline = None if base is None else round(times * base, 2), f"{SYSTEMS[systems[1]]}, times {times:g}"
+        return Figure(name, own, unit, baseline, base, goal, skipped=why(*systems))
+
     if workload in ("prefix", "chat", "agent"):
         yield from (of_ideal(system, 0.98) for system in OURS)
+    if workload in ("prefix", "chat"):
+        rival = min(RIVALS, key=lambda system: (bool(why(system)), value(system, "computed_tokens") or 0.0))
+        for system in OURS:
+            yield at_most(f"computed prompt tokens, {system}", "computed_tokens", "tokens", (system, rival), 1.1)
+    if workload == DISAGGREGATED:
+        yield at_most("inter-token p99 of first turns", "itl_p99_ms", "ms", DISAGGREGATING, 1.5)
+        yield at_most("median TTFT of first turns", "ttft_p50_ms", "ms", DISAGGREGATING, 1.5)
+        yield at_most("computed prompt tokens of later turns", "later_computed_tokens", "tokens", DISAGGREGATING, 1)
     if workload == "prefix":
         yield throughput("kvmesh-router", "kvmesh", 0.97)
     if workload == "queue":
@@ -71,9 +85,12 @@ def _goals(workload: str, runs: Mapping[str, Row]) -> Iterator[Figure]:
 
 
 def _top_error(seed: int, rows: Sequence[Row]) -> Figure:
-    """The run in which ``top`` is farthest from the client. A killed agent takes its counts along."""
+    """The run in which ``top`` is farthest from the client. A killed agent takes its counts along, and a
+    disaggregated prompt is counted at two engines."""
     name = f"any, seed {seed}: error of top per 100 prompt tokens"
-    counted = [row for row in rows if row.get("top_percent") is not None and row["workload"] != "kill"]
+    counted = [
+        row for row in rows if row.get("top_percent") is not None and row["workload"] not in ("kill", DISAGGREGATED)
+    ]
     if not counted:
         return Figure(name, None, "tokens", goal=2, skipped="no run has prompt_tokens in top")
     worst = max(counted, key=lambda row: abs(row["top_percent"] - row["cached_percent"]))

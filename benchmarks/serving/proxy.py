@@ -40,11 +40,17 @@ class Exchange:
 
 class Proxy:
     """Sends completions to `targets` in turn, and all else to `engine`. `on_request` gets the number of requests that
-    were sent before."""
+    were sent before. `first_turns`: see `ClientPlan`."""
 
     def __init__(
-        self, targets: Sequence[str], engine: str, previous_turns: Mapping[int, int], on_request: Callable[[int], None]
+        self,
+        targets: Sequence[str],
+        engine: str,
+        previous_turns: Mapping[int, int],
+        on_request: Callable[[int], None],
+        first_turns: int = 0,
     ) -> None:
+        self._first_turns = first_turns
         self.exchanges: list[Exchange] = []
         self._targets = itertools.cycle(enumerate(targets))
         self._engine, self._previous_turns, self._on_request = engine, previous_turns, on_request
@@ -76,6 +82,8 @@ class Proxy:
         index = int(request.headers.get("x-request-id", "0").rpartition("-")[2])  # a trace's requests have ids
         if index in self._previous_turns:
             await self._ended[self._previous_turns[index]].wait()
+        for first in range(self._first_turns if index >= self._first_turns else 0):
+            await self._ended[first].wait()
         self._on_request(len(self.exchanges))
         node, url = next(self._targets)
         self.exchanges.append(exchange := Exchange(f"n{node}", time.monotonic()))

@@ -19,7 +19,12 @@ SYSTEMS = {
     "kvmesh-router": "kvmesh, router",
     "lmcache": "LMCache P2P",
     "mooncake": "Mooncake Store",
+    "kvmesh-pd": "kvmesh, disaggregated",
+    "nixl-pd": "NixlConnector, disaggregated",
 }
+DISAGGREGATING = ("kvmesh-pd", "nixl-pd")
+"""One engine prefills, and the other one decodes. These systems run the workload `disaggregated`, and no other."""
+COMPUTED = "vllm:prompt_tokens_by_source_total/local_compute"
 CHUNK_TOKENS = 256
 KILLED_NODE = "n0"
 
@@ -62,6 +67,9 @@ class Run:
     explain: dict[str, Any] = field(default_factory=dict)
     counters: dict[str, float] = field(default_factory=dict)
     """By how much vLLM's counters grew."""
+    first_turns: int = 0
+    later_counters: dict[str, float] = field(default_factory=dict)
+    """By how much the counters grew after so many first requests."""
     client: dict[str, Any] = field(default_factory=dict)
     """The client's own summary. Its TTFT includes the wait for a previous turn."""
 
@@ -76,21 +84,25 @@ class Run:
         scratch.replace(self.path(folder))
 
     def summary(self) -> dict[str, Any]:
-        """The run's row. Shares are percent of the prompt tokens of the requests that succeeded."""
+        """The run's row. Shares are percent of the prompt tokens of the requests that succeeded. With
+        `first_turns`, latencies are those of the first turns."""
         good = [request for request in self.requests if not request.error]
         row: dict[str, Any] = {"system": self.system, "workload": self.workload, "seed": self.seed, "scale": self.scale}
         row |= {"ok": len(good), "failed": len(self.requests) - len(good), "skipped": self.skipped}
         if not good:
             return row | {"skipped": self.skipped or f"all {len(self.requests)} requests failed"}
         percent = 100 / sum(request.prompt_tokens for request in good)
-        ttft_s = [request.token_times_s[0] - request.start_s for request in good]
-        itl_s = [b - a for request in good for a, b in itertools.pairwise(request.token_times_s)] or [0.0]
+        timed = [request for request in self.requests[: self.first_turns] if not request.error] or good
+        ttft_s = [request.token_times_s[0] - request.start_s for request in timed]
+        itl_s = [b - a for request in timed for a, b in itertools.pairwise(request.token_times_s)] or [0.0]
         engines_s = sum(seconds for name, seconds in self.cpu_s.items() if name.startswith("engine"))
         later = [] if self.killed_after is None else self.requests[self.killed_after :]
         kept = sum(request.node == KILLED_NODE and not request.error for request in later)
         counted, cached = top_tokens(self.top_before, self.top) or (0, 0)
         return row | {
             "cached_percent": percent * sum(request.cached_tokens for request in good),
+            "computed_tokens": sum(request.prompt_tokens - request.cached_tokens for request in good),
+            "later_computed_tokens": self.later_counters.get(COMPUTED, 0.0),
             "ideal_percent": percent * sum(request.ideal_tokens for request in good),
             "ideal_chunks_percent": percent * CHUNK_TOKENS * sum(one.ideal_tokens // CHUNK_TOKENS for one in good),
             "top_percent": 100 * cached / counted if counted else None,

@@ -16,9 +16,9 @@ from typing import Any
 from benchmarks.figures import machine
 from benchmarks.serving.processes import RunError, child_environment
 from benchmarks.serving.proxy import Proxy, parse_exchanges
-from benchmarks.serving.results import Run, top_tokens
+from benchmarks.serving.results import DISAGGREGATING, Run, top_tokens
 from benchmarks.serving.systems import DEPLOYMENTS, Deployment, Installation
-from benchmarks.serving.workloads import WORKLOADS, ClientPlan, client_plan
+from benchmarks.serving.workloads import DISAGGREGATED, WORKLOADS, ClientPlan, client_plan
 from kvmesh import KVMeshError
 
 TOP_TIMEOUT_S = 3.0
@@ -70,6 +70,7 @@ def plan_runs(systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[
         for workload in workloads
         for system in systems
         if workload != "kill" or system == "kvmesh-router"
+        if (workload == DISAGGREGATED) == (system in DISAGGREGATING)
     ]
 
 
@@ -124,16 +125,20 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
     started_s, processes = time.monotonic(), deployment.processes
     targets = deployment.prepare(WORKLOADS[run.workload].pool_mib, has_router=run.system == "kvmesh-router")
     run.top_before, counters = _settled_top(deployment), deployment.counters()
+    run.first_turns = plan.first_turns
     run.killed_after = plan.requests // 2 if run.workload == "kill" else None
     cpu_before_s: dict[str, float] = {}
+    later_before: dict[str, float] = {}
 
     def on_request(sent: int) -> None:
         if sent == 0:  # not before: the client takes seconds to make its prompts
             cpu_before_s.update(processes.cpu_s())
+        if sent == plan.first_turns > 0:
+            later_before.update(deployment.counters())
         if sent == run.killed_after:
             processes.kill("agent0")
 
-    proxy = Proxy(targets, deployment.engines[0], plan.previous_turns, on_request)
+    proxy = Proxy(targets, deployment.engines[0], plan.previous_turns, on_request, plan.first_turns)
     run.client = asyncio.run(client.run(proxy, plan))
     run.cpu_s = {name: seconds - cpu_before_s.get(name, 0.0) for name, seconds in processes.cpu_s().items()}
     run.requests = parse_exchanges(proxy.exchanges)
@@ -141,6 +146,10 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
         raise RunError(f"the client sent {len(run.requests)} of {plan.requests} requests")
     run.top, run.explain = _settled_top(deployment), deployment.explain(EXPLAIN_ROWS)
     run.counters = {name: count - counters.get(name, 0.0) for name, count in deployment.counters().items()}
+    if run.first_turns:
+        run.later_counters = {
+            name: count - later_before.get(name, 0.0) for name, count in deployment.counters().items()
+        }
     run.wall_s = time.monotonic() - started_s
 
 

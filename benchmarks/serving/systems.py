@@ -26,6 +26,7 @@ REQUEST_TIMEOUT_S = 90.0
 WARM_UP_TIMEOUT_S = 120.0
 WARM_UP_TOKENS = 520
 NODES = (0, 1)
+TRANSFERRED = "vllm:external_prefix_cache_hits_total"
 KVMESH = (sys.executable, "-m", "kvmesh.cli")
 
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -46,7 +47,8 @@ class Installation:
         """Why a system cannot run, if it cannot. LMCache's peers use Mooncake's transfer engine."""
         if not self.python.is_file():
             return "vLLM is not installed: make bench-serving"
-        for package in {"lmcache": ("lmcache", "mooncake"), "mooncake": ("mooncake",)}.get(system, ()):
+        needs = {"lmcache": ("lmcache", "mooncake"), "mooncake": ("mooncake",), "nixl-pd": ("nixl",)}
+        for package in needs.get(system, ()):
             if not (self.rivals / package).is_dir():
                 return f"{package} is not installed: make bench-serving"
         return None
@@ -156,7 +158,7 @@ class KVMeshDeployment(Deployment):
         self._start_agents(pool_mib)
         port = free_port()
         if has_router:
-            self.processes.start("router", [*KVMESH, "router", "--port", port, *self._node_flags("router", 0)])
+            self._start_router(port)
         self._reset_engines(reset_external=False)  # a reset of the connector would stop the sharing for good
         self._wait_for_agents()
         self._wait_until_sharing()
@@ -192,6 +194,9 @@ class KVMeshDeployment(Deployment):
         sockets = [str(self._scratch / f"agent{node}.sock") for node in NODES]
         return [(connector | {"kv_connector_extra_config": {"socket": path}}, environment) for path in sockets]
 
+    def _start_router(self, port: int) -> None:
+        self.processes.start("router", [*KVMESH, "router", "--port", port, *self._node_flags("router", 0)])
+
     def _start_agents(self, pool_mib: int) -> None:
         self._gossip_ports = [free_port() for _ in NODES]
         for node in NODES:
@@ -212,6 +217,50 @@ class KVMeshDeployment(Deployment):
                 return False
 
         self.processes.wait_until(have_met, "the agents have met", WARM_UP_TIMEOUT_S)
+
+
+class DisaggregatedDeployment(KVMeshDeployment):
+    """The first engine prefills and the second one decodes, behind ``kvmesh router``."""
+
+    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
+        super().prepare(pool_mib, has_router=False)
+        self._start_router(port := free_port())
+        router = f"http://{HOST}:{port}"
+        self.processes.wait_until(lambda: _complete(router, _new_prompt())[0], "it disaggregates", WARM_UP_TIMEOUT_S)
+        return [router]
+
+    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
+        connectors = super()._start_cache()
+        for (connector, _), role in zip(connectors, ("prefill", "decode"), strict=True):
+            connector["kv_connector_extra_config"]["role"] = role
+        return connectors
+
+
+class NixlDeployment(Deployment):
+    """The same with vLLM's NixlConnector (UCX over TCP), behind vllm-router."""
+
+    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
+        self.processes.stop("router")
+        self._reset_engines(reset_external=False)
+        port = free_port()
+        command = [self._installation.python, "-m", "vllm_router.launch_router", "--vllm-pd-disaggregation"]
+        command += ["--prefill", self.engines[0], "--decode", self.engines[1], "--host", HOST, "--port", port]
+        self.processes.start("router", [*command, "--prometheus-host", HOST, "--prometheus-port", free_port()])
+
+        def transfers() -> bool:
+            before = self.counters().get(TRANSFERRED, 0.0)
+            _complete(f"http://{HOST}:{port}", _new_prompt())
+            return self.counters().get(TRANSFERRED, 0.0) > before
+
+        self.processes.wait_until(transfers, "it disaggregates", WARM_UP_TIMEOUT_S)
+        return [f"http://{HOST}:{port}"]
+
+    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
+        environment = self._installation.rival_environment()
+        environment |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo", "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST}
+        connector: dict[str, Any] = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"}
+        connector["kv_connector_extra_config"] = {"num_threads": 0}  # its four default threads poll on the two cores
+        return [(connector, environment | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}) for _ in NODES]
 
 
 class RivalDeployment(Deployment):
@@ -282,6 +331,8 @@ DEPLOYMENTS: dict[str, type[Deployment]] = {
     "kvmesh-router": KVMeshDeployment,
     "lmcache": LMCacheDeployment,
     "mooncake": MooncakeDeployment,
+    "kvmesh-pd": DisaggregatedDeployment,
+    "nixl-pd": NixlDeployment,
 }
 
 

@@ -23,6 +23,7 @@ class Trace:
 
     prompts: list[list[int]]
     tokens_per_id: int
+    output_tokens: int = OUTPUT_TOKENS
 
     def lines(self, seed: int) -> str:
         """The trace for the client, which derives tokens from the ids alone: so each seed gets ids of its own."""
@@ -30,7 +31,7 @@ class Trace:
             {
                 "timestamp": 0,
                 "input_length": len(ids) * self.tokens_per_id,
-                "output_length": OUTPUT_TOKENS,
+                "output_length": self.output_tokens,
                 "hash_ids": [(seed << 64) + one for one in ids],
             }
             for ids in self.prompts
@@ -64,7 +65,8 @@ def read_trace(path: Path, requests: int) -> Trace:
     return Trace([ids[: PROMPT_TOKENS_MAX // tokens_per_id] for ids in prompts], tokens_per_id)
 
 
-def chat_trace(chats: int, turns: int) -> Trace:
-    """Conversations that grow by a message and a response in each turn."""
-    prompts = [list(range(chat * turns, chat * turns + turn + 1)) for turn in range(turns) for chat in range(chats)]
-    return Trace(prompts, TURN_TOKENS)
+def chat_trace(chats: int, turns: int, *, first_ids: int = 1, output_tokens: int = OUTPUT_TOKENS) -> Trace:
+    """Conversations that grow by a message and a response in each turn. The first is `first_ids` times as long."""
+    ids = turns + first_ids - 1
+    prompts = [list(range(chat * ids, chat * ids + turn + first_ids)) for turn in range(turns) for chat in range(chats)]
+    return Trace(prompts, TURN_TOKENS, output_tokens)

@@ -10,6 +10,8 @@ from benchmarks.serving.traces import OUTPUT_TOKENS, chat_trace, read_trace
 
 CHAT_TURNS = 6
 SUFFIX_TOKENS = 100
+DISAGGREGATED = "disaggregated"
+DISAGGREGATED_TURNS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +37,7 @@ WORKLOADS = {
         Workload("wide", "more prefixes than one node holds", 96, 8, prefixes=16, pool_mib=96),
         # The proxy holds each turn until the one before has ended, so 12 are in flight.
         Workload("chat", "conversations of 6 turns", 72, 72),
+        Workload(DISAGGREGATED, "long first turns of chats, then two short ones", 48, 3),
         Workload("random", "no reuse", 32, 4),
         Workload("agent", "the start of a trace", 160, 4),
         Workload("kill", "an agent is killed in the middle", 72, 8, prefixes=6),
@@ -50,6 +53,8 @@ class ClientPlan:
     requests: int
     previous_turns: dict[int, int]
     """See `Trace.previous_turns`."""
+    first_turns: int = 0
+    """So many requests end before any later one begins, so that the engines' counters can tell them apart."""
 
 
 def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | None, folder: Path) -> ClientPlan:
@@ -57,6 +62,7 @@ def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | 
     seed = zlib.crc32(f"{workload.name} {seed}".encode())  # no two workloads share a prompt
     requests = max(2, round(workload.requests * scale))
     previous_turns: dict[int, int] = {}
+    first_turns = 0
     if workload.prefixes:
         prefixes = max(1, round(workload.prefixes * scale))
         requests -= requests % prefixes
@@ -68,6 +74,9 @@ def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | 
     else:
         if workload.name == "chat":
             trace = chat_trace(max(1, requests // CHAT_TURNS), CHAT_TURNS)
+        elif workload.name == DISAGGREGATED:
+            first_turns = max(1, requests // DISAGGREGATED_TURNS)
+            trace = chat_trace(first_turns, DISAGGREGATED_TURNS, first_ids=5, output_tokens=96)
         else:
             assert trace_file is not None
             trace = read_trace(trace_file, requests)
@@ -76,4 +85,4 @@ def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | 
         flags = ["--dataset-name=timed_trace", f"--dataset-path={folder / 'trace.jsonl'}", "--no-self-timed"]
         flags += [f"--timed-trace-chunk-hash-size={trace.tokens_per_id}"]
     flags += [f"--num-prompts={requests}", f"--max-concurrency={workload.concurrency}", f"--seed={seed}"]
-    return ClientPlan(flags, requests, previous_turns)
+    return ClientPlan(flags, requests, previous_turns, first_turns)
