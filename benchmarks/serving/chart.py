@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from statistics import mean
 
 from benchmarks.serving.goals import OURS, Row
-from benchmarks.serving.results import SYSTEMS
+from benchmarks.serving.results import DISAGGREGATING, SYSTEMS
 
 PANELS = {"prefix": "4 requests at once", "queue": "64 requests at once"}
+ROWS = {name: label for name, label in SYSTEMS.items() if name not in DISAGGREGATING}
 TEXT, OUR_BAR, OTHER_BAR = "#747d87", "#2f81f7", "#8b949e"
 LABELS_WIDTH, VALUE_WIDTH, BAR_WIDTH, PANEL_WIDTH = 140, 42, 200, 270
 TOP, ROW_HEIGHT = 54, 24
@@ -20,10 +21,10 @@ TOP, ROW_HEIGHT = 54, 24
 
 def chart(rows: Sequence[Row]) -> str:
     """The chart of the runs' rows. A bar is the mean over the seeds."""
-    width, bottom = LABELS_WIDTH + len(PANELS) * PANEL_WIDTH, TOP + len(SYSTEMS) * ROW_HEIGHT
+    width, bottom = LABELS_WIDTH + len(PANELS) * PANEL_WIDTH, TOP + len(ROWS) * ROW_HEIGHT
     title = "Prompt tokens served from cache, two vLLM servers"
     shapes = [f"<title>{title}</title>", _text(0, 16, title, 'font-weight="600" font-size="15"')]
-    shapes += [_text(0, TOP + index * ROW_HEIGHT + 15, label) for index, label in enumerate(SYSTEMS.values())]
+    shapes += [_text(0, TOP + index * ROW_HEIGHT + 15, label) for index, label in enumerate(ROWS.values())]
     for index, (workload, heading) in enumerate(PANELS.items()):
         left = LABELS_WIDTH + VALUE_WIDTH + index * PANEL_WIDTH
         measured = [row for row in rows if row["workload"] == workload and not row["skipped"]]
@@ -35,7 +36,7 @@ def chart(rows: Sequence[Row]) -> str:
 
 def _panel(rows: Sequence[Row], left: int, bottom: int) -> list[str]:
     shapes = []
-    for index, system in enumerate(SYSTEMS):
+    for index, system in enumerate(ROWS):
         top = TOP + index * ROW_HEIGHT
         shares = [row["cached_percent"] for row in rows if row["system"] == system]
         if not shares:

@@ -259,7 +259,7 @@ class NixlDeployment(Deployment):
         environment = self._installation.rival_environment()
         environment |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo", "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST}
         connector: dict[str, Any] = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"}
-        connector["kv_connector_extra_config"] = {"num_threads": 0}  # its four default threads poll on the two cores
+        connector["kv_connector_extra_config"] = {"num_threads": 0}  # no thread pool beside its progress thread
         return [(connector, environment | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}) for _ in NODES]
 
 
