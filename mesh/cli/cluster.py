@@ -196,7 +196,7 @@ def locate(
 ) -> int:
     """Show which nodes cache a prompt's prefix, longest match first.
 
-    vLLM reports its namespace to the agent. For other engines, pass --space.
+    vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
     """
     named = read_chunks(tokens, space, key, model)
     with cluster.open() as client:
@@ -230,8 +230,10 @@ def route(
     The estimate is the queue time at the node's engines, plus fetching the cached prefix, plus prefill of the rest.
     "~" marks values that are assumed because nothing has been measured yet.
 
-    vLLM reports its namespace to the agent. For other engines, pass --space.
+    vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
     """
+    from kvmesh.keys.prompts import prompt_chain
+
     if tokens is None:
         raise SettingsError("no prompt given: pass --tokens T.json")
     namespace, token_ids = None if space is None else read_space(space), read_tokens(tokens)
@@ -242,7 +244,7 @@ def route(
             _, namespace = served(client.models(), model)
         elif model is not None:
             print_note(MODEL_IGNORED)
-        chain = namespace.chain(token_ids)
+        _, chain = prompt_chain(namespace, token_ids)
         document = client.route(namespace, chain, tokens=len(token_ids), will_send=False)
     if cluster.as_json:
         print_json(document)

@@ -70,7 +70,7 @@ def explain(
 ) -> int:
     """Explain the cache hits and misses of a prompt.
 
-    vLLM reports its namespace to the agent. For other engines, pass --space.
+    vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
 
     "fetch" and "prefill" are estimated times. "~" marks values that are assumed because nothing has been measured yet.
 

@@ -83,8 +83,10 @@ def read_space_and_chain(tokens: Path, space: Path) -> tuple[Namespace, list[byt
 
 def chain_of_tokens(namespace: Namespace, token_ids: Sequence[int], source: str) -> list[bytes]:
     """The keys of a prompt's whole chunks. Raises `SettingsError` if the prompt is shorter than one chunk."""
+    from kvmesh.keys.prompts import prompt_chain
+
     try:
-        chain = namespace.chain(token_ids)
+        _, chain = prompt_chain(namespace, token_ids)
     except NamespaceError as error:
         raise NamespaceError(f"{source}: {error}") from None
     if not chain:

@@ -125,7 +125,9 @@ def open_mesh(agent: Path | None) -> Mesh:
 def served(models: Mapping[str, Namespace], wanted: str | None) -> tuple[str, Namespace]:
     """The name and the namespace of the model `wanted`, or of the only one."""
     if not models:
-        raise SettingsError("no engine on the node reports its namespace, as vLLM does: pass --space SPACE.json")
+        raise SettingsError(
+            "no engine on the node reports its namespace, as vLLM and SGLang do: pass --space SPACE.json"
+        )
     if wanted is None and len(models) == 1:
         return next(iter(models.items()))
     if wanted is None or wanted not in models:
@@ -160,9 +162,14 @@ def read_chunks(
 
 def _has_others(namespace: Namespace, known: Sequence[Mapping[str, Any]]) -> bool:
     """Whether `known`, the namespaces in the map, have other layers of the same model. vLLM's layouts say at their end
-    which layers they are for."""
+    which layers they are for; SGLang has a layout for each pool and pipeline stage."""
     from kvmesh.keys.descriptions import describe
+    from kvmesh.keys.prompts import SGLANG_LAYOUT
 
     mine = describe(namespace)
     same = [mine, *(one for one in known if all(one.get(name) == mine[name] for name in ("model", "revision")))]
-    return len({str(one.get("layout")).partition(" cache ")[2] for one in same}) > 1
+    layouts = {str(one.get("layout")) for one in same}
+    if namespace.layout.startswith(SGLANG_LAYOUT):
+        release = " ".join(namespace.layout.split()[:2])
+        return sum(layout.startswith(f"{release} ") for layout in layouts) > 1
+    return len({layout.partition(" cache ")[2] for layout in layouts}) > 1

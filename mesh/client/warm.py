@@ -26,7 +26,7 @@ import msgspec
 
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.keys.descriptions import namespace_from_json
-from kvmesh.keys.namespace import salted
+from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol.messages import LABEL_CHARS_MAX
 from kvmesh.routing.body import Body, Tokenized, first_prompt, to_tokenize
 from kvmesh.settings import is_loopback, parse_url
@@ -128,6 +128,13 @@ class Engine:
             raise CallerError(f"the engine at {self.url} serves no model")
         return found
 
+    def is_sglang(self) -> bool:
+        """Whether it says so in its list of models."""
+        try:
+            return any(model["owned_by"] == "sglang" for model in json.loads(self.ask("/v1/models"))["data"])
+        except (CallerError, ValueError, LookupError, TypeError):
+            return False
+
     def has_waiting(self) -> bool:
         """Whether requests wait there. False if it does not say so."""
         try:
@@ -161,6 +168,7 @@ class Warmer:
         self._set_label = set_label
         self._engine = engine
         self._model = model or engine.models()[0]
+        self._hint_field = "custom_params" if engine.is_sglang() else "kv_transfer_params"
         self._system = [{"role": "system", "content": system}] if system else []
         self._keep_s, self._label = keep_s, label
         self._spaces = {name: namespace_from_json(space.encode()) for name, space in serves.items()}
@@ -212,9 +220,9 @@ class Warmer:
         body = {key: value for key, value in document.items() if key not in UNWANTED}
         body = {"model": self._model, **body, "max_tokens": 1}
         label = self._label or name[-LABEL_CHARS_MAX:].encode(errors="replace").decode()  # a file's name may be no text
-        hint = {"until_used": False, "label": label}
-        body["kv_transfer_params"] = {"kvmesh": hint | ({"keep_s": self._keep_s} if self._keep_s else {})}
-        body["kv_transfer_params"]["kvmesh_warm"] = True  # beside the hint, in which older engines refuse new fields
+        hint: dict[str, Any] = {"until_used": False, "label": label}
+        hint |= {"keep_s": self._keep_s} if self._keep_s else {}
+        body[self._hint_field] = {"kvmesh": hint, "kvmesh_warm": True}  # older engines refuse new fields in the hint
         if "messages" not in body and "prompt" not in body:
             self.done.failed[name] = "it has neither messages nor a prompt"
             return None
@@ -226,8 +234,8 @@ class Warmer:
             return _Job(name, path, body, len(json.dumps(body)) // CHARS_PER_TOKEN)
         if space is None:
             return _Job(name, path, body, len(tokens))
-        tenant, size = salted(space.tenant, body.get("cache_salt") or ""), space.shard[1]
-        chains = [replace(space, tenant=tenant, shard=(rank, size)).chain(tokens) for rank in range(size)]
+        salt, size = body.get("cache_salt") or "", space.shard[1]
+        chains = [prompt_chain(replace(space, shard=(rank, size)), tokens, salt)[1] for rank in range(size)]
         keys = [key for chain in chains for key in chain]
         is_stored = bool(keys) and all(map(self._is_stored, chains))
         if is_stored and not self._keep_s:  # to retain it, the engine has to save it on this node

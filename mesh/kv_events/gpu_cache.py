@@ -18,7 +18,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import numpy as np
 
-from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
+from kvmesh.keys.namespace import Namespace, token_bytes
+from kvmesh.keys.prompts import extend, start_of
 from kvmesh.transport.errors import NamespaceError
 
 ENGINE_BLOCKS_MAX: Final = 1 << 19
@@ -94,8 +95,8 @@ class _Block(msgspec.Struct, eq=False):
     tokens: bytes
     family: _Family
     is_here: bool = False
-    last_key: bytes | None = None
-    """The key of the last whole chunk up to its end; None if it is unknown."""
+    state: bytes | None = None
+    """That of `extend` after the last whole chunk up to its end; None if it is unknown."""
     chunks: set[_Chunk] = msgspec.field(default_factory=set)
 
     @property
@@ -242,10 +243,10 @@ class EngineCache:
         if space is None:
             return
         parent = self._blocks.get(block.parent)
-        key = parent.last_key if parent is not None else ROOT_KEY if block.parent is None else None
+        state = start_of(space, block.family.salt) if block.parent is None else None if parent is None else parent.state
         first = max(0, block.start - space.lookahead_tokens) // space.chunk_tokens * space.chunk_tokens
-        if key is None or block.end - first < space.chunk_tokens + space.lookahead_tokens:
-            block.last_key = key
+        if state is None or block.end - first < space.chunk_tokens + space.lookahead_tokens:
+            block.state = state
             return
         row = [block]
         while row[-1].start > first:
@@ -255,8 +256,8 @@ class EngineCache:
             row.append(parent)
         names = [one.name for one in row]
         tokens = b"".join(one.tokens for one in reversed(row))[4 * (first - row[-1].start) :]
-        for own in space.extend(key, np.frombuffer(tokens, "<u4")):
-            block.last_key = own
+        keys, block.state = extend(space, state, np.frombuffer(tokens, "<u4"))
+        for own in keys:
             chunk = _Chunk(own, space, names, sum(not one.is_here for one in row))
             for one in row:
                 one.chunks.add(chunk)

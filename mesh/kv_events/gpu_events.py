@@ -26,7 +26,8 @@ from zmq.utils.monitor import parse_monitor_message
 
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.keys.descriptions import namespace_from_json
-from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.prompts import with_salt
 from kvmesh.kv_events.gpu_cache import EngineCache, GpuChange
 from kvmesh.routing.loads import EngineLoads
 from kvmesh.settings import parse_engine_events
@@ -224,4 +225,4 @@ def _read(frames: Sequence[bytes]) -> tuple[int, bytes]:
 @functools.lru_cache(SPACES_MAX)
 def _changed(space: Namespace, adapter: str, salt: str) -> Namespace:
     """The namespace of prompts with an adapter or a salt."""
-    return replace(space, revision=space.revision + adapter, tenant=salted(space.tenant, salt))
+    return with_salt(replace(space, revision=space.revision + adapter), salt)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvmesh.keys import descriptions
-from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.prompts import extend, start_of, with_salt
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.transport.errors import NamespaceError
 
@@ -61,9 +61,8 @@ def prompt_of(request: InferenceRequest, description: str, length: int) -> Chunk
     space = _space_of(description, request.salt) if description and request.tokens is not None else None
     if space is not None:
         try:
-            return ChunkedPrompt(
-                space.chain(request.tokens or ()), length, space.chunk_tokens, space.chunk_bytes, space
-            )
+            keys, _ = extend(space, start_of(space, request.salt), request.tokens or ())
+            return ChunkedPrompt(keys, length, space.chunk_tokens, space.chunk_bytes, space)
         except NamespaceError:  # some numbers are not tokens, or there are too many
             pass
     return ChunkedPrompt((), length)
@@ -73,7 +72,6 @@ def prompt_of(request: InferenceRequest, description: str, length: int) -> Chunk
 def _space_of(description: str, salt: str) -> Namespace | None:
     """`description`: comes from an agent, so it may be anything."""
     try:
-        space = descriptions.namespace_from_json(description.encode())
-        return replace(space, tenant=salted(space.tenant, salt))
+        return with_salt(descriptions.namespace_from_json(description.encode()), salt)
     except NamespaceError:
         return None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
 from typing import Annotated, Any, Final
 
 import aiohttp
@@ -16,7 +15,8 @@ import msgspec
 from aiohttp import web
 
 from kvmesh.keys import descriptions
-from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.prompts import prompt_chain
 from kvmesh.routing.body import Body, first_prompt, to_tokenize
 from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import description_of
@@ -45,7 +45,7 @@ async def resolve_prompt(request: Prompt, agents: Iterable[AgentEndpoints]) -> t
     )
     if not description:
         if not served:
-            raise web.HTTPNotFound(text="no engine reports its namespace, as vLLM does: set 'space'")
+            raise web.HTTPNotFound(text="no engine reports its namespace, as vLLM and SGLang do: set 'space'")
         names = ", ".join(map(repr, sorted(served)))
         if not request.model:
             raise web.HTTPBadRequest(text=f"set 'model': engines serve {names}")
@@ -56,8 +56,8 @@ async def resolve_prompt(request: Prompt, agents: Iterable[AgentEndpoints]) -> t
     if tokens is None:
         engines = [url for one in agents if description in one.models.values() for url in one.engines]
         tokens = await _tokenize(request, engines)
-    space = replace(space, tenant=salted(space.tenant, request.cache_salt or ""))
-    if chain := space.chain(tokens):
+    space, chain = prompt_chain(space, tokens, request.cache_salt or "")
+    if chain:
         return space, chain
     raise web.HTTPBadRequest(text=f"the prompt has {len(tokens)} tokens, less than one chunk of {space.chunk_tokens}")
 

@@ -1,0 +1,82 @@
+"""The keys of a prompt in the namespace that an engine has reported, for routers and commands.
+
+Most engines use `Namespace.chain`, with a request's salt in the tenant. SGLang names its pages itself, and a key is
+`Namespace.key_of` that name in hex (``sglang/srt/mem_cache/utils.py`` and ``cpp_utils/hash_binding.cpp``):
+
+    name[i] = SHA-256(name[i-1] + tokens of page i as little-endian uint32)
+
+The first page follows nothing, or a hash of the salt. With an EAGLE draft model each token is hashed together with the
+next one; the engine then reports its namespace with one lookahead token.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from kvmesh.keys.namespace import ROOT_KEY, Namespace, salted, token_bytes, with_parents
+from kvmesh.transport.errors import NamespaceError
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+if TYPE_CHECKING:
+    from kvmesh.keys.namespace import Tokens
+
+SGLANG_LAYOUT: Final = "sglang "
+"""The layouts of SGLang's namespaces begin so."""
+
+
+def prompt_chain(space: Namespace, tokens: Tokens, salt: str = "") -> tuple[Namespace, list[bytes]]:
+    """The namespace and the keys of a request's whole chunks. Raises `NamespaceError`, as `Namespace.chain` does."""
+    space = with_salt(space, salt)
+    return space, extend(space, start_of(space, salt), tokens)[0]
+
+
+def with_salt(space: Namespace, salt: str) -> Namespace:
+    """The namespace of requests with this ``cache_salt``."""
+    return replace(space, tenant=salted(space.tenant, salt)) if salt and not _is_sglang(space) else space
+
+
+def start_of(space: Namespace, salt: str) -> bytes:
+    """The state of `extend` before a prompt's first chunk."""
+    return page_seed("", salt) if _is_sglang(space) else ROOT_KEY
+
+
+def extend(space: Namespace, state: bytes, tokens: Tokens) -> tuple[list[bytes], bytes]:
+    """The keys of the chunks that follow `state`, and the state after them."""
+    if not _is_sglang(space):
+        keys = space.extend(state, tokens)
+        return keys, keys[-1] if keys else state
+    names = page_names(state, tokens, space.chunk_tokens, is_bigram=space.lookahead_tokens > 0)
+    chain = with_parents([space.key_of(name.encode()) for name in names])
+    return list(chain), bytes.fromhex(names[-1]) if names else state
+
+
+def page_seed(extra_key: str, salt: str) -> bytes:
+    """What SGLang's first page follows. `extra_key`: that of its request, which has the LoRA adapter."""
+    if not extra_key and not salt:
+        return b""
+    digest = hashlib.sha256(b"sglang-cache-namespace-v1")
+    for part in (extra_key.encode(errors="replace"), salt.encode(errors="replace")):
+        digest.update(b"\1" + len(part).to_bytes(8, "little") + part if part else b"\0")
+    return digest.digest()
+
+
+def page_names(before: bytes, tokens: Tokens, page_tokens: int, *, is_bigram: bool = False) -> list[str]:
+    """SGLang's names of the whole pages that follow the name `before`."""
+    view, step = token_bytes(tokens), 4 * page_tokens
+    if is_bigram:
+        view, step = np.frombuffer(view, "<u4").repeat(2)[1:-1].view("u1").data, 2 * step
+    if len(view) // step > CHAIN_CHUNKS_MAX:
+        raise NamespaceError(f"the prompt has more than {CHAIN_CHUNKS_MAX} pages of {page_tokens} tokens")
+    names = []
+    for first in range(0, len(view) - step + 1, step):
+        before = hashlib.sha256(before + view[first : first + step]).digest()
+        names.append(before.hex())
+    return names
+
+
+def _is_sglang(space: Namespace) -> bool:
+    return space.layout.startswith(SGLANG_LAYOUT)

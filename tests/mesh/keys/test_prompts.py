@@ -1,0 +1,40 @@
+"""The keys of a prompt in a reported namespace. tests/sglang compares the names with SGLang's own."""
+
+from dataclasses import replace
+
+import pytest
+
+from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.prompts import extend, page_names, prompt_chain, start_of
+from kvmesh.transport.errors import NamespaceError
+
+PLAIN = Namespace(model="m", revision="1", dtype="float32", layers=1, kv_heads=1, head_dim=8, chunk_tokens=4)
+SGLANG = replace(PLAIN, layout="sglang 1.0.1 kv")
+TOKENS = list(range(14))
+
+
+def test_a_salt_is_part_of_the_tenant_but_in_sglang():
+    space, chain = prompt_chain(PLAIN, TOKENS, "x")
+    assert (space.tenant, chain) == (salted("", "x"), space.chain(TOKENS))
+    space, chain = prompt_chain(SGLANG, TOKENS, "x")
+    assert space == SGLANG
+    assert not set(chain) & set(prompt_chain(SGLANG, TOKENS)[1])
+
+
+def test_sglangs_keys_are_those_of_its_names():
+    assert prompt_chain(SGLANG, TOKENS)[1] == [SGLANG.key_of(name.encode()) for name in page_names(b"", TOKENS, 4)]
+
+
+@pytest.mark.parametrize("space", [PLAIN, SGLANG], ids=["plain", "sglang"])
+@pytest.mark.parametrize("ahead", [0, 1])
+def test_a_chain_can_be_made_in_pieces(space, ahead):
+    space, whole = prompt_chain(replace(space, lookahead_tokens=ahead), TOKENS, "x")
+    first, state = extend(space, start_of(space, "x"), TOKENS[: 4 + ahead])
+    assert first + extend(space, state, TOKENS[4:])[0] == whole
+    assert (len(whole), prompt_chain(space, [])[1]) == (3, [])
+
+
+@pytest.mark.parametrize("tokens", [[-1] * 8, [0] * 70_000], ids=["no token", "too long"])
+def test_bad_prompts_are_refused(tokens):
+    with pytest.raises(NamespaceError):
+        prompt_chain(SGLANG, tokens)
