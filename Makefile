@@ -78,7 +78,7 @@ test-vllm-classes: $(MADE)/vllm $(MADE)/package ## the connectors under vLLM's o
 	@echo "==> test-vllm-classes: $(VLLM)" >&2
 	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES) $(ARGS)
 
-test-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend on SGLang's own classes
+test-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend in real SGLang servers, and on SGLang's classes
 	@echo "==> test-sglang: $(SGLANG)" >&2
 	@PYTHONPATH="$(LINKS)" $(SGLANG_CLASSES) $(ARGS)
 
@@ -93,7 +93,7 @@ test-newest-vllm: $(MADE)/vllm $(MADE)/package ## the connectors under the sched
 	@$(call install-newest,vllm)
 	@PYTHONPATH="$(LINKS):.venv/newest/vllm" $(VLLM_CLASSES) $(ARGS)
 
-test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend on the classes of the newest SGLang
+test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the same with the newest SGLang
 	@$(call install-newest,sglang)
 	@PYTHONPATH="$(LINKS):.venv/newest/sglang" $(SGLANG_CLASSES) $(ARGS)
 

@@ -14,6 +14,7 @@ from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.sglang.support import HEADS, LAYERS, PAGE, PAGES, host_pool, memory_to_spare
 
 if True:  # after the support module, which makes SGLang importable
+    from sglang.srt.mem_cache import device_pool_info
     from sglang.srt.mem_cache.device_pool_info import (
         KVBufferLayout,
         KVBuffers,
@@ -23,7 +24,6 @@ if True:  # after the support module, which makes SGLang importable
     )
     from sglang.srt.mem_cache.hicache_storage import PoolName
     from sglang.srt.mem_cache.pool_host.dsa import DSAIndexerPoolHost
-    from sglang.srt.mem_cache.pool_host.host_pool_decl import HostPoolDecl, HostPoolStorageInfo
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
     from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, MHATokenToKOnlyPoolHost
     from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
@@ -68,6 +68,10 @@ def uneven(layout: str) -> Any:
 def keys_only(layout: str) -> Any:
     """The keys of a sparse index, beside a pool of keys and values."""
     keys = [torch.zeros(PAGE, 1, 8, dtype=torch.bfloat16) for _ in range(LAYERS)]
+    if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0
+        rows = device_pool_info.IndexKeyLayout.KEY_ROWS
+        info = device_pool_info.IndexKeyBufferInfo(page_size=PAGE, buffers=(*keys,), compress_ratio=1, key_layout=rows)
+        return MHATokenToKOnlyPoolHost(info, host_pool(layout), layout, pin_memory=False)
     device_pool = SimpleNamespace(
         store_dtype=torch.bfloat16, start_layer=0, end_layer=LAYERS, head_num=1, head_dim=8, layer_num=LAYERS,
         k_buffer=keys, device=CPU,
@@ -77,6 +81,17 @@ def keys_only(layout: str) -> Any:
 
 def indexer(layout: str) -> Any:
     """The keys of an indexer with their scales, beside a pool of latent attention."""
+    if hasattr(device_pool_info, "IndexKeyBufferInfo"):  # SGLang 1.0
+        keys = device_pool_info.IndexKeyLayout.PAGED_FP8_KEYS_WITH_SCALES
+        buffers = tuple(torch.zeros(2, keys.page_bytes(PAGE), dtype=torch.uint8) for _ in range(LAYERS))
+        info = device_pool_info.IndexKeyBufferInfo(page_size=PAGE, buffers=buffers, compress_ratio=1, key_layout=keys)
+        return DSAIndexerPoolHost(
+            info, layer_mapping={layer: layer for layer in range(LAYERS)}, target_device_layer_num=LAYERS,
+            num_host_pages=PAGES, transfer_page_size=PAGE, layout=layout, buffer_device="cpu", dtype=torch.uint8,
+            pin_memory=False,
+        )  # fmt: skip
+    from sglang.srt.mem_cache.pool_host.host_pool_decl import HostPoolDecl, HostPoolStorageInfo
+
     device_pool = SimpleNamespace(
         store_dtype=torch.uint8, start_layer=0, end_layer=LAYERS, layer_num=LAYERS, layer_shard_enabled=False,
         device=CPU, index_k_with_scale_buffer=[torch.zeros(1, PAGE * 12, dtype=torch.uint8) for _ in range(LAYERS)],

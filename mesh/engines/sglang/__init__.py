@@ -13,9 +13,13 @@ Each process of SGLang makes one backend, and calls it from threads of its own.
     storage.py       the storage backend: only this module imports SGLang's classes
     pool_storage.py  finds, loads and saves the pages of one host pool
     memory.py        copies pages between a host pool and the arena
+    page_index.py    where pages are in a host pool, to save them again
     spaces.py        the namespaces, and when they change
+    clears.py        how often the storage was cleared on this node
     identity.py      what a page's bytes depend on
     updates.py       notices that the engine's weights were replaced
+    steps.py         watches the scheduler's queue and requests
+    reports.py       tells the agent of them, for routers and statistics
 
 docs/sglang.md says how to use it and what works.
 """

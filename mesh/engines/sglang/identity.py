@@ -23,6 +23,8 @@ from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.sglang.memory import HostPages
 from kvmesh.engines.weights import adapter_fingerprint, config_fingerprint, local_model_path, weights_fingerprint
 from kvmesh.keys.namespace import DTYPE_BYTES, Namespace, TensorSpec
+from kvmesh.keys.prompts import SGLANG_LAYOUT
+from kvmesh.settings import parse_url
 from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
@@ -35,6 +37,7 @@ EXTRA_CONFIG = "the storage backend's extra config"
 PAGE = "page"
 """The name of the one tensor in each of SGLang's chunks."""
 
+_SETTINGS = COMMON | {"engine_url": str}
 _SGLANG_SETTINGS = frozenset(
     {
         "backend_name", "module_path", "class_name", "interface_v1", "tp_lcm_size", "prefetch_threshold",
@@ -73,9 +76,20 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
 
     A newer SGLang may add settings of its own, so unknown ones do not stop its start.
     """
-    if unknown := extra.keys() - COMMON.keys() - _SGLANG_SETTINGS:
-        log.warning("kvmesh ignores %s in %s; valid: %s", ", ".join(sorted(unknown)), EXTRA_CONFIG, ", ".join(COMMON))
-    return check_settings({name: value for name, value in extra.items() if name in COMMON}, COMMON, EXTRA_CONFIG)
+    if unknown := ", ".join(sorted(extra.keys() - _SETTINGS.keys() - _SGLANG_SETTINGS)):
+        log.warning("kvmesh ignores %s in %s; valid: %s", unknown, EXTRA_CONFIG, ", ".join(_SETTINGS))
+    found = check_settings({name: extra[name] for name in extra if name in _SETTINGS}, _SETTINGS, EXTRA_CONFIG)
+    if url := found.get("engine_url"):
+        found["engine_url"] = parse_url(url, flag=f"engine_url in {EXTRA_CONFIG}")
+    return found
+
+
+def check_ranks(config: Any) -> None:
+    """Raises `UnsupportedModelError` if ranks would have different bytes under one key. `config`: see `space_of`."""
+    if getattr(config, "dcp_size", 1) > 1:
+        raise UnsupportedModelError("with decode context parallelism (--dcp-size), ranks have parts of each page")
+    if getattr(config, "unified_suffixes", None) is not None or getattr(config, "unified_pool_plans", None) is not None:
+        raise UnsupportedModelError("--hicache-storage-key-scheme unified is not supported: use the default")
 
 
 def model_of(args: Any, *, name: str | None = None, revision: str | None = None) -> ServedModel:
@@ -122,7 +136,7 @@ def space_of(
 ) -> Namespace:
     """The namespace of the pages of one pool. `config`: SGLang's `HiCacheStorageConfig`. `version`: SGLang's."""
     pool = pages.pool
-    replicated = config.is_mla_model and pages.kind in _REPLICATED
+    replicated = getattr(config, "is_rank_replicated", config.is_mla_model) and pages.kind in _REPLICATED
     layers = pool.layer_num if hasattr(pool, "layer_num") else pool.num_mamba_layers
     drafted = pool_name.startswith("draft") or getattr(pool, "target_layer_num", layers) != layers
     dtype = str(pool.dtype).removeprefix("torch.")
@@ -145,7 +159,7 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
     """Engine and page format. It has SGLang's release (three numbers), which may change the format without notice."""
     pool = pages.pool
     release = ".".join(version.split("+")[0].split(".")[:3])
-    text = f"sglang {release} {pool_name} {pages.kind} {pool.layout}"
+    text = f"{SGLANG_LAYOUT}{release} {pool_name} {pages.kind} {pool.layout}"
     text += f" layers {getattr(pool, 'start_layer', 0)}-{getattr(pool, 'end_layer', None)}"
     if (states := getattr(pool, "temporal_dtype", None)) is not None:
         text += f" states {states}"

@@ -37,6 +37,8 @@ class HostPages:
             raise UnsupportedModelError(f"the host pool type {self.kind} is not supported")
         if getattr(pool, "storage_format_tag", None) is not None:
             raise UnsupportedModelError(f"its pages have the unsupported format {pool.storage_format_tag}")
+        if getattr(pool, "storage_pages_per_key", 1) > 1:
+            raise UnsupportedModelError(f"one key names several pages of its {self.kind}")
         self.pool = pool
         self.page_tokens = int(pool.page_size)
         try:

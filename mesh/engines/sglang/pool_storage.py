@@ -4,6 +4,9 @@ SGLang calls from threads of its own, and each call waits until it is done: when
 again. So a load ends with its deadline, and reports how many pages are good, from the front. SGLang has the model
 compute the rest. This holds for every failure: an agent that is not there or goes away, a peer that dies, a checksum
 that does not match, an error of our own. No method raises.
+
+Without an agent or a namespace, a save succeeds as far as SGLang is told: it would log each failure, and not pass the
+pages that follow. They are saved when a request next uses them (`PoolStorage.save_again`).
 """
 
 from __future__ import annotations
@@ -13,14 +16,16 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 
 import torch
 
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page
+from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
 from kvmesh.keys.namespace import Namespace, with_parents
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -50,38 +55,44 @@ class TransferStats:
         return _drain(self.loads), _drain(self.saves)
 
 
+@dataclass(slots=True)
+class Backend:
+    """What the pools of one process have in common."""
+
+    link: AgentLink
+    deadline_s: float | None = None
+    """The deadline of one load; by default it ends when SGLang stops waiting."""
+    weights: Callable[[], str] = str
+    """See `spaces.PoolSpaces.weights`."""
+    is_reported: Callable[[], bool] = bool
+    """Whether requests are reported, so that the agent does not count lookups and loads too."""
+    stats: TransferStats = field(default_factory=TransferStats)
+    last_error: str = ""
+
+
 class PoolStorage:
-    """The pages of one pool. `space` gives their namespace, or None while there is none.
+    """The pages of one pool. `space` gives their namespace, or None while there is none. `pages`: None for a pool that
+    is not shared."""
 
-    `deadline_s`: the deadline of one load; by default it ends when SGLang stops waiting.
-    """
-
-    def __init__(
-        self,
-        link: AgentLink,
-        pages: HostPages,
-        space: Callable[[], Namespace | None],
-        stats: TransferStats,
-        *,
-        deadline_s: float | None = None,
-    ) -> None:
+    def __init__(self, backend: Backend, pages: HostPages, space: Callable[[], Namespace | None]) -> None:
         self.pages = pages
-        self._link = link
-        self._space = space
-        self._stats = stats
-        self._deadline_s = deadline_s
-        self._last_error = ""
+        self.space = space
+        self.load_s_per_token = 0.0
+        """In the last load."""
+        self._backend = backend
+        self._link = backend.link
+        self._index = PageIndex(pages)
 
     def count_available(self, names: Sequence[str]) -> int:
         """How many of these pages, from the front, a load would probably give."""
-        found = 0
+        found, decides = 0, not self._backend.is_reported()
         with self._no_errors("a lookup"):
-            if (space := self._space()) is None:
+            if (space := self.space()) is None:
                 return 0
             with self._link.use() as mesh:
                 for first in range(0, len(names), PAGES_PER_CALL):
                     chain = _keys(space, names[first : first + PAGES_PER_CALL])
-                    chunks = mesh.lookup(space, chain, deadline_s=self._deadline(len(chain)), decides=True).chunks
+                    chunks = mesh.lookup(space, chain, deadline_s=self._deadline(len(chain)), decides=decides).chunks
                     found += chunks
                     if chunks < len(chain):
                         break
@@ -92,18 +103,44 @@ class PoolStorage:
 
         Returns for each page whether it is there.
         """
-        buffers = self._page_buffers(names, host_indices)
+        buffers, weights = self._page_buffers(names, host_indices), self._backend.weights()
         count = self._load(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=True))
+        if count:
+            with self._no_errors("a load"):
+                self._index.note(names[:count], host_indices, buffers(), weights)
         return [index < count for index in range(len(names))]
 
     def save(self, names: Sequence[str], host_indices: torch.Tensor, before: str | None = None) -> list[bool]:
-        """Copy pages out of the pool. Returns for each page whether this node's agent has it.
+        """Copy pages out of the pool. Returns for each page whether this node's agent has it, or may get it later.
 
         `before`: the page before these, if it is known. By it, a full agent recognizes the beginning of a prompt, which
         it keeps longest.
         """
         buffers = self._page_buffers(names, host_indices)
+        with self._no_errors("a save"):
+            if self.pages is not None:
+                self._index.note(names, host_indices, buffers(), self._backend.weights())
         return self._save(names, lambda index, chunk: copy_page(buffers()[index], chunk, to_pool=False), before)
+
+    def save_again(self, names: Sequence[str], *, on_this_node: bool = False) -> None:
+        """Save those pages of a prefix that no node has, if they are still in the pool."""
+        with self._no_errors("a save"):
+            if not names or (space := self.space()) is None:
+                return
+            weights = self._backend.weights()  # after the namespace: pages of old weights must not get a new one
+            chain = list[bytes](with_parents(_keys(space, names)))
+            with self._link.use() as mesh:
+                if on_this_node:
+                    missing = list(range(mesh.lookup(space, chain).local, len(chain)))
+                else:
+                    missing = [index for index, has in enumerate(mesh.lookup(space, chain, each=True).there) if not has]
+                for first in range(0, len(missing), PAGES_PER_CALL):
+                    some = missing[first : first + PAGES_PER_CALL]
+                    places = {chain[index]: self._index.find(names[index], weights) for index in some}
+                    copies = {key: functools.partial(self._index.copy, one) for key, one in places.items() if one}
+                    with suppress(PageOverwrittenError):
+                        if copies and weights == self._backend.weights() and space == self.space():
+                            mesh.put(space, copies)
 
     def load_flat(self, names: Sequence[str], targets: Sequence[torch.Tensor | None]) -> list[torch.Tensor | None]:
         """As `load`, into tensors of a page's size. Where the target is None, a new one has the pool's dtype.
@@ -132,8 +169,8 @@ class PoolStorage:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _deadline(self, pages: int) -> float:
-        if self._deadline_s is not None:
-            return self._deadline_s
+        if self._backend.deadline_s is not None:
+            return self._backend.deadline_s
         return _STOP_S + _STOP_S_PER_TOKEN * pages * self.pages.page_tokens
 
     def _page_buffers(self, names: Sequence[str], host_indices: torch.Tensor) -> Callable[[], list[PageBuffers]]:
@@ -160,36 +197,44 @@ class PoolStorage:
 
     def _log(self, error: KVMeshError) -> None:
         """Log an error once, and not for each request while the agent is away."""
-        if str(error) != self._last_error:
-            self._last_error = str(error)
+        kind = "no agent" if isinstance(error, AgentUnavailableError) else str(error)
+        if kind != self._backend.last_error:
+            self._backend.last_error = kind
             log.warning("kvmesh could not look up, load or save all pages: %s", error)
 
     def _load(self, names: Sequence[str], copy: Copy) -> int:
         start = time.monotonic()
         with self._no_errors("a load"):
-            if names and (space := self._space()) is not None:
-                loaded = self._link.load(space, _keys(space, names), copy, deadline_s=self._deadline(len(names)))
+            if names and (space := self.space()) is not None:
+                terms = {"deadline_s": self._deadline(len(names)), "is_reported": self._backend.is_reported()}
+                loaded = self._link.load(space, _keys(space, names), copy, **terms)
                 if loaded.error is not None:
                     self._log(loaded.error)
                 if loaded.count:
                     seconds = time.monotonic() - start
-                    self._stats.loads.append((loaded.count, seconds, loaded.count * self.pages.page_bytes))
+                    self.load_s_per_token = seconds / (loaded.count * self.pages.page_tokens)
+                    self._backend.stats.loads.append((loaded.count, seconds, loaded.count * self.pages.page_bytes))
                 return loaded.count
         return 0
 
     def _save(self, names: Sequence[str], copy: Copy, before: str | None = None) -> list[bool]:
         start, stored = time.monotonic(), 0
         with self._no_errors("a save"):
-            if names and (space := self._space()) is not None:
-                chain = with_parents(_keys(space, names))
-                if before is not None:
-                    chain[0].parent = space.key_of(before.encode())
+            if not names or (space := self.space()) is None:
+                return [True] * len(names)
+            chain = with_parents(_keys(space, names))
+            if before is not None:
+                chain[0].parent = space.key_of(before.encode())
+            try:
                 with self._link.use() as mesh:
                     result = mesh.put(space, {key: functools.partial(copy, index) for index, key in enumerate(chain)})
                     stored = mesh.lookup(space, chain).local if result.refused else len(chain)
-                self._last_error = ""
-                if result.stored:
-                    self._stats.saves.append((result.stored, time.monotonic() - start, result.bytes_stored))
+            except AgentUnavailableError as error:
+                self._log(error)
+                return [True] * len(names)
+            self._backend.last_error = ""
+            if result.stored:
+                self._backend.stats.saves.append((result.stored, time.monotonic() - start, result.bytes_stored))
         return [index < stored for index in range(len(names))]
 
 

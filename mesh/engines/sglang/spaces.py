@@ -2,7 +2,7 @@
 
 Nothing is found or saved until the weights were read. If weights are replaced in the running engine, no other engine is
 known to have the same ones. From then on the engine shares only with itself, until it is started again or the backend
-is attached again with a `revision`.
+is attached again with a `revision`. Clearing the storage changes the namespaces too, and that lasts (`clears`).
 
 Any thread may ask.
 """
@@ -10,10 +10,13 @@ Any thread may ask.
 from __future__ import annotations
 
 import logging
+import threading
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
+from kvmesh.engines.sglang import clears
 from kvmesh.engines.sglang.identity import EXTRA_CONFIG, ServedModel
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.keys.namespace import Namespace
@@ -24,20 +27,29 @@ log = logging.getLogger("sglang.kvmesh")
 class PoolSpaces:
     """Makes and keeps the namespaces of an engine's pools. `find` reads which model it serves: `identity.model_of`."""
 
-    def __init__(self, find: Callable[[], ServedModel]) -> None:
-        self._model = RevisionReader(find, lambda revision: ServedModel("unnamed", revision), log, EXTRA_CONFIG)
-        self._change = ""
+    def __init__(self, find: Callable[[], ServedModel], tenant: str = "") -> None:
+        self.weights = ""
+        """Another text each time that the weights are replaced."""
         self._clears = 0
+        self._clears_path: Path | None = None
+        self._lock = threading.Lock()
         self._known: dict[tuple[str, str], Namespace] = {}
+        self._model = RevisionReader(
+            lambda: self._with_clears(find(), tenant),
+            lambda revision: ServedModel("unnamed", revision),
+            log,
+            EXTRA_CONFIG,
+        )
 
     def of(self, pool: str, make: Callable[[ServedModel], Namespace]) -> Namespace | None:
         """The namespace of a pool, which `make` makes the first time.
 
         None while the weights are being read, and if the model's cache cannot be shared.
         """
-        model, change = self._model.value, self._change
+        model = self._model.value
         if model is None:
             return None
+        change = self.weights + (f" cleared {self._clears}" if self._clears else "")
         space = self._known.get((pool, change))
         if space is None:
             space = self._known[pool, change] = make(replace(model, revision=model.revision + change))
@@ -45,11 +57,40 @@ class PoolSpaces:
 
     def weights_changed(self) -> None:
         """Other weights are in use from now on, and nothing says which."""
-        self._change = f" changed {uuid.uuid4().hex}"
+        self.weights = f" changed {uuid.uuid4().hex}"
         self._known.clear()
 
     def clear(self) -> None:
         """Find nothing that was saved before. Engines that were cleared equally often share with each other."""
-        self._clears += 1
-        self._change = f"{self._change.partition(' cleared')[0]} cleared {self._clears}"
+        with self._lock:
+            self._clears += 1
+            self._store_clears()
         self._known.clear()
+
+    def _with_clears(self, model: ServedModel, tenant: str) -> ServedModel:
+        """Add the clears of earlier processes to those that came while the weights were read."""
+        path = clears.path_of(model.name, model.revision, tenant)
+        try:
+            earlier = clears.read(path)
+        except (OSError, ValueError) as error:
+            log.warning(
+                "kvmesh cannot read how often the storage was cleared, so it shares this engine's KV cache with no "
+                "other engine: repair or delete %s (%s)", path, error,
+            )  # fmt: skip
+            return replace(model, revision=f"unknown {uuid.uuid4().hex}")
+        with self._lock:
+            has_new, self._clears_path = self._clears > 0, path
+            self._clears += earlier
+            if has_new:
+                self._store_clears()
+        return model
+
+    def _store_clears(self) -> None:
+        try:
+            if self._clears_path is not None:
+                clears.raise_to(self._clears_path, self._clears)
+        except (OSError, ValueError) as error:
+            log.warning(
+                "kvmesh cannot record that the storage was cleared, so a restarted engine will find the pages again: "
+                "set XDG_STATE_HOME to a writable folder, or run kvmesh purge (%s)", error,
+            )  # fmt: skip

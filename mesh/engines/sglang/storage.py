@@ -7,7 +7,7 @@ A model may have more pools than the one with its keys and values (an indexer, a
 model). SGLang uses the "v2" methods for these. Each pool has a namespace of its own, and a prefix can be used as far as
 all pools have it.
 
-Written for the interface of SGLang 0.5.23 (``sglang/srt/mem_cache/hicache_storage.py``).
+Written for the interface of SGLang 0.5.23 and 1.0.1 (``sglang/srt/mem_cache/hicache_storage.py``).
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from sglang.srt.mem_cache import hicache_storage as interface
 from sglang.version import __version__
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.sglang import identity
+from kvmesh.engines.sglang import identity, steps
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.memory import HostPages
-from kvmesh.engines.sglang.pool_storage import PoolStorage, TransferStats
+from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
+from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
 from kvmesh.engines.sglang.updates import call_after_updates
 from kvmesh.transport.errors import UnsupportedModelError
@@ -43,8 +44,12 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
     """Shares the engine's KV cache through the local agent of kvmesh.
 
     Settings, all optional, in ``--hicache-storage-backend-extra-config``: `socket`, the agent's; `model`, `revision`,
-    `tenant`, which name what is shared; `deadline_s`, the longest time that loading up to 128 pages may take.
+    `tenant`, which name what is shared; `deadline_s`, the longest time that loading up to 128 pages may take;
+    `engine_url`, this server's URL, for routers.
     """
+
+    rank_keyed_mha_drafts = True
+    """Tells SGLang 1.0 to save a draft model's own heads on each rank, also where one rank saves an MLA model."""
 
     def __init__(self, storage_config: Any, kwargs: dict[str, Any] | None = None) -> None:
         """Called by SGLang. Raises `ValueError` for a wrong setting."""
@@ -52,16 +57,25 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         self._config = storage_config
         self._settings = identity.settings(storage_config.extra_config or {})
         self._link = AgentLink(connect_to(self._settings.get("socket")))
-        self._stats = TransferStats()
+        self._backend = Backend(
+            self._link, self._settings.get("deadline_s"), lambda: self._spaces.weights, lambda: self._steps.is_active
+        )
         self._pools: dict[str, PoolStorage] = {}
         pages: Any = None
-        self._no_pool = PoolStorage(self._link, pages, lambda: None, self._stats)
+        self._no_pool = PoolStorage(self._backend, pages, lambda: None)
         """It has no namespace, so every call is a miss."""
         self._is_off = False
         """After `close`, and if one of the pools cannot be shared."""
-        self._spaces = PoolSpaces(self._find_model)
+        self._spaces = PoolSpaces(self._find_model, self._settings.get("tenant", ""))
         if call_after_updates(self._spaces.weights_changed) and "revision" not in self._settings:
             self._spaces.weights_changed()  # they were replaced before, so the files have others
+        is_first = storage_config.tp_rank == storage_config.pp_rank == storage_config.attn_cp_rank == 0
+        serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size > 1)
+        self._reporter = Reporter(
+            self._link, lambda: {} if self._is_off else dict(self._pools), serving if is_first else None
+        )
+        self._steps = steps.StepWatcher(self._reporter)
+        steps.watch(self._steps)
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """The pool for all methods but the "v2" ones."""
@@ -88,9 +102,11 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         return self._pool(KV).load(keys, host_indices)
 
     def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
-        """Store pages of the pool. Returns for each whether the agent has it now."""
+        """Store pages of the pool. Returns False for each that the agent has refused."""
         if not self._config.is_storage_writer:
             return [True] * len(keys)  # another rank stores the same pages
+        if not self._steps.is_active:  # else the start of each request does so
+            self._pool(KV).save_again(getattr(extra_info, "prefix_keys", None) or ())
         return self._pool(KV).save(keys, host_indices, _before(extra_info))
 
     def batch_get(self, keys: list[str], target_locations: Any = None, target_sizes: Any = None) -> list[Any]:
@@ -106,13 +122,13 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
     def batch_set(
         self, keys: list[str], values: Any = None, target_locations: Any = None, target_sizes: Any = None
     ) -> bool:
-        """Store tensors of a page's size. Returns whether the agent has all of them now."""
+        """Store tensors of a page's size. Returns False if the agent has refused one."""
         if values is None:
             return False
         return not self._config.is_storage_writer or all(self._pool(KV).save_flat(keys, values))
 
     def set(self, key: str, value: Any = None, target_location: Any = None, target_sizes: Any = None) -> bool:
-        """Store a tensor of a page's size. Returns whether the agent has it now."""
+        """Store a tensor of a page's size. Returns False if the agent has refused it."""
         return value is not None and self.batch_set([key], [value])
 
     # --- several pools ---------------------------------------------------------------------------------------------
@@ -139,7 +155,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     # --- the rest --------------------------------------------------------------------------------------------------
     def clear(self) -> None:
-        """Find nothing that was stored before. The agents evict it when they need the room."""
+        """Find nothing that was stored before, also after a restart. Nothing is deleted: SGLang's clients may ask for
+        this. The agents evict the pages when they need the room."""
         self._spaces.clear()
 
     def get_stats(self) -> Any:
@@ -148,7 +165,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             return None
         from sglang.srt.observability.metrics_collector import StorageMetrics
 
-        loads, saves = self._stats.take()
+        loads, saves = self._backend.stats.take()
         return StorageMetrics(
             prefetch_pgs=[pages for pages, _, _ in loads],
             backup_pgs=[pages for pages, _, _ in saves],
@@ -158,8 +175,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     def close(self) -> None:
         """Disconnect from the agent. From now on every call is a miss. Stored pages stay."""
-        self._is_off = True
+        self._is_off, self._steps.is_active = True, False
         self._link.close()
+        self._reporter.close()
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _find_model(self) -> identity.ServedModel:
@@ -171,10 +189,12 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     def _add(self, name: str, host_pool: Any) -> None:
         try:
+            identity.check_ranks(self._config)
             pages = HostPages(host_pool)
         except UnsupportedModelError as error:
+            if not self._is_off:
+                log.warning("kvmesh does not share this engine's KV cache: %s", error)
             self._is_off = True  # the other pools are of no use without this one
-            log.warning("kvmesh does not share this engine's KV cache: %s", error)
             return
         if name == KV and pages.page_tokens < _PAGE_TOKENS_GOOD:
             log.warning(
@@ -185,13 +205,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         make = functools.partial(
             identity.space_of, self._config, __version__, pages, name, tenant=self._settings.get("tenant", "")
         )
-        self._pools[name] = PoolStorage(
-            self._link,
-            pages,
-            lambda: self._spaces.of(name, make),
-            self._stats,
-            deadline_s=self._settings.get("deadline_s"),
-        )
+        self._pools[name] = PoolStorage(self._backend, pages, lambda: self._spaces.of(name, make))
 
     def _pool(self, name: str) -> PoolStorage:
         return self._no_pool if self._is_off else self._pools.get(name, self._no_pool)
@@ -214,6 +228,13 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
             moved = move(self._pool(str(transfer.name)), keys, indices) if indices is not None else [False] * len(keys)
             results[transfer.name] = moved
         return results
+
+
+def _served_name() -> str:
+    from sglang.srt.runtime_context import get_server_args
+
+    args = get_server_args()
+    return str(getattr(args, "served_model_name", None) or args.model_path)
 
 
 def _before(extra_info: Any) -> str | None:

@@ -33,7 +33,8 @@ class _Updates:
         self.listeners: list[weakref.WeakMethod[Callable[[], None]]] = []
 
     def updated(self, result: Any, *_: Any, **__: Any) -> None:
-        if getattr(result, "success", True):
+        # An update that fails may have written some weights, unless it never began.
+        if "no weight-update session" not in str(getattr(result, "message", "")):
             self.seen = True
             self.emptied()
 

@@ -1,53 +1,20 @@
-"""What a request says of its own chunks: for how long they are worth keeping, and what people call them.
-
-    {"messages": […], "kv_transfer_params": {"kvmesh": {"keep_s": 600, "label": "ticket 4711"}}}
-
-vLLM hands these parameters to its connector as they are. A mistake in them never fails a request.
-"""
+"""The retention hints (`kvmesh.engines.hints`) of vLLM's requests."""
 
 from __future__ import annotations
 
-import functools
 import logging
-from typing import Annotated, Any
+from typing import Any
 
-import msgspec
-
-from kvmesh.protocol.messages import KEEP_S_MAX, LABEL_CHARS_MAX
+from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 
 log = logging.getLogger("vllm.kvmesh")
 
 
-class Hint(msgspec.Struct, forbid_unknown_fields=True):
-    """For the prompt and the answer."""
-
-    keep_s: Annotated[float, msgspec.Meta(ge=0, le=KEEP_S_MAX)] | None = None
-    """0: the conversation is over."""
-    label: Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)] = ""
-    until_used: bool = True
-    """The next turn ends it. False: it lasts for its whole time, as for a document that many will ask about."""
-
-
 def hint_of(request: Any) -> Hint | None:
     """The hint of one of vLLM's requests. None if it has none that can be used."""
-    params = getattr(request, "kv_transfer_params", None)
-    given = params.get("kvmesh") if isinstance(params, dict) else None
-    if given is None:
-        return None
-    try:
-        return msgspec.convert(given, Hint)
-    except msgspec.ValidationError as error:
-        _warn(str(error))
-        return None
-
-
-@functools.lru_cache(64)
-def _warn(error: str) -> None:
-    """Once for each kind of mistake."""
-    log.warning('kvmesh ignores the "kvmesh" field in a request\'s "kv_transfer_params": %s', error)
+    return hint_in(getattr(request, "kv_transfer_params", None), "kv_transfer_params", log)
 
 
 def is_warm_up(request: Any) -> bool:
     """Whether ``kvmesh warm`` has sent this request."""
-    params = getattr(request, "kv_transfer_params", None)
-    return isinstance(params, dict) and params.get("kvmesh_warm") is True
+    return marks_warm_up(getattr(request, "kv_transfer_params", None))

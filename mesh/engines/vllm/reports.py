@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvmesh.client.mesh import Mesh
+from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.hints import Hint
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import Role

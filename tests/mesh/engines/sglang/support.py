@@ -27,6 +27,7 @@ from unittest import mock
 import torch
 
 PAGE, LAYERS, HEADS, HEAD_DIM, PAGES = 4, 3, 2, 8, 12
+Fields = SimpleNamespace
 
 
 def installed() -> bool:
@@ -81,7 +82,9 @@ class _Updater:
         return success, message
 
     def end_weight_update(self, request: Any) -> Any:
-        return SimpleNamespace(success=self._session is not None)
+        if self._session is None:
+            return SimpleNamespace(success=False, message="no weight-update session is open")
+        return SimpleNamespace(success=True, message="Success")
 
 
 class _Controller:
@@ -321,6 +324,7 @@ def _updater() -> Any:
     made = object.__new__(Updater)
     made.flush_cache = lambda empty_cache: True
     made.tp_worker = SimpleNamespace(weight_update_runners=list)
+    made.scheduler = SimpleNamespace(wait_for_launched_forward=lambda: None)
     made.draft_worker = made.tp_cpu_group = made._session = None
     return made
 
@@ -336,7 +340,8 @@ def replace_weights_by_rdma(*, begun: bool = True) -> bool:
     updater = _updater()
     if begun:
         updater._session = SimpleNamespace(loaded_weights=False, selector="all")
-    with mock.patch("torch.distributed.barrier"):
+    gather = f"{type(updater).__module__}.control_request_all_gather_object"
+    with mock.patch("torch.distributed.barrier"), mock.patch(gather, lambda own: [own], create=True):
         return bool(updater.end_weight_update(None).success)
 
 

@@ -14,7 +14,7 @@ import torch
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.sglang import identity
 from kvmesh.engines.sglang.memory import HostPages
-from kvmesh.engines.sglang.pool_storage import PoolStorage, TransferStats
+from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage, TransferStats
 from kvmesh.keys.namespace import Namespace
 from kvmesh.transport.errors import CorruptChunkError, LeaseError, UnsupportedModelError
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places, storage_config
@@ -38,7 +38,7 @@ class Mesh:
         self.deadlines: list[float] = []
 
     @contextmanager
-    def get(self, space: Namespace, chain: list[bytes], *, deadline_s: float) -> Iterator[Any]:
+    def get(self, space: Namespace, chain: list[bytes], *, deadline_s: float, is_reported: bool) -> Iterator[Any]:
         self.deadlines.append(deadline_s)
         yield Hit(self._chunks(space))
         raise self.error
@@ -56,7 +56,8 @@ class Mesh:
 def cache(mesh: Any, pool: Any, stats: TransferStats | None = None, **settings: Any) -> PoolStorage:
     pages = HostPages(pool)
     space = identity.space_of(storage_config({}), "0.5.23", pages, "kv", identity.ServedModel("m", "1"), tenant="")
-    return PoolStorage(AgentLink(lambda: mesh, mesh=mesh), pages, lambda: space, stats or TransferStats(), **settings)
+    backend = Backend(AgentLink(lambda: mesh, mesh=mesh), stats=stats or TransferStats(), **settings)
+    return PoolStorage(backend, pages, lambda: space)
 
 
 def test_pages_before_a_bad_one_are_used() -> None:

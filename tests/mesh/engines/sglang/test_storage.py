@@ -35,6 +35,7 @@ def model(tmp_path: Path) -> Path:
 def attach(agents: LocalAgents, model: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Attach]:
     made: list[Any] = []
     monkeypatch.setattr(updates._updates, "seen", False)  # and after the test again: it is the process's
+    monkeypatch.setenv("XDG_STATE_HOME", str(model.parent / "state"))
 
     def make(agent: str, pool: Any, *, args: Any = None, extra: dict[str, Any] | None = None, **config: Any) -> Any:
         from sglang.srt import runtime_context
@@ -166,14 +167,13 @@ def test_an_agent_that_is_gone_costs_hits_and_nothing_else(
     before = contents(pool, *range(engine.PAGES))
     assert storage.batch_exists(names) == 0
     assert storage.batch_get_v1(names, places(2, 3)) == [False, False]
-    assert storage.batch_set_v1(names, places(0, 1)) == [False, False]
+    assert storage.batch_set_v1(names, places(0, 1)) == [True, True], "SGLang would log each failure"
     assert storage.batch_get(names) == [None, None]
-    assert not storage.set(names[0], before[0])
+    assert storage.set(names[0], before[0])
     assert equal(contents(pool, *range(engine.PAGES)), before)
     assert caplog.text.count("kvmesh could not look up, load or save all pages") == 1
     agents.start("a")
-    wait_until(lambda: all(storage.batch_set_v1(names, places(0, 1))), 20, "the backend uses the new agent")
-    assert storage.batch_exists(names) == 2
+    wait_until(lambda: storage.batch_set_v1(names, places(0, 1)) and storage.batch_exists(names) == 2, 20, "it is back")
 
 
 def test_places_that_do_not_fit_the_names_are_a_miss(

@@ -1,0 +1,59 @@
+"""How often SGLang's storage was cleared on this node, by model. The count is part of the namespace, so a restarted
+engine does not find what was cleared.
+
+The file ``sglang-clears/DIGEST.json`` in kvmesh's state folder has ``{"version": 1, "clears": N}``. DIGEST is a hash of
+the model's name, its revision and the tenant. All ranks of an engine get each clear, so a process raises the count to
+its own, and never adds to it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+
+from kvmesh.settings import state_dir_default
+
+
+class _Stored(msgspec.Struct):
+    version: Literal[1]
+    clears: Annotated[int, msgspec.Meta(ge=0)]
+
+
+def path_of(name: str, revision: str, tenant: str) -> Path:
+    """The file of one model."""
+    digest = hashlib.blake2b(json.dumps([name, revision, tenant]).encode(), digest_size=16).hexdigest()
+    return state_dir_default() / "sglang-clears" / f"{digest}.json"
+
+
+def read(path: Path) -> int:
+    """The count; 0 if there is no file. Raises `OSError`, or `ValueError` if the file is damaged."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Stored).clears
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from None
+
+
+def raise_to(path: Path, clears: int) -> None:
+    """Store this count, unless a higher one is there. Raises as `read` does."""
+    for one in (path.parent.parent, path.parent):
+        one.mkdir(mode=0o700, parents=True, exist_ok=True)
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        fcntl.flock(folder, fcntl.LOCK_EX)
+        if read(path) < clears:
+            with (new := path.with_suffix(".new")).open("wb") as file:
+                file.write(msgspec.json.encode(_Stored(1, clears)))
+                file.flush()
+                os.fsync(file.fileno())
+            new.replace(path)
+            os.fsync(folder)
+    finally:
+        os.close(folder)

@@ -1,0 +1,179 @@
+"""What an SGLang process does for each request beside SGLang's own calls, in a thread of ours.
+
+Each rank saves again the pages that SGLang found in its own cache and that the mesh lacks. The first rank also tells
+the agent how busy the engine is, what it serves, where each prompt came from, and what to keep.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from kvmesh.engines.hints import Hint
+from kvmesh.engines.link import AgentLink
+from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.sglang.identity import KV
+from kvmesh.engines.sglang.pool_storage import PoolStorage
+from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.prompts import page_names, page_seed
+from kvmesh.transport.errors import KVMeshError
+
+log = logging.getLogger("sglang.kvmesh")
+
+TELL_INTERVAL_S: Final = 1.0
+"""How often an idle engine repeats its report. Its agent forgets engines that report nothing."""
+REPORTS_QUEUED_MAX: Final = 4096
+"""Further ones are dropped, while the agent hangs."""
+CLOSE_WAIT_S: Final = 2.0
+
+
+class EngineLoad(NamedTuple):
+    """How busy the engine is."""
+
+    queue_tokens: int = 0
+    open_requests: int = 0
+    is_bigram: bool = False
+    """See `kvmesh.keys.prompts`."""
+    prefilled_tokens: int = 0
+    """Since the last report, in `prefilled_s`."""
+    prefilled_s: float = 0.0
+
+
+class Prompt(NamedTuple):
+    """What the names of a request's pages depend on."""
+
+    tokens: Sequence[int]
+    extra_key: str = ""
+    salt: str = ""
+    is_bigram: bool = False
+
+    def names(self, page_tokens: int) -> list[str]:
+        """Of its whole pages."""
+        return page_names(page_seed(self.extra_key, self.salt), self.tokens, page_tokens, is_bigram=self.is_bigram)
+
+
+class StartedRequest(NamedTuple):
+    """The prefill of a request begins. See `Mesh.report_request`."""
+
+    prompt: Prompt
+    engine_tokens: int
+    loaded_tokens: int
+    is_warm_up: bool = False
+
+
+class FinishedRequest(NamedTuple):
+    """A request with a retention hint has ended."""
+
+    prompt: Prompt
+    hint: Hint
+
+
+Report = EngineLoad | StartedRequest | FinishedRequest
+
+
+class Serving(NamedTuple):
+    """What routers learn of an engine."""
+
+    name: Callable[[], str]
+    """Of its model, in requests."""
+    url: str
+    is_pipelined: bool
+
+
+class Reporter:
+    """Handles the reports of one process. `pools`: those that are shared. `serving`: None on all ranks but one."""
+
+    def __init__(
+        self, link: AgentLink, pools: Callable[[], Mapping[str, PoolStorage]], serving: Serving | None
+    ) -> None:
+        self._link, self._pools, self._serving = link, pools, serving
+        self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
+        self._rate, self._load = PrefillRate(), EngineLoad()
+        self._ask_peers_at = 0.0
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="kvmesh-reports", daemon=True)
+        self._thread.start()
+
+    def send(self, report: Report) -> None:
+        """Pass a report to the thread."""
+        if self._queue.qsize() < REPORTS_QUEUED_MAX:
+            self._queue.put(report)
+
+    def close(self) -> None:
+        """End the thread, which reads the host pools. Close the link first, since the agent may hang."""
+        self._is_closed = True
+        self._queue.put(None)
+        self._thread.join(CLOSE_WAIT_S)
+
+    def _run(self) -> None:
+        while (report := self._next()) is not None and not self._is_closed:
+            try:
+                if KV in (pools := self._pools()) and (space := pools[KV].space()) is not None:
+                    self._handle(report, pools, space)
+            except KVMeshError as error:
+                log.debug("a report to the agent failed: %s", error)
+            except Exception:
+                log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
+
+    def _next(self) -> Report | None:
+        try:
+            report = self._queue.get(timeout=TELL_INTERVAL_S)
+        except queue.Empty:
+            return self._load
+        if isinstance(report, EngineLoad):
+            self._load = report
+            self._rate.observe(report.prefilled_tokens, report.prefilled_s)
+        return report
+
+    def _handle(self, report: Report, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
+        if isinstance(report, EngineLoad):
+            return self._tell_load(space, serves_all=len(pools) == 1)
+        names = report.prompt.names(space.chunk_tokens)
+        if isinstance(report, FinishedRequest):
+            return self._keep(pools, names, report.hint)
+        if self._serving is not None:
+            self._report_request(report, names, space, pools[KV])
+        for pool in pools.values():
+            pool.save_again(names[: report.engine_tokens // space.chunk_tokens])
+        return None
+
+    def _tell_load(self, space: Namespace, *, serves_all: bool) -> None:
+        if (serving := self._serving) is None:
+            return
+        load, serves_all = self._load, serves_all and not serving.is_pipelined
+        served = {serving.name(): replace(space, lookahead_tokens=1) if load.is_bigram else space}
+        with self._link.use() as mesh:
+            if self._rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
+                self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
+                self._rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill
+            mesh.tell_load(
+                load.queue_tokens, self._rate.measured_tokens_per_s, serves=served, url=serving.url,
+                open_requests=load.open_requests, serves_all=serves_all,
+            )  # fmt: skip
+
+    def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:
+        tokens, (_, shards) = len(request.prompt.tokens), space.shard
+        # SGLang computes at least the last token, so the page that ends with it is no miss.
+        whole = [name.encode() for name in names[: (tokens - 1) // space.chunk_tokens]]
+        chains = [list(map(replace(space, shard=(rank, shards)).key_of, whole)) for rank in range(shards)]
+        with self._link.use() as mesh:
+            mesh.report_request(
+                space, chains, prompt_tokens=tokens, engine_tokens=request.engine_tokens,
+                loaded_tokens=request.loaded_tokens, load_s=request.loaded_tokens * pool.load_s_per_token,
+                is_warm_up=request.is_warm_up, prefill_tokens_per_s=self._rate.tokens_per_s,
+            )  # fmt: skip
+
+    def _keep(self, pools: Mapping[str, PoolStorage], names: list[str], hint: Hint) -> None:
+        """Each rank does so for its own shard. A hint counts on this node's copies."""
+        for pool in pools.values():
+            if (space := pool.space()) is not None:
+                with self._link.use() as mesh:
+                    keys = [space.key_of(name.encode()) for name in names]
+                    mesh.keep(keys, hint.keep_s, until_used=hint.until_used, label=hint.label)
+                if hint.keep_s:
+                    pool.save_again(names, on_this_node=True)

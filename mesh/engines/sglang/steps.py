@@ -1,0 +1,126 @@
+"""Watches SGLang's scheduler, of which storage backends see nothing: its queue, its prefill time and its requests.
+
+Two of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
+pass plain values to a `reports.Reporter`, and never raise.
+"""
+
+from __future__ import annotations
+
+import logging
+import pkgutil
+import sys
+import time
+import weakref
+from typing import Any, Final
+
+from kvmesh.engines.hints import hint_in, marks_warm_up
+from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest
+
+log = logging.getLogger("sglang.kvmesh")
+
+LOAD_INTERVAL_S: Final = 0.25
+"""Between reports of the load while the engine only decodes."""
+_MODULE: Final = "sglang.srt.managers.scheduler"
+_HEALTH_CHECK: Final = "HEALTH_CHECK"
+"""The ids of SGLang's own requests for ``/health`` begin so."""
+
+
+class StepWatcher:
+    """Turns the steps of one scheduler into reports."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        self.is_active = False
+        """The hooks are in place and work."""
+        self._reporter = reporter
+        self._started: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._hinted: list[tuple[Any, FinishedRequest]] = []
+        self._prefilled = (0, 0)
+        self._was_prefill = self._is_idle = False
+        self._report_at = 0.0
+
+    def step(self, scheduler: Any, batch: Any) -> None:
+        """`batch` is about to run. None: the scheduler has nothing to run."""
+        if not self.is_active:
+            return
+        try:
+            is_prefill = batch is not None and batch.forward_mode.is_extend_without_speculative()
+            for request in batch.reqs if is_prefill else ():
+                if request not in self._started and not request.rid.startswith(_HEALTH_CHECK):
+                    self._start(scheduler, request)
+            changed = is_prefill or self._was_prefill or self._is_idle != (batch is None)
+            self._was_prefill, self._is_idle = is_prefill, batch is None
+            if changed or time.monotonic() >= self._report_at:
+                self._report_load(scheduler, batch, batch.extend_num_tokens if is_prefill else 0)
+                self._report_finished(scheduler)
+        except Exception as error:  # noqa: BLE001 - other releases may fail in any way
+            self.is_active = False
+            self._reporter.send(EngineLoad())
+            log.warning("kvmesh cannot follow this engine's scheduler, so routers do not know its load (%r)", error)
+
+    def _start(self, scheduler: Any, request: Any) -> None:
+        self._started.add(request)
+        params, prompt = request.sampling_params.custom_params, _prompt_of(scheduler, request, request.origin_input_ids)
+        own, loaded = request.cached_tokens_device + request.cached_tokens_host, request.cached_tokens_storage
+        self._reporter.send(StartedRequest(prompt, own, loaded, marks_warm_up(params)))
+        if (hint := hint_in(params, "custom_params", log)) is not None:
+            self._hinted.append((request, FinishedRequest(prompt, hint)))
+
+    def _report_load(self, scheduler: Any, batch: Any, running_tokens: int) -> None:
+        total = (scheduler.total_prefill_uncached_tokens, scheduler.total_prefill_busy_us)
+        tokens, busy_us = (now - before for now, before in zip(total, self._prefilled, strict=True))
+        self._prefilled, self._report_at = total, time.monotonic() + LOAD_INTERVAL_S
+        queue_tokens = scheduler.load_inquirer.get_num_waiting_uncached_tokens() + running_tokens
+        running = {*map(id, scheduler.running_batch.reqs), *map(id, batch.reqs)} if batch is not None else ()
+        load = EngineLoad(queue_tokens, len(scheduler.waiting_queue) + len(running), _is_bigram(scheduler))
+        self._reporter.send(load._replace(prefilled_tokens=tokens, prefilled_s=busy_us / 1e6))
+
+    def _report_finished(self, scheduler: Any) -> None:
+        """Hints cover the answer too. SGLang drops some aborted requests without finishing them."""
+        hinted, self._hinted = self._hinted, []
+        for request, report in hinted:
+            if request.finished() or (self._is_idle and not scheduler.waiting_queue):
+                tokens = [*request.origin_input_ids, *request.output_ids[:-1]]  # the last token has no KV cache
+                self._reporter.send(report._replace(prompt=_prompt_of(scheduler, request, tokens)))
+            else:
+                self._hinted.append((request, report))
+
+
+def _prompt_of(scheduler: Any, request: Any, tokens: Any) -> Prompt:
+    return Prompt(tokens[:], request.extra_key or "", request.cache_salt or "", _is_bigram(scheduler))
+
+
+def _is_bigram(scheduler: Any) -> bool:
+    return bool(getattr(scheduler.tree_cache, "tree_core", scheduler.tree_cache).is_eagle)
+
+
+_watchers: weakref.WeakSet[StepWatcher] = weakref.WeakSet()
+_hooked: set[str] = set()
+
+
+def watch(watcher: StepWatcher) -> None:
+    """Activate `watcher` for as long as it lives, if this process has a scheduler."""
+    if _MODULE not in sys.modules:
+        return
+    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+
+    hooks = {"run_batch": (_before_batch, HookType.BEFORE), "on_idle": (_when_idle, HookType.AFTER)}
+    try:
+        for name in hooks.keys() - _hooked:
+            pkgutil.resolve_name(target := f"{_MODULE}.Scheduler.{name}")
+            HookRegistry.register(target, *hooks[name])
+            _hooked.add(name)
+        HookRegistry.apply_hooks()
+    except Exception as error:  # noqa: BLE001 - other releases may fail in any way
+        log.warning("kvmesh cannot follow this engine's scheduler, so routers do not know its load (%r)", error)
+    else:
+        watcher.is_active = True
+        _watchers.add(watcher)
+
+
+def _before_batch(scheduler: Any, batch: Any, *_: Any, **__: Any) -> None:
+    for watcher in _watchers:
+        watcher.step(scheduler, batch)
+
+
+def _when_idle(_result: Any, scheduler: Any, *_: Any, **__: Any) -> None:
+    _before_batch(scheduler, None)

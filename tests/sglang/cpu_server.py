@@ -1,0 +1,89 @@
+"""SGLang's own server on a CPU, without its compiled kernels: ``python cpu_server.py FLAGS``.
+
+It differs from a server on a GPU in this alone: packages that it imports and does not call are empty, tensor indexing
+replaces the two kernels that copy between the device and the host pool, and host memory is not page-locked. SGLang's
+processes are forked from this one, so they have these changes too.
+"""
+
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import multiprocessing
+import os
+import runpy
+import sys
+from pathlib import Path
+from types import ModuleType
+
+ABSENT = ("torchvision", "sgl_kernel", "soundfile")
+
+
+class Anything(type):
+    def __getattr__(cls, name):
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return Anything(name, (), {})
+
+
+class EmptyModule(ModuleType):
+    def __getattr__(self, name):
+        return getattr(Anything(name, (), {}), name)
+
+
+class EmptyPackages(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    def find_spec(self, name, path, target=None):
+        return importlib.machinery.ModuleSpec(name, self, is_package=True) if name.split(".")[0] in ABSENT else None
+
+    def create_module(self, spec):
+        return EmptyModule(spec.name)
+
+    def exec_module(self, module):
+        pass
+
+
+def host_tokens(pool, side, layer, indices):
+    """One layer's keys (0) or values (1) in the host pool, and where these tokens are in it."""
+    buffer, page = pool.kv_buffer[side], (indices // pool.page_size, indices % pool.page_size)
+    if pool.layout == "layer_first":
+        return buffer[layer], indices
+    if pool.layout == "page_head":
+        return buffer[:, :, :, layer].transpose(1, 2), page
+    return buffer[:, layer], indices if pool.layout == "page_first" else page
+
+
+def load(pool, _device_pool, host_indices, device_indices, layer, *_, **__):
+    for side, device in enumerate((pool.device_k_buffers, pool.device_v_buffers)):
+        host, where = host_tokens(pool, side, layer, host_indices)
+        device[layer][device_indices] = host[where]
+
+
+def back_up(pool, _device_pool, host_indices, device_indices, *_, **__):
+    for side, device in enumerate((pool.device_k_buffers, pool.device_v_buffers)):
+        for layer, tensor in enumerate(device):
+            host, where = host_tokens(pool, side, layer, host_indices)
+            host[where] = tensor[device_indices]
+
+
+def main():
+    os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
+    models = Path(importlib.util.find_spec("sglang").origin).parent / "srt" / "models"
+    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join({one.stem for one in models.glob("*.py")} - {"llama"})
+
+    from transformers.utils import is_torchvision_available
+
+    assert not is_torchvision_available()  # it remembers this, and so does not import the empty package
+    sys.meta_path.append(EmptyPackages())
+
+    from sglang.srt.mem_cache.pool_host import base, common, mha
+
+    mha.MHATokenToKVPoolHost.load_to_device_per_layer = load
+    mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
+    common._cuda_host_register = lambda *_, **__: None
+    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # else 10 GiB must stay free
+    multiprocessing.set_start_method("fork")
+    multiprocessing.set_start_method = lambda *_, **__: None
+    runpy.run_module("sglang.launch_server", run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""Real SGLang servers for tests, on a small random Llama whose tokens are the words "w0" to "w1020"."""
+
+import contextlib
+import json
+import os
+import re
+import sys
+from pathlib import Path
+
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+from tests.support.ports import free_port
+from tests.vllm.servers import Answer, Server
+
+PAGE = 64
+BACKEND = {
+    "backend_name": "kvmesh", "class_name": "MeshStorage", "module_path": "kvmesh.engines.sglang", "interface_v1": 1,
+    "hicache_storage_pass_prefix_keys": True,
+}  # fmt: skip
+"""As in docs/sglang.md."""
+
+
+def save_model(folder, seed):
+    """Its weights are so large that tokens far back change the answer."""
+    torch.manual_seed(seed)
+    config = LlamaConfig(
+        vocab_size=1024, hidden_size=256, intermediate_size=512, num_hidden_layers=4, num_attention_heads=4,
+        num_key_value_heads=2, max_position_embeddings=4096, initializer_range=0.08, bos_token_id=1, eos_token_id=2,
+    )  # fmt: skip
+    LlamaForCausalLM(config).save_pretrained(folder)
+    words = ["<unk>", "<s>", "</s>", *(f"w{number}" for number in range(1021))]
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "<unk>"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    template = "{% for message in messages %}<s> {{ message.content }} </s> {% endfor %}<s>"
+    PreTrainedTokenizerFast(
+        tokenizer_object=tokenizer, unk_token="<unk>", bos_token="<s>", eos_token="</s>", chat_template=template
+    ).save_pretrained(folder)
+    return folder
+
+
+class SGLang(Server):
+    """One server. `folder` has its log, and its node's state."""
+
+    def __init__(self, name, folder, model, socket=None, flags=()):
+        port = free_port()
+        command = [sys.executable, Path(__file__).with_name("cpu_server.py"), "--model-path", model]
+        command += ["--host", "127.0.0.1", "--port", port, "--nccl-port", free_port(), "--served-model-name", "m"]
+        command += ["--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"]
+        command += ["--max-total-tokens", 8192, "--page-size", PAGE, "--enable-cache-report", *flags]
+        if socket is not None:
+            config = BACKEND | {"socket": str(socket), "engine_url": f"http://127.0.0.1:{port}"}
+            command += ["--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic"]
+            command += ["--hicache-storage-backend-extra-config", json.dumps(config)]
+            command += ["--hicache-storage-prefetch-policy", "wait_complete"]  # a busy machine must not cost hits
+        environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+        environment |= {"SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "DO_NOT_TRACK": "1"}
+        environment |= {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "XDG_STATE_HOME": str(folder / f"{name}.xdg")}
+        super().__init__(name, list(map(str, command)), port, environment, folder / f"{name}.sglang.log")
+
+    def ask(self, prompt, max_tokens=8, **more):
+        sampling = {"temperature": 0, "max_new_tokens": max_tokens, "ignore_eos": True}
+        answer = self.call("/generate", input_ids=prompt, sampling_params=sampling, return_logprob=True, **more)
+        info = answer["meta_info"]
+        logprobs = [one[0] for one in info["output_token_logprobs"]]
+        return Answer(answer["output_ids"], 0.0, info["cached_tokens"], "length", logprobs)
+
+    def call(self, path, **fields):
+        with self.post(path, fields) as response:
+            text = response.read().decode()
+        return json.loads(text) if text.startswith("{") else text
+
+    def stop(self):
+        """SGLang leaves a file in /dev/shm."""
+        files = set()
+        for maps in Path("/proc").glob("[0-9]*/maps"):
+            with contextlib.suppress(OSError):
+                if os.getpgid(int(maps.parent.name)) == self._process.pid:
+                    files.update(re.findall(r"/dev/shm/sglang_loads_\S+", maps.read_text()))
+        super().stop()
+        for file in files:
+            Path(file).unlink(missing_ok=True)
+
+    def flush(self):
+        """Empty its own caches, once it is idle."""
+        self.call("/flush_cache?timeout=20")

@@ -1,0 +1,244 @@
+"""Two real SGLang servers share through two agents. A third one, without kvmesh, gives the right answers."""
+
+import json
+import random
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+from kvmesh.keys.prompts import prompt_chain
+from kvmesh.routing.loads import LOAD_FRESH_S
+from tests.sglang.servers import PAGE, SGLang, save_model
+from tests.support.plane import Plane
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(autouse=True)
+def _nothing_leaks():
+    """In place of the usual check: the servers live on, and agents connect through the proxies when they like."""
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("sglang")
+    model, servers = save_model(folder / "model", 0), {}
+    with Plane(folder) as plane:
+
+        def start(name, flags=()):
+            socket = plane.nodes[name].process.socket if name in plane.nodes else None
+            servers[name] = SGLang(name, folder, model, socket, flags)
+            return servers[name]
+
+        try:
+            plane.agents("ab", memory="256MiB")
+            for server in [start("a"), start("b"), start("plain")]:
+                server.wait_ready()
+            router = plane.cluster.router("r", join=[plane.nodes["b"].process.gossip_address], flags=["--port", "0"])
+            made = SimpleNamespace(plane=plane, folder=folder, start=start, servers=servers, **servers)
+            made.router = f"http://{router.ready['proxy_address']}"
+            wait_until_sharing(made)
+            yield made
+        finally:
+            for server in servers.values():
+                server.stop()
+    assert not [server.name for server in servers.values() if "internal error" in server.log]
+
+
+def wait_until_sharing(lab):
+    """SGLang's first lookup compiles its hash function."""
+
+    def shares(source, target):
+        prompt = text(400)
+        source.ask(prompt, 1)
+        try:
+            wait_saved(lab, target.name, prompt, timeout_s=3)
+        except AssertionError:
+            return False
+        return target.ask(prompt, 1).cached == 384
+
+    for source, target in ((lab.a, lab.b), (lab.b, lab.a)):
+        wait_until(lambda source=source, target=target: shares(source, target), 240, "the servers share")
+
+
+def text(tokens):
+    return random.choices(range(3, 1024), k=tokens)
+
+
+def words(tokens):
+    return " ".join(f"w{number}" for number in random.choices(range(1000), k=tokens))
+
+
+def found(lab, node, prompt, salt=""):
+    """The tokens of a prompt that a node can get, by the namespace that its engine reports."""
+    mesh = lab.plane.nodes[node].mesh
+    spaces = mesh.models()
+    return mesh.lookup(*prompt_chain(spaces["m"], prompt, salt)).chunks * PAGE if spaces else 0
+
+
+def wait_saved(lab, node, prompt, salt="", timeout_s=20):
+    wait_until(lambda: found(lab, node, prompt, salt) == len(prompt) // PAGE * PAGE, timeout_s, f"{node} finds it")
+
+
+def check(lab, server, prompt, cached, **more):
+    answer, right = server.ask(prompt, **more), lab.plain.ask(prompt)
+    assert (answer.tokens, answer.cached) == (right.tokens, cached)
+    assert answer.logprobs == pytest.approx(right.logprobs, abs=1e-3)
+
+
+def kvmesh(lab, node, *arguments):
+    done = lab.plane.cluster.command(*arguments, "--agent", str(lab.plane.nodes[node].process.socket), "--json")
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def queue_s(lab, node):
+    mesh = lab.plane.nodes["b"].mesh
+    costs = mesh.route(*prompt_chain(mesh.models()["m"], text(64)), tokens=64, will_send=False)["candidates"]
+    return next(one["queue_s"] for one in costs if one["node"] == node)
+
+
+def chat(lab, messages, **more):
+    """Through the router: the node, the cached tokens and the answer."""
+    body = {"model": "m", "messages": messages, "max_tokens": 4, "temperature": 0, **more}
+    request = urllib.request.Request(
+        f"{lab.router}/v1/chat/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
+    )
+    with urllib.request.urlopen(request, timeout=120) as response:
+        answer = json.load(response)
+        cached = (answer["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+        return response.headers["x-kvmesh-node"], cached, answer["choices"][0]["message"]["content"] or ""
+
+
+@pytest.mark.parametrize(("tokens", "cached"), [(250, 0), (300, 256), (1000, 960), (1024, 960)])
+def test_a_prompt_is_loaded_with_an_equal_answer(lab, tokens, cached):
+    """SGLang loads 256 tokens or more, and computes the last one."""
+    check(lab, lab.a, prompt := text(tokens), 0)
+    wait_saved(lab, "b", prompt)
+    check(lab, lab.b, prompt, cached)
+
+
+def test_the_next_turn_loads_the_answer(lab):
+    prompt = text(300)
+    turn = [*prompt, *lab.a.ask(prompt, 100).tokens]
+    wait_saved(lab, "b", turn)
+    check(lab, lab.b, turn + text(20), 384)
+
+
+def test_only_the_same_salt_finds_a_prompt(lab):
+    lab.a.ask(prompt := text(400), cache_salt="é")
+    wait_saved(lab, "b", prompt, "é")
+    check(lab, lab.b, prompt, 0, cache_salt="y")
+    check(lab, lab.b, prompt, 0)
+    check(lab, lab.b, prompt, 384, cache_salt="é")
+
+
+def test_top_and_explain_count_each_request_once(lab, tmp_path):
+    def top():
+        return kvmesh(lab, "b", "top")
+
+    lab.a.ask(prompt := text(1000))
+    wait_saved(lab, "b", prompt)
+    (tmp_path / "t.json").write_text(json.dumps(prompt))
+    assert kvmesh(lab, "b", "explain", "--tokens", str(tmp_path / "t.json"))["found"] == 15
+    before = len(lab.plane.nodes["b"].mesh.last_gets(1000)["gets"])
+    assert [lab.b.ask(prompt).cached for _ in range(2)] == [960, 960]
+    rows = wait_until(lambda: (got := lab.plane.nodes["b"].mesh.last_gets(1000)["gets"])[before + 1 :] and got, 10, "")
+    assert len(rows) == before + 2
+    sources = [row["prompt_tokens"] for row in rows if row["kind"] == "request"][:2]
+    assert [(one["engine"], one["peer"], one["computed"]) for one in sources] == [(960, 0, 40), (0, 960, 40)]
+    wait_until(lambda: sum(node["saved_prefill_s"] for node in top()["nodes"]) > 0, 10, "top shows time saved")
+
+
+@pytest.mark.parametrize("more", [{}, {"cache_salt": "x"}], ids=["plain", "salted"])
+def test_behind_the_router_chats_stay_on_their_node(lab, more):
+    """Each turn is short, since a faster engine would be worth a fetch of this small model's cache."""
+    for _ in range(3):
+        messages, nodes = [{"role": "user", "content": words(1536)}], set()
+        for turn in range(3):
+            node, cached, answer = chat(lab, messages, **more)
+            nodes.add(node)
+            assert cached >= 1536 * bool(turn)
+            messages += [{"role": "assistant", "content": answer}, {"role": "user", "content": words(2)}]
+            tokens = lab.a.call("/tokenize", model="m", messages=messages[:1])["tokens"][:1536]
+            for name in "ab":
+                wait_saved(lab, name, tokens, more.get("cache_salt", ""))
+                wait_until(lambda name=name: not queue_s(lab, name), 10, "it is idle")
+            time.sleep(2 * LOAD_FRESH_S)  # the router asks at this interval
+        assert len(nodes) == 1
+
+
+def test_a_busy_engine_gets_fewer_requests(lab):
+    """Its queue comes from clients that bypass the router, so only its own reports can tell."""
+    with ThreadPoolExecutor(16) as pool:
+        backlog = [pool.submit(lab.a.ask, text(2000), 1) for _ in range(16)]
+        wait_until(lambda: queue_s(lab, "a") > 1, 30, "a reports its queue")
+        time.sleep(2 * LOAD_FRESH_S)
+        nodes = [chat(lab, [{"role": "user", "content": words(100)}])[0] for _ in range(6)]
+        assert not all(one.done() for one in backlog)
+    assert nodes.count("b") >= 5
+    wait_until(lambda: queue_s(lab, "a") == 0, 30, "a reports that it is idle")
+
+
+def test_warm_skips_what_is_cached_and_retains_it(lab, tmp_path):
+    (tmp_path / "doc.txt").write_text(words(700))
+    warm = ["warm", str(tmp_path / "doc.txt"), "--engine"]
+    done = kvmesh(lab, "a", *warm, lab.a.url, "--keep", "10m")
+    assert (done["computed"], done["asked_chunks"], done["kept_chunks"]) == (1, 10, 10)
+    wait_until(lambda: kvmesh(lab, "b", *warm, lab.b.url)["skipped"] == 1, 20, "b skips it")
+    done = kvmesh(lab, "b", *warm, lab.b.url, "--keep", "10m")
+    assert (done["computed"], done["kept_chunks"]) == (0, 10)
+
+
+def test_an_agent_that_hangs_or_dies_fails_no_request_and_its_prefixes_return(lab):
+    agent, front, away = lab.plane.nodes["a"].process, text(512), text(600)
+    lab.a.ask(front + text(10))
+    wait_saved(lab, "b", front)
+    logged = len(lab.a.log)
+    for fault in (agent.pause, agent.kill):
+        fault()
+        for _ in range(3):
+            check(lab, lab.a, text(400), 0)
+    check(lab, lab.a, away, 0)
+    log = lab.a.log[logged:]
+    assert (log.count("kvmesh could not"), log.count("pages failed")) == (1, 0)
+
+    lab.plane.start("a", memory="256MiB")
+    wait_until(lambda: lab.plane.nodes["a"].mesh.models(), 20, "the engine has reconnected")
+    wait_until(lambda: not found(lab, "b", front), 30, "b knows that the prefix is lost")
+    for prompt, cached in ((front + text(400), 896), (away, 576)):
+        lab.a.ask(prompt)
+        wait_saved(lab, "b", prompt)
+        check(lab, lab.b, prompt, cached)
+
+
+def test_a_clear_outlasts_a_restart_and_deletes_nothing(lab):
+    lab.a.ask(prompt := text(400))
+    wait_saved(lab, "b", prompt)
+    lab.b.flush()
+    check(lab, lab.b, prompt, 384)
+    lab.b.call("/hicache/storage-backend/clear")
+    lab.b.stop()
+    lab.b = lab.start("b")
+    lab.b.wait_ready()
+    lab.a.flush()
+    check(lab, lab.a, prompt, 384)
+    lab.a.call("/hicache/storage-backend/clear")
+    wait_until_sharing(lab)  # both were cleared once
+    check(lab, lab.b, prompt, 0)
+
+
+def test_after_a_weight_update_old_pages_are_not_used(lab):
+    lab.a.ask(prompt := text(400))
+    wait_saved(lab, "b", prompt)
+    check(lab, lab.b, prompt, 384)
+    other = str(save_model(lab.folder / "other", 1))
+    for server in (lab.b, lab.plain):
+        wait_until(lambda server=server: server.flush() is None, 20, "it is idle")
+        assert server.call("/update_weights_from_disk", model_path=other)["success"]
+    check(lab, lab.b, prompt, 0)
+    assert lab.b.ask(prompt).tokens != lab.a.ask(prompt).tokens
