@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-ABSENT = ("torchvision", "sgl_kernel", "soundfile")
+ABSENT = ("torchvision", "sgl_kernel", "soundfile", "sglang.srt.multimodal.exact_gpu_image_preprocess")
 
 
 class Anything(type):
@@ -32,7 +32,8 @@ class EmptyModule(ModuleType):
 
 class EmptyPackages(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     def find_spec(self, name, path, target=None):
-        return importlib.machinery.ModuleSpec(name, self, is_package=True) if name.split(".")[0] in ABSENT else None
+        is_absent = name in ABSENT or name.split(".")[0] in ABSENT
+        return importlib.machinery.ModuleSpec(name, self, is_package=True) if is_absent else None
 
     def create_module(self, spec):
         return EmptyModule(spec.name)
@@ -72,7 +73,7 @@ def main():
     from transformers.utils import is_torchvision_available
 
     assert not is_torchvision_available()  # it remembers this, and so does not import the empty package
-    sys.meta_path.append(EmptyPackages())
+    sys.meta_path.insert(0, EmptyPackages())
 
     from sglang.srt.mem_cache.pool_host import base, common, mha
 
