@@ -5,6 +5,7 @@ import json
 import os
 import re
 import sys
+import urllib.request
 from pathlib import Path
 
 import torch
@@ -12,9 +13,11 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from tests.support.ports import free_port
-from tests.vllm.servers import Answer, Server
+from tests.vllm.servers import REQUEST_TIMEOUT_S, Answer, Server
 
 PAGE = 64
+ADMIN_KEY = "test-admin"
+"""SGLang 1.0 updates weights only for this key."""
 BACKEND = {
     "backend_name": "kvmesh", "class_name": "MeshStorage", "module_path": "kvmesh.engines.sglang", "interface_v1": 1,
     "hicache_storage_pass_prefix_keys": True,
@@ -49,6 +52,7 @@ class SGLang(Server):
         command += ["--host", "127.0.0.1", "--port", port, "--nccl-port", free_port(), "--served-model-name", "m"]
         command += ["--device", "cpu", "--attention-backend", "torch_native", "--dtype", "float32"]
         command += ["--max-total-tokens", 8192, "--page-size", PAGE, "--enable-cache-report", *flags]
+        command += ["--admin-api-key", ADMIN_KEY]
         if socket is not None:
             config = BACKEND | {"socket": str(socket), "engine_url": f"http://127.0.0.1:{port}"}
             command += ["--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic"]
@@ -67,7 +71,9 @@ class SGLang(Server):
         return Answer(answer["output_ids"], 0.0, info["cached_tokens"], "length", logprobs)
 
     def call(self, path, **fields):
-        with self.post(path, fields) as response:
+        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
+        request = urllib.request.Request(self.url + path, json.dumps(fields).encode(), headers)
+        with urllib.request.urlopen(request, timeout=REQUEST_TIMEOUT_S) as response:
             text = response.read().decode()
         return json.loads(text) if text.startswith("{") else text
 
