@@ -30,6 +30,7 @@ from benchmarks.agents import ZMQ_ONLY, Agent, agents, chunks, space, wait_until
 from benchmarks.figures import Figure, Skip, main
 from benchmarks.link import throttled
 from kvmesh.cli import replay as defaults
+from kvmesh.cli.traces import read_trace
 from kvmesh.cli.bench import GBIT_BYTES, MODELS
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.replay import Machine, Replay
@@ -43,7 +44,7 @@ def replayed(_rounds: int) -> list[Figure]:
     """8 nodes of 3,000 chunks beside one cache of 24,000, and beside themselves if duplicates were evicted by age."""
     if not (trace := os.environ.get("KVMESH_TRACE")):
         raise Skip("set KVMESH_TRACE")
-    requests, tokens = defaults.read_trace(Path(trace)), 1024
+    requests, tokens = read_trace(Path(trace)), 1024
 
     def run(policy: str, gbit: int, nodes: int = 8, *, evicts_duplicates: bool = True) -> tuple[float, float]:
         machine = Machine(

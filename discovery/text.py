@@ -8,11 +8,26 @@ file does not say which one it uses.
 from __future__ import annotations
 
 import json
+from typing import Final
+
+BINARY_FORMATS: Final = {
+    b"\x1f\x8b": "compressed with gzip: unpack it",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it",
+    b"\xfd7zXZ": "compressed with xz: unpack it",
+    b"BZh91AY": "compressed with bzip2: unpack it",
+    b"PK\x03\x04": "a ZIP archive or an Office document: extract its text",
+    b"%PDF-": "a PDF: extract its text, for example with pdftotext",
+    b"PAR1\x15": "a Parquet file: export it as JSON lines",
+}
+"""By their first bytes."""
 
 
 def decode_text(data: bytes) -> str:
     """The text of a file, without its byte-order mark. Raises `ValueError` with a message that tells the user what to
     do."""
+    for magic, what in BINARY_FORMATS.items():
+        if data.startswith(magic):
+            raise ValueError(f"it is {what}")
     encoding = json.detect_encoding(data)  # by the byte-order mark, or by the zero bytes of the first characters
     try:
         return data.decode(encoding).removeprefix("\ufeff")

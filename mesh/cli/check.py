@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvmesh.cli.files import json_items, read_text
 from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import Column, print_json, print_line, print_table
-from kvmesh.cli.warm import read_text
+from kvmesh.cli.output import Column, print_json, print_line, print_note, print_table
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -64,6 +64,8 @@ def check(
         from transformers import AutoModelForCausalLM, AutoTokenizer
     except ImportError:
         raise SettingsError("kvmesh check needs transformers: `pip install transformers`") from None
+    from msgspec.structs import asdict, replace
+
     from kvmesh.engines.transformers.identity import ModelIdentity
     from kvmesh.engines.transformers.splice import check as checking
     from kvmesh.engines.transformers.splice.verdicts import save_verdict, verdict_file
@@ -96,10 +98,13 @@ def check(
         raise SettingsError(f"--sibling {sibling}: its KV cache shape differs from that of {model}")
     found = checking.check(loaded, tokenizer, documents, asked, other)
     verdict = found.verdict(equal, lost)
+    if not verdict.answers and any(one.answer for one in asked):
+        verdict = replace(verdict, passed=False)
+        print_note("no answer could be compared: even with a full prefill, no reply has the expected answer")
+    elif not verdict.answers:
+        print_note('no answer was compared, only next tokens: pass --questions with an "answer" for each')
     save_verdict(space, verdict, their_space)
     if as_json:
-        from msgspec.structs import asdict
-
         print_json({"model": model, **asdict(verdict), "time_share": found.time_share})
     else:
         rows = [
@@ -118,15 +123,30 @@ def check(
 
 
 def _questions(path: Path) -> list[Question]:
-    import msgspec
-
+    """Field names may have capitals, as from a spreadsheet, and "answers" may list several, as in SQuAD."""
     from kvmesh.engines.transformers.splice.check import Question
 
-    decoder, found = msgspec.json.Decoder(Question), []
-    for number, line in enumerate(read_text(path, "--questions").split("\n"), 1):
-        if line.strip():
-            try:
-                found.append(decoder.decode(line))
-            except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                raise SettingsError(f"--questions {path}, line {number}: {error}") from None
+    found, unknown = [], set[str]()
+    for where, item in json_items(read_text(path, "--questions"), f"--questions {path}"):
+        fields = {name.strip().lower(): value for name, value in item.items()} if isinstance(item, dict) else {}
+        question, document = fields.pop("question", None), fields.pop("document", None) or ""
+        if not isinstance(question, str) or not isinstance(document, str):
+            raise SettingsError(f'{where}: expected {{"question": "…", "answer": "…", "document": "FILE"}}')
+        answers = [*_answers(fields.pop("answer", None), where), *_answers(fields.pop("answers", None), where)]
+        found.append(Question(question, answers[0] if answers else "", document, tuple(answers[1:])))
+        unknown |= fields.keys()
+    if not found:
+        raise SettingsError(f"--questions {path} has no questions")
+    if unknown:
+        names = ", ".join(map(repr, sorted(unknown)))
+        print_note(f'--questions {path}: ignoring {names}; the fields are "question", "answer" and "document"')
     return found
+
+
+def _answers(value: Any, where: str) -> list[str]:
+    value = value["text"] if isinstance(value, dict) and "text" in value else value
+    if isinstance(value, list):
+        return [answer for one in value for answer in _answers(one, where)]
+    if isinstance(value, dict | bool):
+        raise SettingsError(f"{where}: an answer is a text, a number, or a list of them")
+    return [str(value)] if value is not None and str(value).strip() else []

@@ -69,6 +69,8 @@ def _read(path: Path, command: str, types: dict[str, Types]) -> dict[str, Any]:
         document = tomllib.loads(decode_text(read_bytes(path, flag="--config")))
     except ValueError as error:
         raise SettingsError(f"--config {path} is not TOML: {error}") from None
+    except RecursionError:
+        raise SettingsError(f"--config {path}: its lists are nested too deeply") from None
     tables = {name: document.pop(name) for name in COMMANDS if isinstance(document.get(name), dict)}
     # One file may serve all commands, so the top may have settings that only some of them take.
     found = _checked(path, "", document, types["agent"] | types["router"])

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import typer
 
-from kvmesh.cli.output import ERROR
+from kvmesh.cli.output import ERROR, printable
 from kvmesh.transport.errors import KVMeshError
 
 INTERRUPTED = 128 + signal.SIGINT
@@ -75,7 +75,7 @@ def _drop_service_variables() -> None:
 
 def _fail(sentence: str) -> int:
     with contextlib.suppress(BrokenPipeError):
-        typer.echo(f"kvmesh: {' '.join(sentence.split())}", err=True)
+        typer.echo(f"kvmesh: {printable(' '.join(sentence.split()))}", err=True)
     return ERROR
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import functools
-import sys
 from itertools import groupby
 from typing import Annotated
 
 import typer
 
-from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_tokens
+from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_text, read_tokens
 from kvmesh.cli.options import (
     MODEL_IGNORED,
     AgentSocket,
@@ -120,7 +119,7 @@ def _encoded(text: str, tokenizer: str | None) -> list[int]:
     if tokenizer is None:
         raise SettingsError("--text with --space needs --tokenizer: the model's directory or name")
     if text == str(STDIN):
-        text = sys.stdin.read()
+        text = read_text(STDIN, "--text")
     try:
         from transformers import AutoTokenizer
     except ImportError:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
+import io
 import json
 import sys
+import zlib
 from collections.abc import Sequence
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -18,6 +21,8 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Namespace
 
 STDIN = Path("-")
+UNPACKED_BYTES_MAX = 1 << 30
+"""Of a gzip file. A few MiB can unpack to more than the memory."""
 
 
 def read_bytes(path: Path, *, flag: str) -> bytes:
@@ -26,6 +31,51 @@ def read_bytes(path: Path, *, flag: str) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise SettingsError(f"cannot read {flag} {path}: {error.strerror or error}") from None
+
+
+def read_text(path: Path, flag: str) -> str:
+    """The text of a file, or of stdin for ``-``: in any usual encoding, and perhaps compressed with gzip."""
+    data = sys.stdin.buffer.read() if path == STDIN else read_bytes(path, flag=flag)
+    try:
+        return _decoded(data)
+    except ValueError as error:
+        raise SettingsError(f"{flag} {path}: {error}") from None
+
+
+def json_items(text: str, source: str) -> list[tuple[str, Any]]:
+    """The values of JSON lines or of a JSON list, or one JSON value, each with its place for messages."""
+    try:
+        whole = json.loads(text)
+    except RecursionError:
+        raise SettingsError(f"{source}: its JSON is nested too deeply") from None
+    except ValueError as error:
+        if text.lstrip().partition("\n")[0].strip() in ("[", "{"):  # one value in many lines
+            raise SettingsError(f"{source}: invalid JSON: {error}") from None
+    else:
+        if isinstance(whole, list):
+            return [(f"{source}, item {number}", item) for number, item in enumerate(whole, 1)]
+        line = text[: len(text) - len(text.lstrip())].count("\n") + 1
+        return [(f"{source}, line {line}", whole)]
+    items = []
+    for number, one in enumerate(text.split("\n"), 1):
+        try:
+            items += [(f"{source}, line {number}", json.loads(one))] if one.strip() else []
+        except (ValueError, RecursionError) as error:
+            why = "it is nested too deeply" if isinstance(error, RecursionError) else error
+            raise SettingsError(f"{source}, line {number}: invalid JSON: {why}") from None
+    return items
+
+
+def _decoded(data: bytes) -> str:
+    if data.startswith(b"\x1f\x8b"):
+        try:
+            with gzip.GzipFile(fileobj=io.BytesIO(data)) as file:
+                data = file.read(UNPACKED_BYTES_MAX + 1)
+        except (OSError, EOFError, zlib.error) as error:
+            raise ValueError(f"its gzip data is damaged or incomplete ({error})") from None
+        if len(data) > UNPACKED_BYTES_MAX:
+            raise ValueError(f"it unpacks to more than {UNPACKED_BYTES_MAX:,} bytes: unpack it yourself, or split it")
+    return decode_text(data)
 
 
 def read_space(path: Path) -> Namespace:
@@ -121,7 +171,7 @@ def parse_key(text: str) -> bytes:
 
 def _json(data: bytes, source: str) -> Any:
     try:
-        text = decode_text(data)
+        text = _decoded(data)
         if not text.strip():
             raise ValueError("it is empty")
         return json.loads(text, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_number)

@@ -158,7 +158,7 @@ def _operation(text: str) -> Operation:
 
 
 def _key(operation: str, text: str | None) -> bytes:
-    from kvmesh.discovery.gossip.wire.keyring import key_from_text
+    from kvmesh.discovery.gossip.wire.keyring import key_fingerprint, key_from_text
 
     if operation == "list":
         if text is not None:
@@ -169,9 +169,16 @@ def _key(operation: str, text: str | None) -> bytes:
     if text != "-":
         return key_from_text(text)
     try:
-        return key_from_text(decode_text(sys.stdin.buffer.read()))
+        lines = [line.strip() for line in decode_text(sys.stdin.buffer.read()).splitlines()]
+        found = [key_from_text(line) for line in lines if line and not line.startswith("#")] or [key_from_text("")]
     except ValueError as error:
         raise SettingsError(f"the key on stdin: {error}") from None
+    if len(found) > 1:
+        fingerprints = ", ".join(map(key_fingerprint, found))
+        raise SettingsError(
+            f"stdin has {len(found)} keys ({fingerprints}): pass only the line of the key to {operation}"
+        )
+    return found[0]
 
 
 def _show_keys(document: Mapping[str, Any]) -> None:

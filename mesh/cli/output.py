@@ -36,18 +36,19 @@ Document = Mapping[str, Any]
 
 def print_line(sentence: str) -> None:
     """Print a sentence of an answer on stdout."""
-    typer.echo(sentence)
+    typer.echo("\n".join(map(printable, sentence.split("\n"))))
 
 
 def print_note(sentence: str) -> None:
     """Print a sentence on stderr, where it is not part of the answer."""
-    typer.echo(f"kvmesh: {sentence}", err=True)
+    typer.echo(f"kvmesh: {printable(sentence)}", err=True)
 
 
 def print_json(document: Any, *, one_line: bool = False) -> None:
     """Print the answer for programs, and flush it: a reader may wait for this line."""
     plain = "utf" not in (getattr(sys.stdout, "encoding", None) or "utf").lower()  # as in the locale POSIX
-    typer.echo(json.dumps(document, ensure_ascii=plain, indent=None if one_line else 2))
+    text = json.dumps(document, ensure_ascii=plain, indent=None if one_line else 2)
+    typer.echo(re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text))  # terminals obey these too
     sys.stdout.flush()
 
 

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvmesh.cli.bench import GBIT_BYTES, MODELS
-from kvmesh.cli.files import read_bytes
 from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import Column, human_bytes, human_count, human_duration, print_json, print_table
-from kvmesh.discovery.text import decode_text
+from kvmesh.cli.output import (
+    Column,
+    human_age,
+    human_bytes,
+    human_count,
+    human_duration,
+    print_json,
+    print_note,
+    print_table,
+)
 from kvmesh.settings import DISK_WRITES
 from kvmesh.transport.errors import SettingsError
 
@@ -33,10 +39,11 @@ TRACE_CHUNK_TOKENS = 512
 
 
 def replay(
+    context: typer.Context,
     trace: Annotated[
         Path,
         typer.Argument(
-            metavar="TRACE", help="JSON lines with timestamp (ms), input_length, output_length and hash_ids."
+            metavar="TRACE", help="JSON lines with timestamp, input_length, output_length and hash_ids; also .gz."
         ),
     ],
     nodes: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Number of nodes.")] = 4,
@@ -79,8 +86,10 @@ def replay(
         ),
     ] = 0.0,
     chunk_tokens: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Tokens per hash id in the trace.")
+        int,
+        typer.Option(min=1, metavar="N", help="Tokens per hash id. Without it, another size if the lengths need it."),
     ] = TRACE_CHUNK_TOKENS,
+    time_unit: Annotated[str, typer.Option(metavar="ms|s", help="The unit of the trace's timestamps.")] = "ms",
     seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
     as_json: AsJson = False,
 ) -> int:
@@ -109,7 +118,8 @@ def replay(
     ):
         if not 0 < value < float("inf"):
             raise SettingsError(f"{flag} {value}: give a number above 0")
-    requests = read_trace(trace)
+    given = {name for name in ("chunk_tokens", "time_unit") if _is_given(context, name)}
+    requests, chunk_tokens = _understand(trace, chunk_tokens, time_unit, given)
     chunk_bytes = chunk_tokens * MODELS[model].kv_bytes_per_token
     machine = Machine(
         prefill,
@@ -133,6 +143,7 @@ def replay(
         "nodes": nodes,
         "capacity_bytes": capacity_chunks * chunk_bytes,
         "disk_bytes": disk * chunk_bytes,
+        "trace": {"duration_s": span_s, "chunk_tokens": chunk_tokens},
         "speed": speed,
         "keep_hints": len(keeps),
         **run.document(),
@@ -145,36 +156,42 @@ def replay(
     return 0
 
 
-def read_trace(path: Path) -> list[TracedRequest]:
-    """The requests of a trace, sorted by their time: JSON lines, or one JSON list. Exports write whole numbers as 27.0.
-    Raises `SettingsError` with the number of an invalid line."""
-    import msgspec
+def _is_given(context: typer.Context, name: str) -> bool:
+    return getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
 
-    from kvmesh.replay.replay import TracedRequest
 
-    try:
-        text = decode_text(read_bytes(path, flag="TRACE"))
-        if text.lstrip().startswith("["):
-            text = "\n".join(json.dumps(one) for one in json.loads(text))
-    except ValueError as error:
-        raise SettingsError(f"TRACE {path}: {error}") from None
-    decoder = msgspec.json.Decoder(TracedRequest, strict=False)
-    requests = []
-    for number, line in enumerate(text.split("\n"), 1):
-        if line.strip():
-            try:
-                requests.append(decoder.decode(line))
-            except msgspec.DecodeError as error:
-                raise SettingsError(f"TRACE {path}, line {number}: {error}") from None
-    if not requests:
-        raise SettingsError(f"TRACE {path} has no requests")
-    return sorted(requests, key=lambda request: request.timestamp)
+def _understand(path: Path, chunk_tokens: int, time_unit: str, given: set[str]) -> tuple[list[TracedRequest], int]:
+    """The requests with their times in milliseconds, and the tokens of an id. `given`: the flags that the user set."""
+    from kvmesh.cli import traces
+
+    if time_unit not in ("ms", "s"):
+        raise SettingsError(f"--time-unit {time_unit!r}: use ms or s")
+    requests = traces.read_trace(path)
+    if not traces.fits(requests, chunk_tokens):
+        found, misfit = traces.tokens_per_id(requests), f"input_length does not fit ids of {chunk_tokens} tokens"
+        if found is None:
+            print_note(f"{misfit}, nor any other size: check --chunk-tokens")
+        elif "chunk_tokens" in given:
+            print_note(f"{misfit}, but --chunk-tokens {found}")
+        else:
+            print_note(f"{misfit}: using --chunk-tokens {found}, which --capacity-chunks and --disk count too")
+            chunk_tokens = found
+    if traces.chain_ids(requests):
+        print_note("equal ids follow different prefixes, so each id counts together with those before it")
+    if time_unit == "s":
+        for request in requests:
+            request.timestamp *= 1000
+    elif "time_unit" not in given and (doubt := traces.doubt_of_milliseconds(requests)):
+        print_note(f"{doubt}: if they are seconds, pass --time-unit s")
+    return requests, chunk_tokens
 
 
 def _rows(document: dict[str, Any]) -> list[list[str]]:
     ttft_s, load = document["ttft_s"], document["load"]
     return [
         ["requests", human_count(document["requests"])],
+        ["trace duration", human_age(document["trace"]["duration_s"])],
+        ["tokens per id", human_count(document["trace"]["chunk_tokens"])],
         ["memory per node", human_bytes(document["capacity_bytes"])],
         ["hit rate", f"{document['hit_rate']:.2%}"],
         ["local hit rate", f"{document['local_hit_rate']:.2%}"],

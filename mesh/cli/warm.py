@@ -2,34 +2,32 @@
 
 from __future__ import annotations
 
-import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvmesh.cli import options
-from kvmesh.cli.files import read_bytes
+from kvmesh.cli.files import read_text
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import counted, human_bytes, human_duration, print_json, print_line, print_note
-from kvmesh.discovery.text import decode_text
+from kvmesh.cli.request_files import FORMATS, requests_in
 from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError, UnreachableError
 
 if TYPE_CHECKING:
     from kvmesh.client.warm import Document, Warmed
 
-LINES = (".jsonl", ".ndjson")
 FAILURES_SHOWN_MAX = 10
 API_KEY = "KVMESH_ENGINE_API_KEY"
 
 
 def warm(
     files: Annotated[
-        list[Path], typer.Argument(metavar="FILE", help="Text documents, or requests as JSON lines (.jsonl).")
+        list[Path], typer.Argument(metavar="FILE", help="Text documents, or requests as JSON or JSON lines; also .gz.")
     ],
     engine: Annotated[str, typer.Option(metavar="URL", help="The engine's URL, such as http://127.0.0.1:8000.")],
     system: Annotated[
@@ -40,11 +38,19 @@ def warm(
         typer.Option(metavar="TIME", help="Retention time of the documents, such as 24h.", show_default="none"),
     ] = None,
     model: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The served model name.", show_default="the engine's first model")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The served model name. It also replaces a request's model that the engine does not serve.",
+            show_default="the engine's first model",
+        ),
     ] = None,
     label: Annotated[
         str, typer.Option(metavar="TEXT", help="A label for the cached chunks.", show_default="each file's name")
     ] = "",
+    form: Annotated[
+        str, typer.Option("--format", metavar="auto|text|requests", help="What the files are; auto: by their content.")
+    ] = "auto",
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
@@ -58,7 +64,9 @@ def warm(
     """
     keep_s = None if keep is None else parse_duration(keep, flag="--keep")
     before = "" if system is None else read_text(system, "--system")
-    documents = dict(_documents(files))
+    if form not in FORMATS:
+        raise SettingsError(f"--format {form!r}: use one of {', '.join(FORMATS)}")
+    documents = dict(_documents(files, form))
     with options.open_mesh(agent) as mesh, _Progress(len(documents), quiet=as_json) as progress:
         try:
             done = mesh.warm(
@@ -97,37 +105,13 @@ def warm(
     return 1 if done.failed or done.kept_chunks < done.asked_chunks else 0
 
 
-def _documents(files: list[Path]) -> Iterator[tuple[str, Document]]:
+def _documents(files: list[Path], form: str) -> Iterator[tuple[str, Document]]:
     for path in files:
         text = read_text(path, "FILE")
         if not text.strip():
             raise SettingsError(f"FILE {path} is empty")
-        if path.suffix not in LINES:
-            yield str(path), text
-            continue
-        for number, line in enumerate(text.split("\n"), 1):
-            if line.strip():
-                yield f"{path}, line {number}", _request(line, f"{path}, line {number}")
-
-
-def read_text(path: Path, flag: str) -> str:
-    """The text of a file, in any usual encoding."""
-    try:
-        return decode_text(read_bytes(path, flag=flag))
-    except ValueError as error:
-        raise SettingsError(f"{flag} {path}: {error}") from None
-
-
-def _request(line: str, where: str) -> Mapping[str, Any]:
-    """A request, or a line of a batch, which has the request in its field `body`."""
-    try:
-        request = json.loads(line)
-    except ValueError as error:
-        raise SettingsError(f"{where}: invalid JSON: {error}") from None
-    body = request.get("body", request) if isinstance(request, dict) else None
-    if not isinstance(body, dict):
-        raise SettingsError(f'{where}: a request is an object such as {{"messages": […]}}')
-    return body
+        requests = requests_in(text, path, form)
+        yield from ({str(path): text} if requests is None else requests).items()
 
 
 class _Progress:

@@ -10,6 +10,7 @@ sent at once, which an engine computes in one step.
 
 from __future__ import annotations
 
+import functools
 import http.client
 import json
 import threading
@@ -28,7 +29,8 @@ from kvmesh.client.cluster import ClusterClient
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.protocol.messages import LABEL_CHARS_MAX
-from kvmesh.routing.body import Body, Tokenized, first_prompt, to_tokenize
+from kvmesh.routing.body import SLEEP_PATHS, Body, Tokenized, first_prompt, says_asleep, to_tokenize
+from kvmesh.routing.conversations import has_anthropic_blocks
 from kvmesh.settings import is_loopback, parse_url
 from kvmesh.transport.errors import AgentUnavailableError, CallerError, UnreachableError
 
@@ -50,7 +52,7 @@ WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
 UNWANTED: Final = frozenset(
     {
         "stream", "stream_options", "n", "best_of", "max_completion_tokens", "min_tokens", "logprobs", "top_logprobs",
-        "prompt_logprobs", "echo",
+        "prompt_logprobs", "echo", "max_tokens", "max_output_tokens", "background", "store",
     }
 )  # fmt: skip
 """Fields of a logged request that say something of its answer."""
@@ -103,13 +105,13 @@ class Engine:
             {"Authorization": f"Bearer {api_key}"} if api_key else {}
         )
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        self._sleep_paths = list(SLEEP_PATHS)
 
     def ask(self, path: str, body: object = None, *, timeout_s: float = 30.0) -> bytes:
         """The answer. Raises `CallerError` with the engine's reason, or `UnreachableError`."""
         data = None if body is None else msgspec.json.encode(body)
-        request = urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes http alone
         try:
-            with self._opener.open(request, timeout=timeout_s) as answer:
+            with self._opener.open(self._request(path, data), timeout=timeout_s) as answer:
                 return bytes(answer.read())
         except urllib.error.HTTPError as error:
             with error:
@@ -134,6 +136,25 @@ class Engine:
             return any(model["owned_by"] == "sglang" for model in json.loads(self.ask("/v1/models"))["data"])
         except (CallerError, ValueError, LookupError, TypeError):
             return False
+
+    def check_awake(self) -> None:
+        """Raises `UnreachableError` if it sleeps or is paused: requests would wait until it is woken."""
+        for path in list(self._sleep_paths):
+            try:
+                with self._opener.open(self._request(path), timeout=30) as answer:
+                    is_asleep = says_asleep(path, answer.status, answer.read())
+            except urllib.error.HTTPError as error:
+                with error:
+                    is_asleep = says_asleep(path, error.code, error.read())
+            except (OSError, http.client.HTTPException):
+                continue  # the next request says why
+            if is_asleep:
+                raise UnreachableError(f"the engine at {self.url} sleeps or is paused: wake it")
+            if is_asleep is None:
+                self._sleep_paths.remove(path)
+
+    def _request(self, path: str, data: bytes | None = None) -> urllib.request.Request:
+        return urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes http alone
 
     def has_waiting(self) -> bool:
         """Whether requests wait there. False if it does not say so."""
@@ -168,8 +189,9 @@ class Warmer:
         self._set_label = set_label
         self._engine = engine
         self._model = model or engine.models()[0]
+        self._is_model_given = model is not None
         self._hint_field = "custom_params" if engine.is_sglang() else "kv_transfer_params"
-        self._system = [{"role": "system", "content": system}] if system else []
+        self._system = system
         self._keep_s, self._label = keep_s, label
         self._spaces = {name: namespace_from_json(space.encode()) for name, space in serves.items()}
         self._asked: dict[bytes, None] = {}
@@ -181,7 +203,7 @@ class Warmer:
         for name, document in documents:
             try:
                 job = self._prepare(name, document)
-            except (CallerError, ValueError, TypeError) as error:  # a log may have anything
+            except (CallerError, ValueError, TypeError, RecursionError) as error:  # a log may have anything
                 self.done.failed[name] = str(error)
                 job = None
             if job is not None:
@@ -213,20 +235,15 @@ class Warmer:
         """The request for a document. None if it is not needed, or not possible."""
         if isinstance(document, str):
             document = {"messages": [{"role": "user", "content": document}]}
-        messages = document.get("messages")
-        first = messages[0] if isinstance(messages, list) and messages else None
-        if isinstance(first, dict) and first.get("role") not in ("system", "developer"):
-            document = {**document, "messages": [*self._system, *document["messages"]]}
-        body = {key: value for key, value in document.items() if key not in UNWANTED}
-        body = {"model": self._model, **body, "max_tokens": 1}
+        path, body = _one_token(document, self._system)
+        model = body.get("model") or self._model
+        body["model"] = (
+            self._model if self._is_model_given and model != self._model and model not in self._served else model
+        )
         label = self._label or name[-LABEL_CHARS_MAX:].encode(errors="replace").decode()  # a file's name may be no text
         hint: dict[str, Any] = {"until_used": False, "label": label}
         hint |= {"keep_s": self._keep_s} if self._keep_s else {}
         body[self._hint_field] = {"kvmesh": hint, "kvmesh_warm": True}  # older engines refuse new fields in the hint
-        if "messages" not in body and "prompt" not in body:
-            self.done.failed[name] = "it has neither messages nor a prompt"
-            return None
-        path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
         is_single = first_prompt(body.get("prompt")) is body.get("prompt") or len(body["prompt"]) == 1
         tokens = self._tokens(body) if is_single else None
         space = self._spaces.get(body["model"])
@@ -244,6 +261,10 @@ class Warmer:
             self.done.skipped += 1
             return None
         return _Job(name, path, body, len(tokens), len(keys) * space.chunk_bytes, is_stored, keys)
+
+    @functools.cached_property
+    def _served(self) -> list[str]:
+        return self._engine.models()
 
     def _is_stored(self, chain: Sequence[bytes]) -> bool:
         """Whether some agent has it. What is only in an engine's own cache is not in the mesh."""
@@ -282,8 +303,10 @@ class Warmer:
             or sum(job.tokens for job in self._running.values()) + tokens > WARM_TOKENS_AT_ONCE
         ):
             self._collect(on_change)
+        self._engine.check_awake()
         while self._engine.has_waiting():
             self._check_open()
+            self._engine.check_awake()
             time.sleep(WARM_POLL_S)
 
     def _collect(self, on_change: Callable[[Warmed], object]) -> None:
@@ -306,13 +329,36 @@ class Warmer:
                     self._asked.update(dict.fromkeys(job.keys or ()))
                     self.done.unverified += job.keys is None
                 if not job.is_stored:
-                    self.done.tokens += usage.get("prompt_tokens") or job.tokens
+                    self.done.tokens += usage.get("prompt_tokens") or usage.get("input_tokens") or job.tokens
                     self.done.size_bytes += job.size_bytes
             on_change(self.done)
 
     def _check_open(self) -> None:
         if self._closed.done():
             raise AgentUnavailableError("this mesh was closed during warm-up: reconnect and call warm() again")
+
+
+def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, Any]]:
+    """The path for a request, and its body for one token, with `system` if it has no system prompt. Raises
+    `ValueError`."""
+    body = {key: value for key, value in request.items() if key not in UNWANTED}
+    messages, tools = body.get("messages"), body.get("tools")
+    if body.get("previous_response_id"):
+        raise ValueError("it continues a stored response, whose prompt is not in the request")
+    if "messages" not in body and "prompt" in body:
+        return "/v1/completions", body | {"max_tokens": 1}
+    if "messages" not in body:
+        if "input" not in body:
+            raise ValueError("it has neither messages nor a prompt")
+        instructions = {"instructions": system} if system else {}
+        return "/v1/responses", instructions | body | {"max_output_tokens": 1, "store": False}
+    messages = messages if isinstance(messages, list) else []
+    has_schemas = isinstance(tools, list) and any(isinstance(one, dict) and "input_schema" in one for one in tools)
+    if "system" in body or has_schemas or has_anthropic_blocks(messages):
+        return "/v1/messages", ({"system": system} if system else {}) | body | {"max_tokens": 1}
+    if system and messages and isinstance(messages[0], dict) and messages[0].get("role") not in ("system", "developer"):
+        body["messages"] = [{"role": "system", "content": system}, *messages]
+    return "/v1/chat/completions", body | {"max_tokens": 1}
 
 
 def _reason(status: int, answer: bytes) -> str:

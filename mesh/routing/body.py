@@ -11,10 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh.routing.conversations import from_anthropic, from_responses, has_anthropic_blocks, has_media, is_media
+
 MEDIA_TOKENS: Final = 1000
 """An image is counted as so many. If it has half or twice as many, the choice is hardly worse."""
 CHARS_OF_TOKEN: Final = 4
-_MEDIA: Final = ("image", "audio", "video", "file", "document")
+SLEEP_PATHS: Final = ("/is_sleeping", "/is_paused", "/ready")
+"""Where engines say that they do not work on requests: vLLM's two, and SGLang's."""
 
 
 class Body(msgspec.Struct, omit_defaults=True):
@@ -58,7 +61,7 @@ def to_tokenize(request: Body) -> tuple[Body, bool]:
     more: dict[str, Any] = {"documents": request.documents} if request.documents else {}
     if effort:
         more |= {"reasoning_effort": effort, "enable_thinking": effort != "none"}
-    texts = list(itertools.takewhile(lambda message: "role" in message and not _has_media(message), messages))
+    texts = list(itertools.takewhile(lambda message: "role" in message and not has_media(message), messages))
     is_complete = len(texts) == len(messages)
     tokenize = Body(
         request.model,
@@ -70,7 +73,7 @@ def to_tokenize(request: Body) -> tuple[Body, bool]:
         chat_template=request.chat_template,
         chat_template_kwargs=more | (request.chat_template_kwargs or {}) or None,
     )
-    return tokenize, any(map(_has_media, messages))
+    return tokenize, any(map(has_media, messages))
 
 
 def tokens_left_out(request: Body, question: Body) -> int:
@@ -80,6 +83,13 @@ def tokens_left_out(request: Body, question: Body) -> int:
     return sum(map(_estimated, itertools.takewhile(lambda message: not _is_answer(message), reversed(left_out))))
 
 
+def says_asleep(path: str, status: int, answer: bytes) -> bool | None:
+    """What the answer from one of `SLEEP_PATHS` means. None: the engine does not have the path."""
+    if path == "/ready":
+        return status == 503 if status in (200, 503) and not answer else None
+    return b"true" in answer if status == 200 and path[1:].encode() in answer else None
+
+
 def first_prompt(prompt: str | list[Any] | None) -> Any:
     """The first of several prompts: a text, or a list of tokens."""
     return prompt[0] if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else prompt
@@ -87,13 +97,11 @@ def first_prompt(prompt: str | list[Any] | None) -> Any:
 
 def _conversation(request: Body) -> list[dict[str, Any]]:
     """The messages of a prompt, as chat templates take them."""
+    if request.input is not None:
+        return from_responses(request.instructions, request.input)
     messages = request.messages or []
-    if request.input is not None:  # /v1/responses
-        given = request.input if isinstance(request.input, list) else [{"role": "user", "content": request.input}]
-        messages = [{"role": "system", "content": request.instructions}] * bool(request.instructions) + given
-    if request.system is not None:  # /v1/messages
-        messages = [{"role": "system", "content": _system_text(request.system)}, *messages]
-    return messages
+    is_anthropic = request.system is not None or has_anthropic_blocks(messages)
+    return from_anthropic(request.system, messages) if is_anthropic else messages
 
 
 def _is_answer(message: dict[str, Any]) -> bool:
@@ -106,8 +114,7 @@ def _estimated(value: Any) -> int:
     if isinstance(value, str):
         return MEDIA_TOKENS if value.startswith("data:") else len(value) // CHARS_OF_TOKEN
     if isinstance(value, dict):
-        is_media = str(value.get("type")).removeprefix("input_").startswith(_MEDIA)
-        return MEDIA_TOKENS if is_media else sum(map(_estimated, value.values()))
+        return MEDIA_TOKENS if is_media(value) else sum(map(_estimated, value.values()))
     return sum(map(_estimated, value)) if isinstance(value, list) else 0
 
 
@@ -120,16 +127,3 @@ def _from_messages(tool: dict[str, Any]) -> dict[str, Any]:
     """A tool of /v1/messages in the form of chat templates."""
     fields = {"name": tool.get("name"), "description": tool.get("description"), "parameters": tool["input_schema"]}
     return {"type": "function", "function": fields}
-
-
-def _system_text(system: str | list[dict[str, Any]]) -> str:
-    """The system prompt of /v1/messages as vLLM joins it, without the line of Claude Code that differs each time."""
-    if isinstance(system, str):
-        return system
-    texts = [str(block.get("text", "")) for block in system]
-    return "".join(text for text in texts if not text.startswith("x-anthropic-billing-header"))
-
-
-def _has_media(message: dict[str, Any]) -> bool:
-    content = message.get("content")
-    return isinstance(content, list) and not all(isinstance(part, dict) and "text" in part for part in content)

@@ -21,7 +21,7 @@ from aiohttp.test_utils import TestServer
 def tokens_of(document: dict[str, Any]) -> list[int]:
     """How the engine counts a request."""
     if "messages" in document:
-        text = "".join(f"<{message['role']}>{message['content']}" for message in document["messages"])
+        text = "".join(f"<{message['role']}>{message.get('content', '')}" for message in document["messages"])
         text += "<assistant>" * document.get("add_generation_prompt", True)
     else:
         text = document["prompt"]
@@ -52,6 +52,10 @@ class StubEngine:
         """Requests need it, as ``Authorization: Bearer KEY``."""
         self.hangs = False
         """It takes requests, and answers none."""
+        self.sleeps: str | None = None
+        """The path at which it says so; empty: it is awake. None: it has no such paths."""
+        self.handler: Any = None
+        """Gets the path and the document of each request first, and may return the response."""
         self.cancelled = asyncio.Event()
         app = web.Application(client_max_size=1 << 26)
         app.router.add_route("*", "/{path:.*}", self._handle)
@@ -76,9 +80,15 @@ class StubEngine:
         await self._server.close()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
+        if request.path in ("/is_sleeping", "/is_paused", "/ready"):  # as vLLM in its development mode, or without
+            if self.sleeps is None or request.path == "/ready":
+                return web.json_response({"detail": "Not Found"}, status=404)
+            return web.json_response({request.path[1:]: request.path == self.sleeps})
         body = await request.read()
         document = json.loads(body) if body.startswith(b"{") else {}
         self.asked.append((request.path, document, dict(request.headers)))
+        if self.handler is not None and (response := self.handler(request.path, document)) is not None:
+            return response
         if self.hangs:
             await asyncio.Event().wait()
         if self.key and request.headers.get("Authorization") != f"Bearer {self.key}":

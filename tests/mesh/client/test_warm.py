@@ -409,3 +409,16 @@ def test_what_is_no_engine_is_said(
     monkeypatch.setattr(warming.Engine, "ask", lambda *_given, **_more: answer.encode())
     with pytest.raises(kvmesh.CallerError, match=says):
         mesh.warm(engine.url, texts(1))
+
+
+def test_an_engine_that_sleeps_gets_no_document(mesh: Mesh, engine: Engine) -> None:
+    engine.sleeps = "/is_paused"
+    with pytest.raises(kvmesh.KVMeshError, match="sleeps or is paused"):
+        mesh.warm(engine.url, {"a": "text"})
+    assert not engine.requests()
+
+
+def test_the_given_model_replaces_one_that_the_engine_lacks(mesh: Mesh, engine: Engine) -> None:
+    engine.models = ["m", "adapter"]
+    mesh.warm(engine.url, {name: {"model": name, "prompt": name} for name in ("hosted", "adapter")}, model="m")
+    assert {one["prompt"]: one["model"] for one in engine.requests()} == {"hosted": "m", "adapter": "adapter"}

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvmesh.cli.replay import read_trace
+from kvmesh.cli.traces import read_trace
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.hints import followed, hints
 from kvmesh.replay.link import SimulatedLink

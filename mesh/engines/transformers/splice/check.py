@@ -44,6 +44,8 @@ class Question(msgspec.Struct):
     """What a right answer has in it."""
     document: str = ""
     """The name of the file that has it. Empty: any."""
+    other_answers: tuple[str, ...] = ()
+    """These are right too."""
 
 
 class Reference(NamedTuple):
@@ -63,6 +65,7 @@ class Reference(NamedTuple):
 
 def has_fact(reply: str, fact: str) -> bool:
     """Whether a reply has a fact, in any case of letters. A part of a longer number or Latin word does not count."""
+    reply, fact = " ".join(reply.split()), " ".join(fact.split())  # also no-break spaces
     before = r"(?<!\d)(?<!\d[.,:])" if fact[:1].isdigit() else r"(?<![a-z](?=[a-z]))"
     after = r"(?![.,:]?\d)" if fact[-1:].isdigit() else r"(?!(?<=[a-z])[a-z])"
     return re.search(before + re.escape(fact) + after, reply, re.IGNORECASE) is not None
@@ -90,15 +93,15 @@ class Comparison:
         prefill_buffer(self.model, state, torch.tensor(tokens), 0)
         return state
 
-    def reference(self, prompt: Sequence[int], fact: str = "") -> Reference:
-        """Ask one prompt on computed state. `fact`: what a right answer has in it."""
+    def reference(self, prompt: Sequence[int], *facts: str) -> Reference:
+        """Ask one prompt on computed state. `facts`: a right answer has one of them in it."""
         start = time.perf_counter()
         state = self.compute(prompt)[..., :-1, :]
         computed_s = time.perf_counter() - start
         reply = self._reply(prompt, state)
         logits = self._logits([prompt[-1], *reply[:-1]], state)
-        is_right = has_fact(self.tokenizer.decode(reply), fact)
-        return Reference(prompt, state, computed_s, reply, logits, fact if is_right else "")
+        fact = next((one for one in facts if has_fact(self.tokenizer.decode(reply), one)), "")
+        return Reference(prompt, state, computed_s, reply, logits, fact)
 
     def add(self, reference: Reference, splice: Callable[[Sequence[int]], torch.Tensor]) -> None:
         """Ask the same prompt on another state, which `splice` makes of the tokens that it gets."""
@@ -213,7 +216,7 @@ def check(
 
     for number, one in enumerate(questions or [Question(SUMMARY)] * len(names)):
         chosen = prompt_documents(names, one.document, number)
-        reference = comparison.reference(prompts.prompt(chosen, one.question), one.answer)
+        reference = comparison.reference(prompts.prompt(chosen, one.question), one.answer, *one.other_answers)
         prefix = prompts.prefix(chosen, reference) if sibling is None else None
         comparison.add(reference, partial(spliced, prefix=prefix))
     return comparison

@@ -1,0 +1,214 @@
+"""Files as people have them, for warm, replay, check and keys; and what reaches the terminal."""
+
+import base64
+import gzip
+import io
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvmesh.cli import files, gossipkeys
+from kvmesh.cli.check import _questions
+from kvmesh.cli.entry import main
+from kvmesh.cli.output import print_json, print_line, print_note
+from kvmesh.cli.warm import _documents
+from kvmesh.client.warm import _one_token
+from kvmesh.transport.errors import SettingsError
+
+HELLO = [{"role": "user", "content": "Grüße"}]
+CHAT = {"model": "m", "messages": HELLO}
+SAVED = {
+    "utf-8": str.encode,
+    "bom": lambda text: text.encode("utf-8-sig"),
+    "utf-16": lambda text: text.encode("utf-16"),
+    "crlf": lambda text: text.replace("\n", "\r\n").encode(),
+    "gzip": lambda text: gzip.compress(text.encode("utf-8-sig")),
+}
+FORMS = {
+    "lines": lambda items: "".join(json.dumps(one, ensure_ascii=False) + "\n" for one in items) + "\n",
+    "list": lambda items: json.dumps(items, indent=2),
+}
+
+
+def save(tmp_path, name, data):
+    (tmp_path / name).write_bytes(data if isinstance(data, bytes) else data.encode())
+    return tmp_path / name
+
+
+def documents(path, form="auto"):
+    return [document for _, document in _documents([path], form)]
+
+
+@pytest.mark.parametrize("saved", SAVED)
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("name", ["log.jsonl", "LOG.JSONL", "log.json", "log.jsonl.txt", "log"])
+def test_requests_are_recognized_by_their_content(tmp_path, saved, form, name):
+    assert documents(save(tmp_path, name, SAVED[saved](FORMS[form]([CHAT, CHAT])))) == [CHAT, CHAT]
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        CHAT,
+        {"custom_id": "1", "url": "/v1/chat/completions", "body": CHAT},
+        {"custom_id": "1", "params": CHAT},
+        {"id": "c", "conversations": [{"from": "human", "value": "Grüße"}]},
+    ],
+)
+def test_a_single_request_in_any_envelope(tmp_path, item):
+    assert [one["messages"] for one in documents(save(tmp_path, "a.json", json.dumps(item, indent=1)))] == [HELLO]
+
+
+@pytest.mark.parametrize(
+    "text",
+    ['{"openapi": "3.1"}', "[1, 2]", "[]", "[a link](x)", '[{"instruction": "a", "input": "b"}]', '{"messages": ["a"]}',
+     "[" * 5000],
+)  # fmt: skip
+def test_json_that_is_no_request_stays_a_document(tmp_path, text):
+    assert documents(save(tmp_path, "a.json", text)) == [text]
+
+
+def test_an_ambiguous_file_says_why_and_the_format_decides(tmp_path):
+    path = save(tmp_path, "a.json", text := json.dumps([CHAT, {"url": "/v1/embeddings", "body": {"input": "x"}}]))
+    with pytest.raises(SettingsError, match="item 2 is no request, but others are: pass --format"):
+        documents(path)
+    assert (documents(path, "text"), documents(path, "requests")) == ([text], [CHAT, {}])
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        (b"%PDF-1.4\n1 0 obj", "a PDF: extract its text"),
+        (b"PK\x03\x04\x14\x00", "ZIP"),
+        (gzip.compress(b"text" * 100)[:-9], "damaged or incomplete"),
+        (gzip.compress(b" " * 20_000), "unpacks to more than"),
+        (json.dumps(CHAT) + '\n{"model": "m", "mess', "line 2: invalid JSON"),
+        (json.dumps([CHAT, CHAT], indent=1)[:-9], "invalid JSON"),
+        (json.dumps(CHAT) + "\n" + "[" * 5000, "line 2: invalid JSON: it is nested too deeply"),
+    ],
+)
+def test_a_file_that_cannot_be_read_is_named_for_what_it_is(tmp_path, monkeypatch, data, said):
+    monkeypatch.setattr(files, "UNPACKED_BYTES_MAX", 10_000)
+    with pytest.raises(SettingsError, match=said):
+        documents(save(tmp_path, "a.txt", data))
+
+
+@pytest.mark.parametrize(
+    ("request_", "path", "fields"),
+    [
+        (CHAT, "/v1/chat/completions", {"messages": [{"role": "system", "content": "S"}, *HELLO], "max_tokens": 1}),
+        (CHAT | {"system": "own"}, "/v1/messages", {"system": "own", "messages": HELLO, "max_tokens": 1}),
+        (CHAT | {"tools": [{"input_schema": {}}]}, "/v1/messages", {"system": "S"}),
+        ({"input": "x", "background": True}, "/v1/responses", {"instructions": "S", "max_output_tokens": 1}),
+    ],
+)
+def test_each_request_goes_to_its_own_api(request_, path, fields):
+    found, body = _one_token(request_, "S")
+    assert (found, {name: body[name] for name in fields}, "background" in body) == (path, fields, False)
+
+
+def trace(block=512, step=100.0, ids=lambda number: [0, 1, 100 + number], start=0):
+    return [
+        {"timestamp": start + number * step, "input_length": 3 * block - 3, "output_length": 9, "hash_ids": ids(number)}
+        for number in range(100)
+    ]
+
+
+def replay(tmp_path, capsys, data, *flags):
+    code = main(["replay", str(save(tmp_path, "trace", data)), "--json", *flags])
+    out, err = capsys.readouterr()
+    return json.loads(out) if not code else None, err
+
+
+@pytest.mark.parametrize("saved", SAVED)
+@pytest.mark.parametrize("form", FORMS)
+def test_replay_says_how_it_understood_a_trace(tmp_path, capsys, saved, form):
+    document, notes = replay(tmp_path, capsys, SAVED[saved](FORMS[form](trace())))
+    assert (document["trace"], notes) == ({"duration_s": 9.9, "chunk_tokens": 512}, "")
+
+
+def test_replay_finds_another_block_size_unless_one_is_given(tmp_path, capsys):
+    text = json.dumps(trace(16))
+    found, notes = replay(tmp_path, capsys, text)
+    assert "using --chunk-tokens 16" in notes
+    assert (found, "") == replay(tmp_path, capsys, text, "--chunk-tokens", "16")
+    found, notes = replay(tmp_path, capsys, text, "--chunk-tokens", "512")
+    assert (found["trace"]["chunk_tokens"], "but --chunk-tokens 16" in notes) == (512, True)
+
+
+@pytest.mark.parametrize(("step", "start"), [(0.5, 0), (60, 1.7e9)])
+def test_replay_doubts_timestamps_in_seconds(tmp_path, capsys, step, start):
+    text = json.dumps(trace(step=step, start=start))
+    assert "pass --time-unit s" in replay(tmp_path, capsys, text)[1]
+    found, notes = replay(tmp_path, capsys, text, "--time-unit", "s")
+    assert (found["trace"]["duration_s"], notes) == (99 * step, "")
+
+
+def test_replay_chains_ids_that_stand_for_single_blocks(tmp_path, capsys):
+    found, notes = replay(tmp_path, capsys, json.dumps(trace(ids=lambda number: [number % 50, 100 + number // 50, 7])))
+    assert (found["unbounded_hit_rate"], "follow different prefixes" in notes) == (50 / 300, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [("TIMESTAMP,ContextTokens\n1,2\n", "is CSV: a trace is"), (json.dumps(CHAT), "hash_ids"), ("[" * 5000, "nested")],
+)
+def test_replay_says_what_a_trace_is(tmp_path, capsys, text, said):
+    assert said in replay(tmp_path, capsys, text)[1]
+
+
+def test_a_configuration_that_is_nested_too_deeply(tmp_path, capsys):
+    assert main(["agent", "--config", str(save(tmp_path, "a.toml", f"join = {'[' * 5000}{']' * 5000}"))]) == 2
+    assert "nested too deeply" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_questions_of_evaluation_sets_and_spreadsheets(tmp_path, capsys, form):
+    items = [
+        {"question": "a", "answers": ["38 euros", "38"]}, {"Question": "b", "Answer ": 38, "id": 7},
+        {"question": "c", "answers": {"text": ["x"], "answer_start": [4]}}, {"question": "d", "answer": " "},
+    ]  # fmt: skip
+    found = _questions(save(tmp_path, "q", FORMS[form](items)))
+    assert [(one.answer, *one.other_answers) for one in found] == [("38 euros", "38"), ("38",), ("x",), ("",)]
+    assert "ignoring 'id'" in capsys.readouterr().err
+    with pytest.raises(SettingsError, match="has no questions"):
+        _questions(save(tmp_path, "q", "\n"))
+
+
+def test_an_answer_matches_with_other_spaces():
+    from kvmesh.engines.transformers.splice.check import has_fact
+
+    assert has_fact("It is 38\N{NO-BREAK SPACE}euros.", " 38 euros ")
+
+
+@pytest.mark.parametrize("saved", SAVED)
+def test_stdin_is_read_as_files_are(monkeypatch, saved):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(SAVED[saved]("Grüße"))))
+    assert files.read_text(Path("-"), "--text") == "Grüße"
+
+
+def test_keys_takes_a_key_file_as_nodes_write_it(monkeypatch):
+    def key(*keys):
+        text = "# gossip keys of kvmesh, the primary first\n" + "".join(
+            f"{base64.b64encode(one).decode()}\n" for one in keys
+        )
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+        return gossipkeys._key("remove", "-")
+
+    assert key(bytes(range(32))) == bytes(range(32))
+    with pytest.raises(SettingsError, match="stdin has 2 keys"):
+        key(bytes(range(32)), bytes(range(1, 33)))
+
+
+def test_no_escape_code_reaches_the_terminal(capsys):
+    evil = "\x1b]0;title\x07\x9b2J"
+    print_note(evil)
+    print_line(evil)
+    main(["replay", evil])
+    out, err = capsys.readouterr()
+    print_json(evil)
+    document = capsys.readouterr().out
+    assert (out + err + document).replace("\n", "").isprintable()
+    assert json.loads(document) == evil
