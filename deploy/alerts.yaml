@@ -72,3 +72,28 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.instance }} is slow in gossip probes: the host may be overloaded"
+
+      - alert: KvmeshRouterNoEngine
+        expr: kvmesh_router_engines{state="up"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The router {{ $labels.instance }} has no engine that is up and awake"
+
+      - alert: KvmeshRouterErrors
+        expr: >
+          sum by (instance) (rate(kvmesh_router_requests_total{status=~"5.."}[5m]))
+          > 0.05 * sum by (instance) (rate(kvmesh_router_requests_total[5m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5% of the requests to the router {{ $labels.instance }} fail"
+
+      - alert: KvmeshRouterBlind
+        expr: >
+          sum by (instance, reason) (rate(kvmesh_router_fallbacks_total{reason!~"no_text|stored_response"}[15m]))
+          > on (instance) group_left () 0.2 * sum by (instance) (rate(kvmesh_router_decisions_total[15m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The router {{ $labels.instance }} routes many prompts without their cache: {{ $labels.reason }}"

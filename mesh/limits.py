@@ -32,3 +32,5 @@ PREFETCH_DEADLINE_DEFAULT_S: Final = 10.0
 PREFILL_TOKENS_MIN_DEFAULT: Final = 512
 """A router sends a prompt through a prefill engine if more of its tokens are cached nowhere. Fewer stall the streams of
 a decode engine for less than a handover takes."""
+BODY_MEMORY_BYTES_DEFAULT: Final = 512 << 20
+"""The request bodies that a router holds at once."""

@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlsplit
 
 from kvmesh.discovery.limits import LABEL_BYTES_MAX, MAP_ENTRIES_MAX, NAME_BYTES_MAX
-from kvmesh.limits import ARENA_BYTES_DEFAULT, EXTENT_ALIGNMENT_BYTES, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.limits import (
+    ARENA_BYTES_DEFAULT,
+    BODY_MEMORY_BYTES_DEFAULT,
+    EXTENT_ALIGNMENT_BYTES,
+    PREFILL_TOKENS_MIN_DEFAULT,
+)
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
 
@@ -267,6 +272,11 @@ class RouterSettings(NodeSettings):
     """How long answers may go on after a signal to end."""
     prefill_tokens: int = PREFILL_TOKENS_MIN_DEFAULT
     """A request goes through a prefill engine if it has more uncached tokens than this."""
+    body_memory_bytes: int = BODY_MEMORY_BYTES_DEFAULT
+    """Of all request bodies that wait for their response."""
+    control_all: bool = False
+    """Requests to sleep, wake or reset go to all engines, unless they name one."""
+    access_log: bool = False
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)

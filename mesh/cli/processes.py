@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 from kvmesh.cli.node_flags import AgentNodeFlags, Config, NodeFlags, OutputFlags, flag, split_addresses
-from kvmesh.limits import ARENA_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.limits import ARENA_BYTES_DEFAULT, BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.settings import (
     ROUTER_PORT_DEFAULT,
     TRANSPORTS,
@@ -199,6 +199,14 @@ def router(
             help="If engines have roles, use a prefill engine for prompts with more uncached tokens than this.",
         ),
     ] = PREFILL_TOKENS_MIN_DEFAULT,
+    body_memory: Annotated[
+        str, flag("--body-memory", metavar="SIZE", help="Limit on all request bodies in memory; beyond it, status 503.")
+    ] = f"{BODY_MEMORY_BYTES_DEFAULT >> 20}MiB",
+    control_all: Annotated[
+        bool,
+        flag("--control-all", help="Send /sleep, /wake_up, resets and the like to all engines. Any client can do so."),
+    ] = False,
+    access_log: Annotated[bool, flag("--access-log", help="Log each request, without prompts or keys.")] = False,
     gateway_port: Annotated[
         str | None,
         flag(
@@ -226,6 +234,9 @@ def router(
         gateway_port=None if gateway_port is None else parse_port(gateway_port, flag="--gateway-port"),
         gateway_tls=gateway_tls,
         prefill_tokens=prefill_tokens,
+        body_memory_bytes=parse_size(body_memory, flag="--body-memory"),
+        control_all=control_all,
+        access_log=access_log,
         shutdown_s=shutdown_s,
     )
     from kvmesh.router.process import run

@@ -85,9 +85,14 @@ class MeshProcess:
         self.http_address = ""
         self.fault: Callable[[], str] = str
         """Why the process should be restarted; empty: it need not be."""
+        self.is_stopping = False
         self.is_whole = False
         """Discovery and queries are ready. The transport listens before that, and peers call it at once if they know
         the address from an earlier start."""
+
+    def begin_to_stop(self) -> None:
+        """From now on ``/readyz`` says that the process takes no new work."""
+        self.is_stopping = True
 
     async def handle(self, request: bytes) -> bytes:
         """Answer a peer's call."""
@@ -204,7 +209,7 @@ async def _open_http(
     from kvmesh.web.server import serve
 
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
-    health = Health(node.discovery, lambda: node.fault(), joins=bool(settings.join))
+    health = Health(node.discovery, lambda: node.fault(), lambda: node.is_stopping, joins=bool(settings.join))
     routes = [*Api(node.queries, node.discovery).routes(), *SelectionApi(node.queries.route).routes()]
     stack.push_async_callback(await serve(listening, guard, [*health.routes(), *routes]))
     node.http_address = join_host_port(host, listening.getsockname()[1])
@@ -241,6 +246,8 @@ async def _warn_of_other_machines(join: Sequence[str]) -> None:
 
 def _advertised_address(bind: str, settings: NodeSettings) -> str:
     """The address that others are told instead of `bind`; empty if they can use `bind`."""
+    if ":" in settings.advertise and ":" not in bind:
+        log.warning("--advertise is an IPv6 address, but this node listens on IPv4 only: use --bind ::")
     if settings.advertise or not ip_address(bind).is_unspecified:
         return settings.advertise
     found = advertised_address(settings.join, is_v6=":" in bind)

@@ -21,6 +21,7 @@ import msgspec
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import CHAINS_MAX, FIELD, PREFILL_WAIT_S_MAX, Handover, handover_in
 from kvmesh.router.engines import UNREACHABLE, Engine, EnginePool, is_own_fault
+from kvmesh.router.refusal import error_text
 from kvmesh.routing.node_selector import Cost
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter, prompts_of
@@ -128,7 +129,7 @@ class DisaggregatedRequest:
                 fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
                 handover = handover_in(_params(_fields.decode(data))) if answer.ok else None
             except (aiohttp.ClientError, TimeoutError, *_INVALID) as error:
-                fault = str(error) or type(error).__name__
+                fault = error_text(error)
                 if not is_own_fault(error):
                     attempt.is_broken = True
                     if isinstance(error, UNREACHABLE):

@@ -49,13 +49,17 @@ class DocumentOrders:
         """Of the request that is being arranged: the pieces of each group."""
 
     def arrange(self, body: bytes) -> tuple[bytes, list[int]] | None:
-        """The request with its documents in the best order, and their indexes in that order. None if none is marked."""
+        """The request with its documents in the best order, and their indexes in that order. None if none is marked.
+        There are no indexes for more than `MOVABLE_MAX` documents: clients could not read such a header."""
         if b'"order"' not in body:
             return None
         try:
-            request = msgspec.json.decode(body)
+            return self._arrange(msgspec.json.decode(body))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return None  # the engine gives the error
+
+    # --- inside ----------------------------------------------------------------------------------------------------
+    def _arrange(self, request: Any) -> tuple[bytes, list[int]] | None:
         messages = _messages(request)
         marked = [list(filter(_is_marked, _parts(message))) for message in messages]
         if not any(marked):
@@ -86,9 +90,8 @@ class DocumentOrders:
             if parts:
                 own = set(map(id, parts))
                 message["content"] = [next(new) if id(part) in own else part for part in message["content"]]
-        return msgspec.json.encode(request), [places[index] for index in order]
+        return msgspec.json.encode(request), [places[index] for index in order] if len(order) <= MOVABLE_MAX else []
 
-    # --- inside ----------------------------------------------------------------------------------------------------
     def _longest(
         self, path: bytes, pieces: Sequence[_Piece], place: int, used: frozenset[int]
     ) -> tuple[int, tuple[int, ...]]:

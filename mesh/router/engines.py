@@ -2,7 +2,7 @@
 
 Some come from a flag, the others from agents (`kvmesh agent --engine`). The router asks each for its models every few
 seconds, so it notices an engine that has ended or hangs before a request goes there. When there is a new engine, or one
-has failed, it asks all of them at once. Runs on the loop.
+has failed, it asks all of them at once. Engines that can sleep are asked each second whether they do. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import errno
 import logging
 import socket
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -23,7 +24,9 @@ from yarl import URL
 
 from kvmesh.node.addresses import join_host_port
 from kvmesh.router.health import FAILED, Attempt, Health
+from kvmesh.router.refusal import error_text
 from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 
 CHECK_INTERVAL_S: Final = 5.0
 CHECK_INTERVAL_MIN_S: Final = 0.2
@@ -43,6 +46,8 @@ class ModelCard(msgspec.Struct):
     """A model in an engine's list."""
 
     id: str
+    parent: str | None = None
+    """The base model of an adapter."""
 
 
 class ModelList(msgspec.Struct):
@@ -63,6 +68,14 @@ class Engine:
     """It has answered the last check."""
     models: Collection[str] = ()
     """Empty: unknown."""
+    base_models: Collection[str] = ()
+    """Without adapters."""
+    is_asleep: bool = False
+    """It says that it sleeps or is paused."""
+    is_released: bool = False
+    """A request through this router has made it release its memory."""
+    statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
+    """Of its responses to clients."""
     address: str = ""
     """``IP:PORT``, as gateways name it. Empty until the first check."""
     wants_key: bool = False
@@ -74,6 +87,11 @@ class Engine:
     role: str = "both"
     """As it last told its agent: see `disaggregation`."""
     health: dict[str, Health] = field(default_factory=dict)
+
+    @property
+    def state(self) -> str:
+        """ "up", "asleep" or "down"."""
+        return "down" if not self.is_up else "asleep" if self.is_asleep or self.is_released else "up"
 
     def health_for(self, model: str) -> Health:
         """How its requests for `model` go. All names that it does not have count as one: clients may invent any."""
@@ -87,6 +105,7 @@ class Engine:
             else:
                 log.info("%s on %s is up again", self.url, self.node)
                 self.health.clear()  # it may have started again
+                self.is_released = False
         self.is_up = not fault
 
     @contextmanager
@@ -115,6 +134,7 @@ class EnginePool:
         self._known = {backend: Engine(*backend) for backend in self._backends}
         self._must_check = asyncio.Event()
         self._reading = asyncio.Lock()
+        self._sleep = SleepProbe()
 
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
         """Take over the engines that agents report, by node. An engine works without its agent, so it stays in the pool
@@ -142,14 +162,15 @@ class EnginePool:
         """The engines that could take a request for `model`: for each node the one with the fewest requests.
 
         Those that are known to have the model, else those of which it is not known. If there are none, all are
-        candidates, and the chosen one gives the error. Engines that do not answer, and then those that only
-        prefill, are left out if others are there."""
+        candidates, and the chosen one gives the error. Engines that do not answer, then those that sleep, and
+        then those that only prefill, are left out if others are there."""
         found = self.all()
         if model:
             unknown = [engine for engine in found if not engine.models and engine.is_up]
             found = [engine for engine in found if model in engine.models] or unknown or found
         found = [engine for engine in found if engine not in excluded]
         found = [engine for engine in found if engine.is_up] or found
+        found = [engine for engine in found if not (engine.is_asleep or engine.is_released)] or found
         now = time.monotonic()
         found = [engine for engine in found if not engine.health_for(model).rests(now)] or found
         return _by_node([engine for engine in found if engine.role != "prefill"] or found)
@@ -161,7 +182,7 @@ class EnginePool:
         found = [
             engine
             for engine in self.all()
-            if engine.is_up and engine.node in self.loads and not engine.health_for(model).rests(now)
+            if engine.state == "up" and engine.node in self.loads and not engine.health_for(model).rests(now)
             if not model or not engine.models or model in engine.models
         ]
         roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
@@ -184,6 +205,24 @@ class EnginePool:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._must_check.wait(), CHECK_INTERVAL_S)
 
+    async def watch_sleep(self) -> None:
+        """Ask again and again whether engines sleep."""
+        while True:
+            await asyncio.sleep(SLEEP_FRESH_S / 4)
+            self._sleep.keep_only(engine.url for engine in self.all() if engine.is_up)
+            await asyncio.gather(*(self._ask_sleep(one) for one in self.all() if one.is_up and one.address))
+
+    async def check_now(self, engine: Engine, key: Mapping[str, str]) -> None:
+        """Check an engine whose adapters or state have changed. `key`: that of the client."""
+        self._sleep.expire(engine.url)
+        await asyncio.gather(self._check(engine, key or None), self._ask_sleep(engine))
+
+    async def _ask_sleep(self, engine: Engine) -> None:
+        await self._sleep.ask(self.session, engine.url)
+        if (is_asleep := self._sleep.is_asleep(engine.url)) != engine.is_asleep:
+            engine.is_asleep = is_asleep
+            log.info("%s on %s is %s", engine.url, engine.node, "asleep or paused" if is_asleep else "awake again")
+
     async def read_models(self, key: Mapping[str, str]) -> None:
         """Ask the engines that want an API key for their models, with the `key` of a client."""
         if key and any(map(_must_read, self.all())):
@@ -197,14 +236,16 @@ class EnginePool:
                 text = await answer.read()
             is_refused = answer.status in (401, 403)
             if answer.status not in FAILED and not is_refused:
-                engine.models = _models(text)
+                cards = _models(text)
+                engine.models = {card.id for card in cards}
+                engine.base_models = {card.id for card in cards if card.parent is None}
                 if key is not None:
                     engine.read_at = time.monotonic()
             engine.wants_key = is_refused or (key is not None and engine.wants_key)
             engine.note(f"status {answer.status}" if answer.status in FAILED else "")
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             if not is_own_fault(error):
-                engine.note(str(error) or type(error).__name__)
+                engine.note(error_text(error))
 
 
 def _by_node(engines: list[Engine]) -> dict[str, Engine]:
@@ -221,11 +262,11 @@ def _must_read(engine: Engine) -> bool:
     return engine.is_up and engine.wants_key and time.monotonic() - engine.read_at > CHECK_INTERVAL_S
 
 
-def _models(text: bytes) -> Collection[str]:
+def _models(text: bytes) -> list[ModelCard]:
     try:
-        return {card.id for card in msgspec.json.decode(text, type=ModelList).data}
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return ()
+        return msgspec.json.decode(text, type=ModelList).data
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return []
 
 
 async def _address(url: URL) -> str:

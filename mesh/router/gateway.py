@@ -35,9 +35,15 @@ from google.protobuf.struct_pb2 import ListValue
 from grpc_health.v1 import health_pb2 as health
 
 from kvmesh.node.addresses import bind_address, join_host_port
+from kvmesh.router import stored_responses
+from kvmesh.router.bodies import BODY_BYTES_MAX, Body
+from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, control_path
+from kvmesh.router.decision import Decision
 from kvmesh.router.engines import Engine
 from kvmesh.router.health import Attempt
-from kvmesh.router.server import BODY_BYTES_MAX, NO_ENGINE, Decision, Proxy, refusal
+from kvmesh.router.refusal import refusal
+from kvmesh.router.server import NO_ENGINE, Proxy
+from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
@@ -66,6 +72,11 @@ class Exchange:
         self.is_complete = False
         """Whether an engine can be chosen: nothing more comes before that."""
         self.is_buffered = False
+        self.has_body = True
+        """False if the gateway keeps the body to itself."""
+        self.has_begun = False
+        """The engine's answer has."""
+        self.record = Record()
         self._request_mode = self._response_mode = DUPLEX
 
     def add(self, message: Any) -> Any:
@@ -84,7 +95,8 @@ class Exchange:
         getattr(answer, kind).SetInParent()  # parts and their answers have the same names
         if kind == "request_headers":
             self.headers = _read(part.headers)
-            self.is_complete = part.end_of_stream or not (self.is_buffered or self._request_mode == DUPLEX)
+            self.has_body = part.end_of_stream or self.is_buffered or self._request_mode == DUPLEX
+            self.is_complete = part.end_of_stream or not self.has_body
         elif kind == "request_body":
             if not self.is_complete:
                 self.body += part.body
@@ -109,31 +121,41 @@ class EndpointPicker:
         decision: Decision | None = None
         attempt: Attempt | None = None
         with ExitStack() as running:
+            running.callback(self._count, exchange)
+            running.callback((share := Body(self._proxy.bodies)).release)
             async for message in messages:
                 kind = message.WhichOneof("request") or ""
                 if kind != "request_headers" and not (kind and exchange.headers):
                     await context.abort(grpc.StatusCode.INVALID_ARGUMENT, MALFORMED)
+                had_bytes = len(exchange.body)
                 answer = exchange.add(message)
                 if decision is not None or kind.startswith("response"):  # a gateway may answer before a request ends
                     if decision is not None and attempt is not None and kind == "response_headers":
                         self._add_headers(decision, attempt, message.response_headers, answer.response_headers.response)
+                        exchange.record.status = attempt.status
+                    elif decision is not None and kind == "response_body":
+                        self._note_body(exchange, decision, message.response_body.body)
                     yield answer
                     continue
                 delayed.append(answer)
-                if len(exchange.body) > BODY_BYTES_MAX:
-                    yield _refuse(refusal(413, f"the request body exceeds {BODY_BYTES_MAX} bytes"))
+                announced = exchange.headers.get("content-length", "")
+                refused = self._proxy.bodies.too_large(int(announced[:18]) if announced.isdecimal() else 0)
+                if refused is not None or (refused := share.grow(len(exchange.body) - had_bytes)) is not None:
+                    yield _respond(exchange, refused)
                     return
                 if exchange.is_complete:
                     selected = await self._select(exchange)
                     if isinstance(selected, web.Response):
-                        yield _refuse(selected)
+                        yield _respond(exchange, selected)
                         return
                     engine, decision = selected.engine, selected
+                    exchange.record.engine, exchange.record.reason = engine, decision.reason
                     attempt = running.enter_context(engine.request(exchange.model, is_stream=exchange.is_stream))
                     _add_address(engine.address, delayed[0])
                     for answer in delayed:
                         yield answer
                     delayed.clear()
+                    share.release()
                 elif exchange.is_buffered:
                     yield delayed.pop()
 
@@ -146,12 +168,35 @@ class EndpointPicker:
         return status(status=status.SERVING if works else status.NOT_SERVING)
 
     async def _select(self, exchange: Exchange) -> Decision | web.Response:
-        request = await self._proxy.read(exchange.headers.get(":path", ""), bytes(exchange.body), exchange.headers)
+        target, body = exchange.headers.get(":path", ""), bytes(exchange.body)
         exchange.body.clear()
-        exchange.model, exchange.is_stream = request.model, request.is_stream
+        allowed = [engine for engine in self._proxy.engines.all() if _is_ready(engine, exchange.subset)]
+        if control_path(target) in CONTROL_PATHS and allowed and exchange.has_body:
+            # A gateway sends a request to one engine, so the router makes these calls itself.
+            headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
+            call = Call(exchange.headers.get(":method", "POST"), target, headers, body)
+            return await self._proxy.control.call(call, allowed)
+        request = await self._proxy.read(target, body, exchange.headers)
+        request = request if exchange.has_body else request._replace(is_inference=True)
+        exchange.model, exchange.is_stream = request.model[:LOGGED_CHARS_MAX], request.is_stream
+        exchange.record.model, exchange.record.is_inference = exchange.model, request.is_inference
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
         selected = self._proxy.select(request, excluded)
         return refusal(503, NO_ANSWER if excluded else NO_ENGINE) if selected is None else selected
+
+    def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
+        """Note the first bytes of the engine's answer, if the gateway shows them."""
+        record = exchange.record
+        if data and not exchange.has_begun:
+            exchange.has_begun = True
+            record.ttft_s = time.monotonic() - record.began_s if exchange.is_stream else None
+            if record.status == 200 and exchange.headers.get(":path", "").startswith(stored_responses.PATH):
+                self._proxy.selector.stored.add(data, decision.engine.url)
+
+    def _count(self, exchange: Exchange) -> None:
+        if headers := exchange.headers:
+            method, path = headers.get(":method", ""), headers.get(":path", "").partition("?")[0]
+            self._proxy.statistics.end(exchange.record, method, path, None, headers.get("x-request-id", ""))
 
     def _add_headers(self, decision: Decision, attempt: Attempt, part: Any, answer: Any) -> None:
         """Say in the engine's answer where it came from. The gateway itself answers if the engine is unreachable."""
@@ -159,7 +204,7 @@ class EndpointPicker:
         attempt.answer(int(status) if status.isdecimal() else 200, time.monotonic())
         if attempt.status == 503:
             self._proxy.engines.check_soon()
-        _set(answer.header_mutation, {"x-kvmesh-node": decision.engine.node, "x-kvmesh-reason": decision.reason})
+        _set(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
@@ -184,11 +229,13 @@ def _add_address(address: str, answer: Any) -> None:
     answer.dynamic_metadata.update({"envoy.lb": {ENDPOINT: address}})
 
 
-def _refuse(response: web.Response) -> Any:
+def _respond(exchange: Exchange, response: web.Response) -> Any:
+    """Have the gateway give this response in place of an engine's."""
+    exchange.record.status = response.status
     answer = ext_proc.ProcessingResponse()
     answer.immediate_response.status.code = response.status
-    answer.immediate_response.body = response.body
-    _set(answer.immediate_response.headers, {"content-type": response.content_type})
+    answer.immediate_response.body = response.body or b""
+    _set(answer.immediate_response.headers, {name.lower(): value for name, value in response.headers.items()})
     return answer
 
 

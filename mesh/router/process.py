@@ -54,6 +54,7 @@ class RouterTasks:
         """Begin to follow the agents and the engines."""
         self._spawn(_run_forever(self._follow))
         self._spawn(_run_forever(self._engines.watch))
+        self._spawn(_run_forever(self._engines.watch_sleep))
 
     async def stop(self) -> None:
         """End all tasks."""
@@ -120,9 +121,10 @@ async def open_router(
     if settings.gateway_tls and gateway is None:
         log.warning("--gateway-tls has no effect without --gateway-port")
     epoch = epoch_now()
+    proxy: Proxy | None = None
 
     def stats() -> dict[str, Any]:
-        return {"node": settings.name, "epoch": epoch}
+        return {"node": settings.name, "epoch": epoch} | ({} if proxy is None else {"router": proxy.stats()})
 
     async with AsyncExitStack() as stack:
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
@@ -134,10 +136,14 @@ async def open_router(
         tasks.start()
         new_connections = await stack.enter_async_context(open_session(keep=False))
         routes, limits = node.queries.route.routes, (settings.max_wait_s, settings.prefill_tokens)
-        proxy = Proxy(engines, routes, tasks.prefetch, new_connections, *limits)
+        proxy = Proxy(
+            engines, routes, tasks.prefetch, new_connections, *limits, body_bytes_max=settings.body_memory_bytes,
+            controls_all=settings.control_all, logs_access=settings.access_log,
+        )  # fmt: skip
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:
             addresses["gateway_address"] = await gateway.serve(stack, settings, gateway.EndpointPicker(proxy))
+        stack.callback(node.begin_to_stop)
         yield node, addresses
 
 

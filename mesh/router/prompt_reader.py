@@ -2,29 +2,41 @@
 
 Only an engine knows its chat templates, so the tokens come from one. vLLM renders a whole request (``PATH/render``) if
 it runs with ``--enable-scale-out``, and always tokenizes texts and messages (``/tokenize``). If an engine does neither,
-the tokens stay unknown, and there is one warning in the log.
+the tokens stay unknown, and the log says so once a minute.
 """
 
 from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
 
 from kvmesh.router.engines import UNREACHABLE, Engine, is_own_fault
 from kvmesh.router.model_name import model_outside_json
-from kvmesh.routing.body import Body, first_prompt, to_tokenize, tokens_left_out
+from kvmesh.router.refusal import error_text
+from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
+from kvmesh.routing.body import CHARS_OF_TOKEN, Body, first_prompt, to_tokenize, tokens_left_out
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
 
 PATHS: Final = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages")
 """Requests to these have a prompt."""
+INFERENCE: Final = frozenset(
+    (*PATHS, "/v1/embeddings", "/v1/audio/transcriptions", "/v1/audio/translations", "/v1/rerank", "/v1/score",
+     "/v1/classify", "/v2/embed", "/v2/rerank", "/rerank", "/score", "/classify", "/pooling", "/generate",
+     "/inference/v1/generate")
+)  # fmt: skip
+"""Requests to these wait in an engine's queue."""
 ANSWER_TIMEOUT_S: Final = 1.0
-"""A prompt of 100,000 tokens takes a fifth of it. An engine that takes longer is busy, and the request waits."""
+"""For the tokens of a short prompt. An engine that takes longer is busy, and the request waits."""
+ASSUMED_TOKENS_MAX: Final = 8192
+"""If its tokens are unknown, a prompt counts by its bytes, which may be those of an image."""
+WARNING_INTERVAL_S: Final = 60.0
 _ABSENT: Final = msgspec.Raw()
 _SEVERAL: Final = re.compile(rb'\[\s*["\[]')
 """A list of texts, or of lists of tokens."""
@@ -44,12 +56,23 @@ class _Head(msgspec.Struct):
     echo: Any = None
     use_beam_search: Any = None
     background: Any = None
+    previous_response_id: Any = None
 
     @property
     def may_disaggregate(self) -> bool:
         """Not with several prompts, with results for each prompt token, or if the response precedes the work."""
         is_special = self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background
         return not is_special and not _SEVERAL.match(memoryview(self.prompt))
+
+
+class _Tokens(NamedTuple):
+    """The tokens of a prompt, or of its front."""
+
+    front: Sequence[int] | None
+    more: int = 0
+    """About how many follow."""
+    fallback: str = ""
+    """Why they are unknown."""
 
 
 class _Rendered(msgspec.Struct):
@@ -65,8 +88,8 @@ class PromptReader:
     """Reads requests, with the help of engines. Runs on the loop."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._client = TokenizerClient(session, timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S))
-        self._has_warned = False
+        self._client = TokenizerClient(session, ANSWER_TIMEOUT_S)
+        self._warned_at: dict[str, float] = {}
 
     async def read(
         self, target: str, body: bytes, find: Callable[[str], Engine | None], headers: Mapping[str, str] | None = None
@@ -74,46 +97,64 @@ class PromptReader:
         """Read the request `body` to `target`, a path with its query. `find` returns an engine that has a model.
         `headers`: those that engines require, such as an API key. An invalid request raises nothing: the engine that
         gets it gives the error."""
+        path = target.partition("?")[0]
+        is_inference, assumed = path in INFERENCE and bool(body), min(len(body) // CHARS_OF_TOKEN, ASSUMED_TOKENS_MAX)
         try:
             head = _head.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return InferenceRequest(model_outside_json(target, body))
-        tokens, more, model, path = None, 0, head.model or "", target.partition("?")[0]
-        if path in PATHS:
-            try:
-                while (engine := find(model)) is not None:
-                    try:
-                        tokens, more = await self._count(path, body, engine.url, headers or {})
-                        break
-                    except UNREACHABLE as error:
-                        if not engine.is_up or is_own_fault(error):
-                            raise
-                        engine.note(str(error) or type(error).__name__)  # the next one also knows the tokens
-            except NO_TOKENS as error:
-                log.debug("could not tokenize a prompt: %s", error)
-        has_params, may_disaggregate = len(head.kv_transfer_params) > 0, tokens is not None and head.may_disaggregate
-        salt = head.cache_salt or ""
-        return InferenceRequest(model, salt, tokens, head.stream is True, more, has_params, may_disaggregate)
+            return InferenceRequest(
+                model_outside_json(target, body), more_tokens=assumed, is_inference=is_inference,
+                fallback="unreadable" if path in PATHS else "no_text", response_id=id_in_path(path),
+            )  # fmt: skip
+        model, previous = head.model or "", head.previous_response_id
+        response_id = previous[:ID_CHARS_MAX] if isinstance(previous, str) else id_in_path(path)
+        found = _Tokens(None, 0, "stored_response" if response_id else "no_text")
+        if path in PATHS and not response_id:
+            found = await self._ask_engines(path, body, lambda: find(model), headers or {})
+        return InferenceRequest(
+            model, head.cache_salt or "", found.front, head.stream is True,
+            assumed if found.front is None else found.more, len(head.kv_transfer_params) > 0,
+            found.front is not None and head.may_disaggregate, is_inference, found.fallback, response_id,
+        )  # fmt: skip
 
-    async def _count(
-        self, path: str, body: bytes, engine: str, headers: Mapping[str, str]
-    ) -> tuple[Sequence[int] | None, int]:
-        """The tokens of a prompt, or of its front, and about how many follow."""
-        request = _body.decode(body)
+    async def _ask_engines(
+        self, path: str, body: bytes, find: Callable[[], Engine | None], headers: Mapping[str, str]
+    ) -> _Tokens:
+        try:
+            request = _body.decode(body)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return _Tokens(None, 0, "unreadable")
+        while (engine := find()) is not None:
+            try:
+                return await self._count(path, body, request, engine.url, headers)
+            except NO_TOKENS as error:
+                if isinstance(error, UNREACHABLE) and engine.is_up and not is_own_fault(error):
+                    engine.note(error_text(error))  # the next one also knows the tokens
+                elif isinstance(error, TimeoutError):
+                    return self._fall_back("tokenizer_timeout", engine.url, "did not tokenize a prompt in time")
+                elif isinstance(error, aiohttp.ClientResponseError) and error.status >= 500:
+                    return self._fall_back("tokenizer_error", engine.url, f"answered {error.status} for tokens")
+                else:  # mostly the client's mistake, which the engine will tell it
+                    log.debug("could not tokenize a prompt: %s", type(error).__name__)
+                    break
+        return _Tokens(None, 0, "tokenizer_error")
+
+    async def _count(self, path: str, body: bytes, request: Body, engine: str, headers: Mapping[str, str]) -> _Tokens:
         if isinstance(prompt := first_prompt(request.prompt), list):
-            return prompt, 0  # tokens already
+            return _Tokens(prompt)
         question, has_media = to_tokenize(request)
         more = tokens_left_out(request, question)
-        if request.previous_response_id:
-            return None, 0
         if not (question.prompt or question.messages):
-            return ([], more) if more else (None, 0)
+            return _Tokens([], more) if more else _Tokens(None, 0, "no_text")
         if not has_media and (answer := await self._client.post(f"{engine}{path}/render", body, headers)) is not None:
             rendered = _rendered.decode(answer)
-            return (rendered[0] if isinstance(rendered, list) else rendered).token_ids, 0
+            return _Tokens((rendered[0] if isinstance(rendered, list) else rendered).token_ids)
         if (tokens := await self._client.tokenize(engine, question, headers)) is not None:
-            return tokens, more
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("%s has no /tokenize endpoint: its requests are routed by load only", engine)
-        return None, 0
+            return _Tokens(tokens, more)
+        return self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
+
+    def _fall_back(self, fallback: str, engine: str, what: str) -> _Tokens:
+        if (now := time.monotonic()) - self._warned_at.get(fallback, -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
+            self._warned_at[fallback] = now
+            log.warning("%s %s: such requests are routed by load only", engine, what)
+        return _Tokens(None, 0, fallback)

@@ -4,69 +4,62 @@ It changes only the headers that belong to a connection, the order of documents 
 (`documents`), and the parameters of a handover (`disaggregation`). An answer has two more headers: the node that it
 came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its answer has begun, another one
 gets the request, unless the first may have changed something. If it fails later, the client's connection breaks too. If
-a client disconnects, its request is cancelled, as without a proxy. Runs on the loop.
+a client disconnects, its request is cancelled, as without a proxy. Requests that change an engine take another
+way (`control`). Runs on the loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import random
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
-from kvmesh.limits import PREFILL_TOKENS_MIN_DEFAULT
-from kvmesh.router.disaggregation import DisaggregatedRequest, Prefill, choose_prefiller, without_handover
+from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.router import stored_responses
+from kvmesh.router.bodies import Body, BodyMemory
+from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
+from kvmesh.router.decision import Decision, EngineSelector
+from kvmesh.router.disaggregation import DisaggregatedRequest, without_handover
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.engines import KEY_HEADERS, MODELS_TIMEOUT, UNREACHABLE, Engine, EnginePool, is_own_fault
 from kvmesh.router.headers import VIA, from_engine, to_engine
-from kvmesh.router.health import Attempt
+from kvmesh.router.health import FAILED, Attempt
 from kvmesh.router.model_name import decompressed
-from kvmesh.router.prompt_reader import PATHS, PromptReader
+from kvmesh.router.prompt_reader import INFERENCE, PromptReader
+from kvmesh.router.refusal import error_text, refusal
+from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
 from kvmesh.router.websocket import is_websocket, pass_websocket
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
-from kvmesh.routing.route import PromptRouter, loads_of, prompts_of, reason
-from kvmesh.transport.limits import MIB
+from kvmesh.routing.route import PromptRouter
 
-BODY_BYTES_MAX: Final = 256 * MIB
-"""The size of a request. It stays in memory until an engine answers."""
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 TRIES_MAX: Final = 2
 """A request that so many engines have failed at is given up: it may be what ends them."""
 UNAVAILABLE: Final = (502, 503)
 """An engine with these statuses has not done what it was asked for."""
-REPEATABLE: Final = frozenset(
-    (*PATHS, "/v1/embeddings", "/v1/messages/count_tokens", "/v1/audio/transcriptions", "/v1/audio/translations",
-     "/v1/rerank", "/v1/score", "/v1/classify", "/v2/embed", "/v2/rerank", "/rerank", "/score", "/classify", "/pooling",
-     "/tokenize", "/detokenize", "/v1/tokenize", "/v1/detokenize", "/generate", "/inference/v1/generate")
-)  # fmt: skip
+REPEATABLE: Final = INFERENCE | {
+    "/v1/messages/count_tokens",
+    "/tokenize",
+    "/detokenize",
+    "/v1/tokenize",
+    "/v1/detokenize",
+}
 """The POST requests that change nothing."""
 CORS: Final = "access-control-"
 """The headers that begin so tell a browser which web pages may read an answer."""
 SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 
 log = logging.getLogger(__name__)
-
-
-class Decision(NamedTuple):
-    """Where a request goes."""
-
-    engine: Engine
-    reason: str
-    expected_s: float | None = None
-    """Until its first token. None: the engine was chosen by load alone."""
-    prefill: Prefill | None = None
-    """Another engine prefills it."""
 
 
 class Proxy:
@@ -80,14 +73,18 @@ class Proxy:
         new_connections: aiohttp.ClientSession,
         max_wait_s: float = inf,
         prefill_tokens_min: int = PREFILL_TOKENS_MIN_DEFAULT,
+        *,
+        body_bytes_max: int = BODY_MEMORY_BYTES_DEFAULT,
+        controls_all: bool = False,
+        logs_access: bool = False,
     ) -> None:
-        """`prefetch` is called with the chosen node and the prompt if the node has chunks to fetch. `new_connections`:
-        a session that uses none twice."""
+        """`prefetch`: see `EngineSelector`. `new_connections`: a session that uses none twice."""
         self.engines = engines
-        self._routes = routes
-        self._prefetch = prefetch
-        self._max_wait_s = max_wait_s
-        self._prefill_tokens_min = prefill_tokens_min
+        self.statistics = Statistics(logs_access=logs_access)
+        self.selector = EngineSelector(engines, routes, prefetch, self.statistics, max_wait_s, prefill_tokens_min)
+        self.select = self.selector.select
+        self.control = Control(engines, new_connections, reaches_all=controls_all)
+        self.bodies = BodyMemory(body_bytes_max)
         self._new_connections = new_connections
         self._prompts = PromptReader(engines.session)
         self._orders = DocumentOrders()
@@ -99,100 +96,102 @@ class Proxy:
         plain = decompressed(body, headers.get("content-encoding", ""))
         return await self._prompts.read(target, plain, self.engines.least_busy, key)
 
-    def select(
-        self, request: InferenceRequest, excluded: Collection[Engine], *, disaggregates: bool = False
-    ) -> Decision | web.Response | None:
-        """The engine that gets a request, the refusal if all are too busy, or None if no engine is left. No I/O: it
-        needs only the map and what agents last reported. Later decisions count on the request being sent there.
-        `disaggregates`: the caller can send it to two engines."""
-        candidates, loads = self.engines.candidates(request.model, excluded), self.engines.loads
-        if not candidates:
-            return None
-        running = {node: engine.running_requests for node, engine in candidates.items()}
-        if request.tokens is None or not any(node in loads for node in running):
-            fewest = min(running.values())
-            node = random.choice([node for node, requests in running.items() if requests == fewest])  # noqa: S311
-            return Decision(candidates[node], f"load only; fewest open requests: {fewest}")
-        length = max(len(request.tokens) + request.more_tokens, 1)
-        prompts = prompts_of(request, length, loads_of(running, loads))
-        waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
-        prompt, best, _ = self._routes.weigh(prompts, waiting, running, will_send=False, max_wait_s=self._max_wait_s)
-        if best.queue_s > self._max_wait_s:
-            return refusal(429, "every engine has too many requests waiting: try again later")
-        if best.fetch_chunks:
-            self._prefetch(best.node, prompt)
-        engine = candidates[best.node]
-        if (
-            disaggregates and self.engines.has_roles and request.may_disaggregate
-            and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min
-            and (prefill := choose_prefiller(self.engines, self._routes, request, prompt, engine))
-        ):  # fmt: skip
-            if prefill.cost.fetch_chunks:
-                self._prefetch(prefill.engine.node, prefill.prompt)
-            return Decision(engine, f"{uncached} uncached tokens; disaggregated", prefill.cost.total_s, prefill)
-        self._routes.sent(prompt, best, next(group[best.node] for _, group in prompts if best.node in group))
-        return Decision(engine, reason(best), best.total_s)
+    def stats(self) -> dict[str, Any]:
+        """The counters, for *stats*."""
+        return self.statistics.document(self.engines.all(), self.bodies.used_bytes)
 
     def app(self) -> web.Application:
         """The application of the HTTP server."""
         app = web.Application()
-        app.router.add_get("/v1/models", self.models)
-        app.router.add_route("*", "/{path:.*}", self.handle)
+        app.router.add_route("*", "/{path:.*}", self.handle, expect_handler=self.bodies.expect)
         return app
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        """Pass one request on."""
+        """Pass one request on, and count it."""
+        record, share = Record(), Body(self.bodies)
+        try:
+            response: web.StreamResponse | None = await self._models(request) if request.path == "/v1/models" else None
+            if response is None:
+                response = await self._forward(request, record, share)
+            if not response.prepared:
+                record.engine = None
+            record.status = response.status
+            return response
+        finally:
+            share.release()
+            request_id = request.headers.get("x-request-id", "")
+            self.statistics.end(record, request.method, request.path, request.remote, request_id)
+
+    async def _forward(self, request: web.Request, record: Record, share: Body) -> web.StreamResponse:
         if VIA in request.headers.get(hdrs.VIA, ""):
             return refusal(508, "routing loop: a --backend or an agent's --engine points to this router")
-        body = await _read(request)
+        if not isinstance(body := await share.read(request), bytes):
+            return body
+        target = request.rel_url.raw_path_qs
+        if request.path.rstrip("/") in CONTROL_PATHS and (engines := self.engines.all()):
+            return await self.control.call(Call(request.method, target, request.headers, body), engines)
         order: list[int] = []
         if is_plain := hdrs.CONTENT_ENCODING not in request.headers:
             body, order = self._orders.arrange(body) or (body, order)
-        prompt = await self.read(request.rel_url.raw_path_qs, body, request.headers)
+        prompt = await self.read(target, body, request.headers)
+        record.model, record.is_inference = prompt.model[:LOGGED_CHARS_MAX], prompt.is_inference
         if is_plain and prompt.has_transfer_params:
             body = without_handover(body, has_roles=self.engines.has_roles)
-        may_repeat = request.method in SAFE_METHODS or request.path in REPEATABLE
-        failed: dict[Engine, str] = {}
-        gone: set[Engine] = set()
-        tries = 0
-        # The only engine gets a request again, over a new connection: it may have closed the kept one at that moment.
-        while (
-            decision := self.select(prompt, failed, disaggregates=is_plain) or self.select(prompt, gone)
-        ) is not None:
+        tries = _Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
+        while (decision := self._next(prompt, tries, disaggregates=is_plain)) is not None:
             if isinstance(decision, web.Response):
                 return decision
-            engine = decision.engine
+            engine = record.engine = decision.engine
+            self.statistics.retries += bool(tries.failed)
             with engine.request(prompt.model, is_stream=prompt.is_stream) as attempt, ExitStack() as scope:
                 try:
                     if is_websocket(request):
                         attempt.status = 101
                         return await pass_websocket(request, self._new_connections, engine.url)
-                    is_first = may_repeat and not tries
-                    session = self.engines.session if is_first else self._new_connections
+                    session = self.engines.session if tries.is_first else self._new_connections
                     answer, data, decision = await self._begin(scope, session, decision, request, body, prompt.model)
-                except aiohttp.WSServerHandshakeError as error:
-                    return refusal(max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}")
                 except (aiohttp.ClientError, TimeoutError) as error:
-                    fault = _error_text(error)
-                    if is_own_fault(error):
-                        return refusal(503, f"the router cannot open another connection: {fault}")
-                    if isinstance(error, UNREACHABLE):
-                        gone.add(engine)
-                        engine.note(fault)
-                    attempt.is_broken = engine not in gone
-                else:
-                    attempt.answer(answer.status, time.monotonic())
-                    fault = f"status {answer.status}"
-                    if not (is_first and answer.status in UNAVAILABLE and self._has_other(prompt, {*failed, engine})):
-                        body, prompt = b"", InferenceRequest()  # the answer may take minutes, and they many MiB
-                        return await _pass_on(request, answer, data, decision, attempt, order)
+                    if (refused := tries.broke(engine, attempt, error)) is not None:
+                        return refused
+                    continue
+                attempt.answer(answer.status, time.monotonic())
+                if self._should_ask_another(prompt, tries, engine, answer.status):
                     answer.close()
-            failed[engine] = f"{engine.url}: {fault}"
-            log.warning("request to %s on %s failed: %s", engine.url, engine.node, fault)
-            tries += engine not in gone
-            if tries == TRIES_MAX or not (may_repeat or engine in gone):
-                break
-        return refusal(502 if failed else 503, "; ".join(failed.values()) or NO_ENGINE)
+                    continue
+                self._has_begun(request, record, decision, answer.status, data, is_stream=prompt.is_stream)
+                body, prompt = b"", InferenceRequest()  # the answer may take minutes, and they many MiB
+                share.release()
+                return await _pass_on(request, answer, data, decision, attempt, order)
+        return refusal(502 if tries.failed else 503, "; ".join(tries.failed.values()) or NO_ENGINE)
+
+    def _next(self, prompt: InferenceRequest, tries: _Tries, *, disaggregates: bool) -> Decision | web.Response | None:
+        if tries.is_over:
+            return None
+        decision = self.select(prompt, tries.failed, disaggregates=disaggregates)
+        # The only engine gets a request again, over a new connection: it may have closed the kept one at that moment.
+        return self.select(prompt, tries.gone) if decision is None else decision
+
+    def _should_ask_another(self, prompt: InferenceRequest, tries: _Tries, engine: Engine, status: int) -> bool:
+        """Whether another engine gets the request after this answer. A stored response that this router has not seen
+        is searched at all of them."""
+        is_search = status == 404 and bool(prompt.response_id) and self.selector.holder_of(prompt) is None
+        if not (is_search or (tries.is_first and status in UNAVAILABLE)):
+            return False
+        if not any(one.is_up for one in self.engines.candidates(prompt.model, {*tries.failed, engine}).values()):
+            return False
+        tries.fail(engine, f"status {status}", counts=not is_search)
+        return True
+
+    def _has_begun(
+        self, request: web.Request, record: Record, decision: Decision, status: int, data: bytes, *, is_stream: bool
+    ) -> None:
+        """The client gets the answer of this engine, which begins with `data`."""
+        record.status, record.reason = status, decision.reason
+        record.ttft_s = time.monotonic() - record.began_s if is_stream else None
+        if status not in FAILED:
+            decision.engine.note("")
+        if status == 200 and request.path.startswith(stored_responses.PATH):
+            self.selector.stored.add(data, decision.engine.url)
 
     async def _begin(
         self,
@@ -214,8 +213,9 @@ class Proxy:
             decision = Decision(decision.engine, "the prefill engine failed; prefilled here")
         return answer, data, decision
 
-    async def models(self, request: web.Request) -> web.StreamResponse:
-        """The models of all engines, each once, for the web pages that may ask an engine."""
+    async def _models(self, request: web.Request) -> web.Response | None:
+        """The models of all engines, each once, for the web pages that may ask an engine. None: an engine gives the
+        error."""
         headers = to_engine(request.headers)
         found: dict[str, Any] = {}
         cors: dict[str, str] = {}
@@ -228,25 +228,50 @@ class Proxy:
                     found.setdefault(card["id"], card)
                 cors.update((name, value) for name, value in answer.headers.items() if name.lower().startswith(CORS))
 
-        if VIA not in request.headers.get(hdrs.VIA, ""):
+        if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) and VIA not in request.headers.get(hdrs.VIA, ""):
             asked = [engine for engine in self.engines.all() if engine.is_up]
             await asyncio.gather(*map(ask, asked), return_exceptions=True)
-        if not found:
-            return await self.handle(request)  # an engine gives the error
-        return web.json_response({"object": "list", "data": list(found.values())}, headers=cors)
-
-    def _has_other(self, prompt: InferenceRequest, excluded: Collection[Engine]) -> bool:
-        return any(engine.is_up for engine in self.engines.candidates(prompt.model, excluded).values())
+        return web.json_response({"object": "list", "data": list(found.values())}, headers=cors) if found else None
 
 
-async def _read(request: web.Request) -> bytes:
-    """The body. aiohttp's own `read` keeps it until the client sends another request or closes the connection."""
-    body = bytearray()
-    while piece := await request.content.readany():
-        body += piece
-        if len(body) > BODY_BYTES_MAX:
-            raise web.HTTPRequestEntityTooLarge(BODY_BYTES_MAX)
-    return bytes(body)
+class _Tries:
+    """The engines that have failed at one request. `may_repeat`: it changes nothing."""
+
+    def __init__(self, may_repeat: bool) -> None:
+        self.failed: dict[Engine, str] = {}
+        self.gone: set[Engine] = set()
+        """Those of them that certainly have done nothing."""
+        self._may_repeat, self._count = may_repeat, 0
+
+    @property
+    def is_first(self) -> bool:
+        """Whether it can be repeated after the next failure."""
+        return self._may_repeat and not self._count
+
+    @property
+    def is_over(self) -> bool:
+        return self._count >= (TRIES_MAX if self._may_repeat else 1)
+
+    def fail(self, engine: Engine, fault: str, *, counts: bool) -> None:
+        self.failed[engine] = f"{engine.url}: {fault}"
+        self._count += counts
+        if counts:
+            log.warning("request to %s on %s failed: %s", engine.url, engine.node, fault)
+        else:
+            self.gone.add(engine)
+
+    def broke(self, engine: Engine, attempt: Attempt, error: Exception) -> web.Response | None:
+        """There was no answer. Returns the refusal if no other engine would help."""
+        if isinstance(error, aiohttp.WSServerHandshakeError):
+            return refusal(max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}")
+        fault = error_text(error)
+        if is_own_fault(error):
+            return refusal(503, f"the router cannot open another connection: {fault}")
+        attempt.is_broken = not isinstance(error, UNREACHABLE)
+        if not attempt.is_broken:
+            engine.note(fault)
+        self.fail(engine, fault, counts=attempt.is_broken)
+        return None
 
 
 async def _send(
@@ -280,7 +305,7 @@ async def _pass_on(
 ) -> web.StreamResponse:
     """Stream the engine's answer to the client. `data`: its first bytes. `order`: that of the request's documents."""
     headers = from_engine(answer.headers, decision.engine.url)
-    headers["x-kvmesh-node"] = decision.engine.node
+    headers[NODE_HEADER] = decision.engine.node
     headers["x-kvmesh-reason"] = decision.reason
     if decision.prefill is not None:
         headers["x-kvmesh-prefill-node"] = decision.prefill.engine.node
@@ -298,15 +323,3 @@ async def _pass_on(
             if request.transport is not None:
                 request.transport.abort()
     return response
-
-
-def _error_text(error: Exception) -> str:
-    """The error without aiohttp's words on TLS and on the address, which the message already has."""
-    if isinstance(error, aiohttp.ClientConnectorError) and (error.errno or 0) > 0:
-        return os.strerror(error.errno or 0)
-    return str(error) or type(error).__name__
-
-
-def refusal(status: int, why: str) -> web.Response:
-    """An error in the form of OpenAI's API."""
-    return web.json_response({"error": {"message": why, "type": "server_error", "code": status}}, status=status)

@@ -18,6 +18,8 @@ from kvmesh.transport.errors import NamespaceError
 
 SPACES_KEPT: Final = 4096
 """Namespaces in the cache: one for each model and salt."""
+SALT_CHARS_KEPT: Final = 256
+"""The namespace of a longer salt is made anew for each request."""
 
 
 class InferenceRequest(NamedTuple):
@@ -36,6 +38,12 @@ class InferenceRequest(NamedTuple):
     """The client has set ``kv_transfer_params``."""
     may_disaggregate: bool = False
     """It has one prompt, whose cache an engine could take from another one."""
+    is_inference: bool = True
+    """The model has to run for it."""
+    fallback: str = ""
+    """Why `tokens` are unknown: see `kvmesh.router.statistics.FALLBACKS`."""
+    response_id: str = ""
+    """The stored response that it continues, or asks for."""
 
 
 class ChunkedPrompt(NamedTuple):
@@ -58,7 +66,8 @@ def description_of(model: str, serves: Mapping[str, str]) -> str:
 
 def prompt_of(request: InferenceRequest, description: str, length: int) -> ChunkedPrompt:
     """The prompt of `length` tokens, for engines whose chunks are in the namespace `description`."""
-    space = _space_of(description, request.salt) if description and request.tokens is not None else None
+    find = _space_of if len(request.salt) <= SALT_CHARS_KEPT else _space_of.__wrapped__
+    space = find(description, request.salt) if description and request.tokens is not None else None
     if space is not None:
         try:
             keys, _ = extend(space, start_of(space, request.salt), request.tokens or ())

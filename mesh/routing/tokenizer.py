@@ -13,14 +13,19 @@ from kvmesh.routing.body import Body, Tokenized
 
 MISSING_ROUTE_S: Final = 60.0
 """If an engine does not have a route, we try it again after this time."""
+BYTES_PER_S_MIN: Final = 1e6
+"""An engine tokenizes 100,000 tokens, about 0.5 MB, in 0.2 s. One that takes much longer is busy."""
+TIMEOUT_S_MAX: Final = 30.0
 NO_TOKENS: Final = (aiohttp.ClientError, msgspec.DecodeError, TimeoutError, ValueError, RecursionError, IndexError)
 """Errors of an engine or of a request, after which the tokens stay unknown."""
 
 
 class TokenizerClient:
-    """Gets the tokens of prompts from engines. `options`: aiohttp's, for each request."""
+    """Gets the tokens of prompts from engines. `timeout_s`: for a short prompt; a long one gets more. `options`:
+    aiohttp's, for each request."""
 
-    def __init__(self, session: aiohttp.ClientSession, **options: Any) -> None:
+    def __init__(self, session: aiohttp.ClientSession, timeout_s: float, **options: Any) -> None:
+        self._timeout_s = timeout_s
         self._session = session
         self._options = options
         self._missing_routes: dict[str, float] = {}
@@ -37,7 +42,8 @@ class TokenizerClient:
         if self._missing_routes.get(url, now) > now:
             return None
         headers = {**headers, "Content-Type": "application/json"}
-        async with self._session.post(url, data=body, headers=headers, **self._options) as response:
+        timeout = aiohttp.ClientTimeout(total=min(self._timeout_s + len(body) / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
+        async with self._session.post(url, data=body, headers=headers, timeout=timeout, **self._options) as response:
             answer = await response.read()
             # vLLM also answers 404 for an unknown model, but then its message contains "model".
             if response.status in (403, 404, 405, 501) and b"model" not in answer:

@@ -19,15 +19,20 @@ LEARNING_S: Final = 30.0
 class Health:
     """Says in a sentence what is wrong. An empty sentence: all is well."""
 
-    def __init__(self, discovery: Discovery, fault: Callable[[], str], *, joins: bool) -> None:
+    def __init__(
+        self, discovery: Discovery, fault: Callable[[], str], is_stopping: Callable[[], bool] = bool, *, joins: bool
+    ) -> None:
         """`fault`: why the process should be restarted. `joins`: whether its settings name other nodes."""
         self.fault = fault
+        self._is_stopping = is_stopping
         self._discovery = discovery
         self._joins = joins
         self._learning_until = time.monotonic() + LEARNING_S
 
     def unready(self) -> str:
         """Why the process should not get requests yet. Once it was ready, new nodes do not change that."""
+        if self._is_stopping():
+            return "this node is shutting down"
         if time.monotonic() < self._learning_until and not self._knows_mesh():
             return "this node is still syncing the cluster index"
         self._learning_until = 0.0

@@ -2,16 +2,18 @@
 
 One table has all names, their labels, and the paths of their values in the document. Each label has a few fixed values,
 so a scrape is small even in a large mesh. A metric that a process does not have is left out: a controller, for example,
-has no store. No I/O.
+has no store. A router has further ones, some with a label for each engine. No I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from prometheus_client import exposition
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvmesh.discovery import MemberState
@@ -70,6 +72,13 @@ METRICS: Final = (
     MetricSpec("gossip_health", "Local health score of gossip; 0 is healthy", "discovery.gossip.health"),
 )  # fmt: skip
 NAMES: Final = tuple(f"kvmesh_{one.name}" for one in METRICS)
+ROUTER_METRICS: Final = (
+    MetricSpec("router_engines", "Engines that the router knows, by state", "states", "state"),
+    MetricSpec("router_decisions_total", "Routing decisions for inference requests", "decisions", "reason"),
+    MetricSpec("router_fallbacks_total", "Requests routed by load alone, by cause", "fallbacks", "reason"),
+    MetricSpec("router_retries_total", "Requests sent to another engine after a failure", "retries"),
+    MetricSpec("router_body_bytes", "Request bodies in memory", "body_bytes"),
+)
 
 
 class _Families(Collector):
@@ -88,8 +97,37 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     members = {state: states.get(state, 0) for state in MemberState}
     stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
     families = [_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS]
+    families += _router_families(stats["router"]) if "router" in stats else ()
     encode, content_type = exposition.choose_encoder(accept)
     return encode(_Families([family for family in families if family.samples])), content_type
+
+
+def _router_families(router: Document) -> Iterator[Metric]:
+    """Those of `kvmesh.router.statistics`."""
+    states = Counter({"up": 0, "asleep": 0, "down": 0})
+    states.update(engine["state"] for engine in router["engines"])
+    yield from (
+        _family(one.name, one.help, one.label, _values(one, {**router, "states": states})) for one in ROUTER_METRICS
+    )
+    labels = ["node", "engine"]
+    requests = CounterMetricFamily(
+        "kvmesh_router_requests_total", "Requests that have ended; no engine: the router answered",
+        labels=[*labels, "status"],
+    )  # fmt: skip
+    up = GaugeMetricFamily("kvmesh_router_engine_up", "1 if the engine responds and is awake", labels=labels)
+    running = GaugeMetricFamily("kvmesh_router_open_requests", "Requests that the engine works on", labels=labels)
+    for engine in (*router["engines"], {"node": "", "url": "", "statuses": router["statuses"]}):
+        names = [engine["node"], engine["url"]]
+        for status, count in engine["statuses"].items():
+            requests.add_metric([*names, status], count)
+        if engine["url"]:
+            up.add_metric(names, engine["state"] == "up")
+            running.add_metric(names, engine["open_requests"])
+    yield from (requests, up, running)
+    for name, text in (("ttft", "Time to the first bytes of streams"), ("duration", "Duration of inference requests")):
+        bounds, counts = [*map(str, router[name]["bounds_s"]), "+Inf"], itertools.accumulate(router[name]["counts"])
+        buckets = list(zip(bounds, counts, strict=True))
+        yield HistogramMetricFamily(f"kvmesh_router_{name}_seconds", text, buckets, router[name]["sum_s"])
 
 
 def _values(metric: MetricSpec, stats: Document) -> Mapping[str, float]:

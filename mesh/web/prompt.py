@@ -22,7 +22,7 @@ from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import description_of
 from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
 
-TOKENIZE_TIMEOUT: Final = aiohttp.ClientTimeout(total=2)
+TOKENIZE_TIMEOUT_S: Final = 2.0
 
 
 class Prompt(Body):
@@ -67,8 +67,8 @@ async def _tokenize(request: Prompt, engines: Iterable[str]) -> list[int]:
     question, _ = to_tokenize(request)
     if not (question.prompt or question.messages):
         raise web.HTTPBadRequest(text="the prompt is missing: set 'token_ids', 'prompt' or 'messages'")
-    async with aiohttp.ClientSession(timeout=TOKENIZE_TIMEOUT) as session:
-        client = TokenizerClient(session, allow_redirects=False)
+    async with aiohttp.ClientSession() as session:
+        client = TokenizerClient(session, TOKENIZE_TIMEOUT_S, allow_redirects=False)
         for engine in engines:
             with suppress(*NO_TOKENS):
                 if (tokens := await client.tokenize(engine, question, {})) is not None:

@@ -113,6 +113,8 @@ async def _with_errors(request: web.Request, handler: Handler) -> web.StreamResp
         raise
     except CallerError as error:
         return error_response(str(error), 400)
+    except RecursionError:
+        return error_response("the request's JSON is nested too deeply", 400)
     except TimeoutError:
         return error_response(f"the request timed out after {REQUEST_S:.0f} s", 503)
     except Exception:

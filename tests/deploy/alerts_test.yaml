@@ -49,6 +49,12 @@ tests:
       - {series: 'kvmesh_map_refused_chunks_total{job="kvmesh", instance="a"}', values: 0+1x180}
       - {series: 'kvmesh_store_chunks_total{job="kvmesh", instance="a", event="corrupt"}', values: 0x60 1x120}
       - {series: 'kvmesh_gossip_health{job="kvmesh", instance="a"}', values: 2x180}
+      - {series: 'kvmesh_router_engines{job="kvmesh", instance="r", state="up"}', values: 0x180}
+      - {series: 'kvmesh_router_requests_total{job="kvmesh", instance="r", status="502"}', values: 0+6x180}
+      - {series: 'kvmesh_router_requests_total{job="kvmesh", instance="r", status="200"}', values: 0+60x180}
+      - {series: 'kvmesh_router_decisions_total{job="kvmesh", instance="r", reason="load_only"}', values: 0+60x180}
+      - {series: 'kvmesh_router_fallbacks_total{job="kvmesh", instance="r", reason="no_agent"}', values: 0+30x180}
+      - {series: 'kvmesh_router_fallbacks_total{job="kvmesh", instance="r", reason="no_text"}', values: 0+30x180}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 3h
@@ -61,3 +67,6 @@ tests:
           - {labels: '{alertname="KvmeshMapFull"}', value: 1}
           - {labels: '{alertname="KvmeshChunksDamaged"}', value: 1}
           - {labels: '{alertname="KvmeshHostBusy"}', value: 1}
+          - {labels: '{alertname="KvmeshRouterNoEngine"}', value: 1}
+          - {labels: '{alertname="KvmeshRouterErrors"}', value: 1}
+          - {labels: '{alertname="KvmeshRouterBlind"}', value: 1}

@@ -7,11 +7,13 @@ import math
 import re
 import shutil
 import subprocess
+import threading
 import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -72,18 +74,34 @@ def scraping(folder: Path, targets: list[str]) -> Iterator[str]:
         process.wait()
 
 
+class Engine(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
 @pytest.mark.cluster
-@pytest.mark.slow  # three nodes, and a Prometheus that needs some scrapes
+@pytest.mark.slow  # four nodes, and a Prometheus that needs some scrapes
 def test_every_query_returns_data(tmp_path: Path) -> None:
     for name in ("torch", "safetensors"):  # nor does the container's image have them
         (tmp_path / f"{name}.py").write_text("raise ImportError")
     key, chain = tmp_path / "cluster.key", chain_of(SPACE, 3)
-    with Cluster(tmp_path, {"PYTHONPATH": str(tmp_path)}) as cluster:
+    with Cluster(tmp_path, {"PYTHONPATH": str(tmp_path)}) as cluster, ExitStack() as cleanup:
         assert cluster.command("keygen", str(key)).returncode == 0
         (tmp_path / "kvmesh-token").write_text(cluster.command("keygen", "--token", str(key)).stdout)
         flags = ("--key-file", str(key), "--http-port", "0")
         nodes = [cluster.controller("c", flags=flags)]
         nodes += [cluster.agent(name, join=[nodes[0].gossip_address], flags=flags) for name in "ab"]
+        engine = ThreadingHTTPServer(("127.0.0.1", 0), Engine)
+        threading.Thread(target=engine.serve_forever, kwargs={"poll_interval": 0.05}).start()
+        cleanup.callback(engine.server_close)
+        cleanup.callback(engine.shutdown)
+        backend = ("--port", "0", "--backend", f"a=http://127.0.0.1:{engine.server_port}")
+        nodes.append(cluster.router("r", join=[nodes[0].gossip_address], flags=flags + backend))
         with (
             scraping(tmp_path, [node.ready["http_address"] for node in nodes]) as url,
             kvmesh.connect(nodes[1].socket) as mesh,
@@ -97,11 +115,13 @@ def test_every_query_returns_data(tmp_path: Path) -> None:
                     return []
                 return [] if any(map(math.isnan, found)) else found
 
-            wait_until(lambda: values('up{job="kvmesh"}') == [1, 1, 1], 30, "all nodes are scraped")
+            wait_until(lambda: values('up{job="kvmesh"}') == [1, 1, 1, 1], 30, "all nodes are scraped")
             put(mesh, SPACE, chain[:2])
             with mesh.get(SPACE, chain, deadline_s=1) as hit:
                 assert hit.count == 2
             mesh.report_request(SPACE, [chain], prompt_tokens=3 * SPACE.chunk_tokens, engine_tokens=SPACE.chunk_tokens)
+            stream = b'{"prompt": [1], "stream": true}'
+            urllib.request.urlopen(f"http://{nodes[-1].ready['proxy_address']}/v1/completions", stream).close()
             panels = json.loads((DEPLOY / "dashboard.json").read_text())["panels"]
             queries = [target["expr"].replace("$__rate_interval", "1m") for one in panels for target in one["targets"]]
             for query in [*queries, *(series for rule in RULES for series in SERIES.findall(rule["expr"]))]:

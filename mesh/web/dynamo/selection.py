@@ -11,19 +11,22 @@ tokens is selected, so a router works without the mesh.
 
 from __future__ import annotations
 
+import asyncio
 import time
 import uuid
 from collections.abc import Mapping
 from random import Random
 from typing import Annotated, Any, Final, Protocol
 
+import aiohttp
 import msgspec
 from aiohttp import web
 
 from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
+from kvmesh.routing.sleep import SleepProbe
 from kvmesh.transport.errors import CallerError
-from kvmesh.web.dynamo.workers import Booking, Count, Worker, WorkerChange, Workers
+from kvmesh.web.dynamo.workers import Booking, Count, Name, Worker, WorkerChange, Workers, engine_url
 from kvmesh.web.server import json_response, read
 
 UNKNOWN: Final[dict[str, Any]] = {
@@ -56,7 +59,7 @@ class Selection(msgspec.Struct):
 
     model_name: str = "default"
     routing_group: str = "default"
-    selection_id: str | None = None
+    selection_id: Name | None = None
     token_ids: list[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]] | None = None
     isl_tokens: Count | None = None
     """The prompt's length, if its tokens are not given. Then the load alone decides."""
@@ -91,6 +94,7 @@ class SelectionApi:
     def __init__(self, router: RouteProvider) -> None:
         self._router = router
         self._workers = Workers()
+        self._sleep = SleepProbe()
         self._random = Random()  # noqa: S311 - it breaks ties
 
     def routes(self) -> list[web.RouteDef]:
@@ -219,12 +223,31 @@ class SelectionApi:
             **document,
         }
 
+    async def _awake(
+        self, workers: list[Worker], node_of: Mapping[int, str], agents: Mapping[str, AgentEndpoints]
+    ) -> list[Worker]:
+        """The workers that do not sleep, if there are any. Only URLs from agents are asked, not those of clients."""
+        urls = [url for agent in agents.values() for url in agent.engines]
+        if due := self._sleep.due(urls):
+            self._sleep.keep_only(urls)
+            async with aiohttp.ClientSession() as session:
+                await asyncio.gather(*(self._sleep.ask(session, url) for url in due))
+
+        def sleeps(worker: Worker) -> bool:
+            agent = agents.get(node_of.get(worker.worker_id, ""))
+            engines = () if agent is None else agent.engines
+            own = [url for url in engines if url == engine_url(worker.endpoint)] or engines
+            return bool(own) and all(map(self._sleep.is_asleep, own))
+
+        return [worker for worker in workers if not sleeps(worker)] or workers
+
     async def _select_worker(
         self, selection: Selection, workers: list[Worker]
     ) -> tuple[ChunkedPrompt, Worker, dict[str, Any]]:
         """The prompt in the namespace of the best worker, this worker, and the document of *route*."""
         agents, waiting = await self._router.agents(), self._workers.waiting(time.monotonic())
         node_of, requests = self._workers.nodes(workers, agents), self._workers.running(time.monotonic())
+        workers = await self._awake(workers, node_of, agents)
         workers.sort(key=lambda one: (waiting[one.worker_id], requests[one.worker_id], self._random.random()))
         # Of a node's workers, the one with the fewest tokens gets the prompt. So it must come last here.
         ids = {node: one.worker_id for one in reversed(workers) if (node := node_of.get(one.worker_id))}

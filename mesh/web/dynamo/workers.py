@@ -25,23 +25,25 @@ RANKS_MAX: Final = 4096
 """The most data-parallel engines of one worker. An answer lists each of them."""
 
 Count = Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
+Name = Annotated[str, msgspec.Meta(max_length=1024)]
+"""A text of a client that stays in memory."""
 
 
 class Worker(msgspec.Struct):
     """An engine that a router has registered."""
 
     worker_id: int
-    endpoint: str
-    model_name: str = "default"
-    routing_group: str = "default"
+    endpoint: Name
+    model_name: Name = "default"
+    routing_group: Name = "default"
     block_size: Count | None = None
     data_parallel_start_rank: int | None = None
     data_parallel_size: Annotated[int, msgspec.Meta(ge=1, le=RANKS_MAX)] | None = None
-    node: str | None = None
+    node: Name | None = None
     """The node whose agent it uses. None: the node whose agent has the endpoint as ``--engine``, or else the one whose
     name or address is the endpoint's host."""
 
-    lifecycle: str = "schedulable"
+    lifecycle: Name = "schedulable"
     """Dynamo's word for a worker that may be selected. Here each may."""
 
     @property
@@ -54,11 +56,11 @@ class Worker(msgspec.Struct):
 class WorkerChange(msgspec.Struct):
     """What may change of a registered worker. None: it stays as it is."""
 
-    endpoint: str | None = None
+    endpoint: Name | None = None
     block_size: Count | None = None
     data_parallel_start_rank: int | None = None
     data_parallel_size: Annotated[int, msgspec.Meta(ge=1, le=RANKS_MAX)] | None = None
-    node: str | None = None
+    node: Name | None = None
 
 
 class Booking(msgspec.Struct):
@@ -140,13 +142,13 @@ def nodes_of(workers: Iterable[Worker], agents: Mapping[str, AgentEndpoints]) ->
     at = {host: name for name, host in hosts.items() if nodes_at[host] == 1} | {name.lower(): name for name in hosts}
     by_url = {url: name for name, agent in agents.items() for url in agent.engines}
     nodes = {
-        one.worker_id: one.node or by_url.get(_engine_url(one.endpoint)) or at.get(host_of(one.endpoint), "")
+        one.worker_id: one.node or by_url.get(engine_url(one.endpoint)) or at.get(host_of(one.endpoint), "")
         for one in workers
     }
     return {worker_id: node for worker_id, node in nodes.items() if node in agents}
 
 
-def _engine_url(endpoint: str) -> str:
+def engine_url(endpoint: str) -> str:
     """The endpoint as agents write it."""
     try:
         return parse_url(endpoint, flag="endpoint")

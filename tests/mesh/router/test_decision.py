@@ -26,7 +26,7 @@ from tests.support.chunks import SPACE, range_of
 TOKENS = range_of(0, 10 * SPACE.chunk_tokens)
 SERVES = {"m": descriptions.namespace_to_json(SPACE).decode()}
 IDLE = {"a": 0, "b": 0}
-NO_CHUNKS = "no full chunk to look up; lowest expected TTFT"
+NO_CHUNKS = "load only; no namespace"
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ class Decider:
 
     def decide(self, request: InferenceRequest, running: dict[str, int]) -> Any:
         """Select among one engine for each node in `running`, with so many open requests."""
-        pool = self._proxy.engines = EnginePool(None, [(node, f"http://{node}") for node in running])
+        pool = self._proxy.selector._engines = EnginePool(None, [(node, f"http://{node}") for node in running])
         pool.loads = self.loads
         for engine in pool.all():
             engine.running_requests = running[engine.node]
@@ -86,7 +86,7 @@ def test_a_node_where_it_would_wait_too_long_is_left_out(cluster: ClusterMap) ->
     for _ in range(3):
         assert patient.decide(request, IDLE).status == 429
     assert busy.sent_tokens == 0
-    assert patient.decide(InferenceRequest("m"), IDLE).engine.node in IDLE  # its tokens are unknown
+    assert patient.decide(InferenceRequest("m", is_inference=False), IDLE).engine.node in IDLE
 
 
 def test_requests_with_images_spread_though_their_texts_are_short(cluster: ClusterMap) -> None:
@@ -164,7 +164,7 @@ def test_a_node_whose_chunks_have_no_known_names_computes_all(cluster: ClusterMa
     [
         (InferenceRequest("m", "", TOKENS), {}),
         (InferenceRequest("m", "", TOKENS), {"c": load()}),
-        (InferenceRequest("m"), {"a": load(9)}),
+        (InferenceRequest("m", is_inference=False), {"a": load(9)}),
     ],
 )
 def test_else_the_fewest_requests_decide(
@@ -176,6 +176,17 @@ def test_else_the_fewest_requests_decide(
         "load only; fewest open requests: 1",
         None,
     )
+
+
+def test_without_tokens_the_queues_choose_and_refuse(cluster: ClusterMap) -> None:
+    request = InferenceRequest("m", more_tokens=10, fallback="tokenizer_timeout")
+    router = Decider(cluster, max_wait_s=50.0, a=load(9000), b=load(100))
+    found = router.decide(request, {"a": 0, "b": 1})
+    assert (found.engine.node, found.reason) == ("b", "load only; tokenizer timeout")
+    assert router._proxy.statistics.fallbacks["tokenizer_timeout"] == 1
+    router.loads["b"] = load(8000)
+    refused = router.decide(request, IDLE)
+    assert (refused.status, refused.headers["Retry-After"]) == (429, "30")
 
 
 def test_tokens_that_are_none_have_no_keys(cluster: ClusterMap) -> None:

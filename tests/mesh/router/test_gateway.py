@@ -19,7 +19,7 @@ from grpc_health.v1 import health_pb2
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
-from kvmesh.router import gateway
+from kvmesh.router import bodies, gateway
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.health import FAILURES_MAX
@@ -147,7 +147,7 @@ def test_where_the_body_comes_too_late_the_load_decides(mode: str) -> None:
     world = World()
     world.engines.all()[1].running_requests = 1
     said = world.talk(headers(), *[body()] * (mode == "STREAMED"), mode=mode)
-    assert named(said[1]) == A
+    assert named(said[1]) == B, "a has a long queue"
 
 
 def test_a_request_without_a_body() -> None:
@@ -195,8 +195,28 @@ def test_load_is_shed_when_every_engine_has_too_much() -> None:
 
 
 def test_a_body_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "BODY_BYTES_MAX", len(BODY) - 1)
-    assert refused(World().talk(headers(), body(BODY[:9], end=False), body(BODY[9:])))[0] == 413
+    monkeypatch.setattr(bodies, "BODY_BYTES_MAX", len(BODY) - 1)
+    world = World()
+    assert refused(world.talk(headers(), body(BODY[:9], end=False), body(BODY[9:])))[0] == 413
+    assert (world.picker._proxy.stats()["statuses"]["413"], world.picker._proxy.bodies.used_bytes) == (1, 0)
+
+
+def test_it_decides_as_the_proxy_for_sleep_stored_responses_and_changes() -> None:
+    def request(path: str, data: bytes) -> list[Any]:
+        fields = [{"key": ":path", "raw_value": path.encode()}]
+        return [{"request_headers": {"headers": {"headers": fields}}}, body(data)]
+
+    def chosen(said: list[Any]) -> str:
+        return named(next(one for one in said if not isinstance(one, str)))
+
+    world = World()
+    world.engines.all()[1].is_asleep = True
+    answer = [{"response_headers": {}}, {"response_body": {"body": b'{"id": "resp_1"}'}}]
+    assert chosen(world.talk(*request("/v1/responses", b"{}"), *answer)) == A
+    world.engines.all()[1].is_asleep = False
+    assert chosen(world.talk(*request("/v1/responses", b'{"previous_response_id": "resp_1"}'))) == A
+    assert chosen(world.talk(*request("/v1/responses", b'{"previous_response_id": "resp_2"}'))) == B
+    assert refused(world.talk(*request("/sleep?level=1", b"")))[0] == 400
 
 
 @pytest.mark.parametrize("parts", [[{"observability_mode": True}], [body()], [headers(), {"observability_mode": True}]])

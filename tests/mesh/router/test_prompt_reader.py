@@ -96,7 +96,8 @@ def test_messages_of_claude_code() -> None:
         ("/v1/messages", {"system": system, "messages": turns, "tools": [tool]}),
         ("/v1/messages", {"system": "be brief", "messages": [HELLO]}),
     )
-    assert (text(long), text(short)) == ("<system>be brief<user>hi", "<system>be brief<user>hi<assistant>")
+    assert text(long) == "<system>be brief<user>hi<assistant><user>hi<assistant>"
+    assert text(short) == "<system>be brief<user>hi<assistant>"
     function = {"name": "f", "description": "d", "parameters": {"type": "object"}}
     tools = [document["tools"] for path, document, _ in engine.asked if path == "/tokenize" and "tools" in document]
     assert tools == [[{"type": "function", "function": function}]]
@@ -120,7 +121,7 @@ ANSWER = {"role": "assistant", "content": "x" * 9999}
         (CHAT, {"messages": [IMAGE]}, 0, 1000),
         (CHAT, {"messages": [HELLO, IMAGE, ANSWER, IMAGE, IMAGE]}, 8, 2000),  # what was answered is in the engine
         (CHAT, {"messages": [HELLO]}, 19, 0),
-        ("/v1/responses", {"input": [HELLO, {"type": "function_call", "arguments": "x" * 9999},
+        ("/v1/responses", {"input": [HELLO, {"type": "custom_tool_call", "input": "x" * 9999},
                                      {"type": "function_call_output", "output": "x" * 8000}]}, 8, 2000),
     ],
 )  # fmt: skip
@@ -133,29 +134,49 @@ def test_what_is_not_counted_is_estimated(path: str, document: dict[str, Any], k
 def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         requests, engine = read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 3, routes=())
-    assert requests == [InferenceRequest("m")] * 3
+    assert [(one.tokens, one.fallback) for one in requests] == [(None, "no_tokenizer")] * 3
     assert engine.paths() == [f"{CHAT}/render", "/tokenize"]
     assert [record.getMessage() for record in caplog.records[1:]] == [  # the first is about the engine "gone"
-        f"{engine.url} has no /tokenize endpoint: its requests are routed by load only"
+        f"{engine.url} has no /tokenize endpoint: such requests are routed by load only"
     ]
 
 
 @pytest.mark.parametrize(
     "body",
-    [b"", b"\xff", b"[]", b"[" * 100_000, {"messages": "x"}, {"messages": [{"role": 1}]}, {"prompt": {}},
-     {"previous_response_id": "r", "input": "x"}, {"input": [{"type": "reasoning"}]}],
+    [b"", b"\xff", b"[]", b"[" * 100_000, {"messages": "x"}, {"prompt": {}},
+     {"previous_response_id": "r", "input": "x"}, {"input": [{"type": "item_reference"}]}],
 )  # fmt: skip
 def test_what_is_wrong_with_a_request_is_for_the_engine_to_say(body: object) -> None:
     (request,), _ = read((CHAT, body))
     assert request.tokens is None
 
 
-def test_a_response_counts_up_to_its_first_call() -> None:
-    document = {"input": [HELLO, {"type": "function_call", "name": "f"}, HELLO]}
+def test_a_long_prompt_gets_more_time_and_a_timeout_is_logged(monkeypatch, caplog) -> None:
+    handle = StubEngine._handle
+
+    async def slowly(self, request):
+        await asyncio.sleep(0.1)
+        return await handle(self, request)
+
+    monkeypatch.setattr(StubEngine, "_handle", slowly)
+    monkeypatch.setattr("kvmesh.router.prompt_reader.ANSWER_TIMEOUT_S", 0.02)
+    monkeypatch.setattr("kvmesh.routing.tokenizer.BYTES_PER_S_MIN", 1e4)
+    requests, _ = read(*[("/v1/completions", {"prompt": "x" * size}) for size in (1, 1, 100_000)])
+    assert [one.fallback for one in requests] == ["tokenizer_timeout", "tokenizer_timeout", ""]
+    assert caplog.text.count("did not tokenize a prompt in time") == 1
+
+
+def test_a_response_counts_up_to_an_item_of_an_unknown_type() -> None:
+    document = {"input": [HELLO, {"type": "item_reference", "id": "f"}, HELLO]}
     (request,), _ = read(("/v1/responses", document))
     assert text(request) == "<user>hi"
 
 
 def test_other_requests_have_no_prompt() -> None:
     requests, engine = read(("/v1/embeddings", {"model": "m", "input": ["x"]}))
-    assert (requests, engine.asked) == ([InferenceRequest("m")], [])
+    assert (requests[0].tokens, requests[0].is_inference, requests[0].fallback, engine.asked) == (
+        None,
+        True,
+        "no_text",
+        [],
+    )

@@ -163,7 +163,7 @@ async def test_another_engine_gets_what_one_has_not_begun_to_answer(
         async with session.post(url + CHAT, json=ASKED) as answer:
             assert await answer.read() == b"data: one\n\ndata: two\n\n"
     a.drops = b.drops = 1
-    async with session.post(f"{url}/v1/load_lora_adapter", json={}) as answer:
+    async with session.post(f"{url}/start_profile", json={}) as answer:
         assert answer.status == 502
     assert a.drops + b.drops == 1  # the engine may have done it
 

@@ -173,7 +173,7 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
 
 def test_the_manual_lists_all_metrics() -> None:
     manual = (ROOT / "docs/metrics.md").read_text()
-    assert re.findall(r"^\| `(kvmesh_\w+)", manual, re.MULTILINE) == list(metrics.NAMES)
+    assert re.findall(r"^\| `(kvmesh_(?!router)\w+)", manual, re.MULTILINE) == list(metrics.NAMES)
     assert len(metrics.NAMES) <= 30
 
 
@@ -237,4 +237,4 @@ def test_the_model_is_asked_for_where_there_are_several() -> None:
 def test_without_an_engine_that_tells_what_it_stores_the_space_is_asked_for() -> None:
     with pytest.raises(web.HTTPNotFound) as refused:
         asyncio.run(chain_of_prompt(Prompt(model="chat", token_ids=[1, 2]), []))
-    assert refused.value.text == "no engine reports its namespace, as vLLM does: set 'space'"
+    assert refused.value.text == "no engine reports its namespace, as vLLM and SGLang do: set 'space'"

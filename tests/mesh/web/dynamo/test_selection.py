@@ -11,6 +11,7 @@ from kvmesh.routing import loads
 from kvmesh.web.dynamo.workers import BOOKED_S, AgentEndpoints, Booking, Worker, Workers, nodes_of
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
+from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until
 
 CHUNK = SPACE.chunk_tokens
@@ -161,6 +162,30 @@ def test_without_an_agent_the_least_reserved_worker_is_chosen(router: Client) ->
     assert "no agent" in router("POST", "/select", PROMPT)[1]["reason"]
 
 
+def test_a_worker_that_sleeps_is_not_chosen(agents: LocalAgents) -> None:
+    engines = [agents.run(StubEngine(name).__aenter__()) for name in "xy"]
+    engines[0].sleeps = "/is_sleeping"
+    agent = agents.start("a", http_port=0, engines=tuple(engine.url for engine in engines))
+    client = Client(agents, agents.do(agent.facts)["http_address"].rpartition(":")[2])
+    for number, engine in enumerate(engines):
+        assert client("POST", "/workers", {"worker_id": number, "model_name": "chat", "endpoint": engine.url})[0] == 201
+    assert {client.worker("/select") for _ in range(12)} == {1}
+    for engine in engines:
+        agents.run(engine.stop())
+
+
+def test_json_that_is_nested_too_deeply_is_no_internal_error(router: Client) -> None:
+    async def ask(depth: int) -> int:
+        text = '{"token_ids": [1], "space": {"model": ' + "[" * depth + "]" * depth + "}}"
+        async with (
+            aiohttp.ClientSession() as session,
+            session.post(f"{router._url}/api/v1/explain", data=text) as answer,
+        ):
+            return answer.status
+
+    assert {router.agents.run(ask(depth)) for depth in range(940, 1000, 2)} == {400}
+
+
 def test_mistakes_are_sentences(router: Client) -> None:
     for path, fields, status, says in [
         ("/select", {"model_name": "chat"}, 400, "token_ids"),
@@ -169,6 +194,8 @@ def test_mistakes_are_sentences(router: Client) -> None:
         ("/select", [], 400, "invalid request body"),
         ("/reservations", {"isl_tokens": 5, "worker_id": 1}, 400, "selection_id"),
         ("/workers", {"worker_id": "x"}, 400, "worker_id"),
+        ("/workers", {"worker_id": 3, "endpoint": "x", "model_name": "x" * 2000}, 400, "model_name"),
+        ("/select", PROMPT | {"selection_id": "x" * 2000}, 400, "selection_id"),
         ("/workers", {"worker_id": 3, "endpoint": "x", "data_parallel_size": 1 << 30}, 400, "data_parallel_size"),
     ]:
         got, answer = router("POST", path, fields)

@@ -1,0 +1,93 @@
+"""Reads the bodies of requests, within a bound on each and on all together. Runs on the loop.
+
+A body stays in memory until its response begins, and takes about three times its size while it is tokenized. Bytes
+count when they arrive, so a client cannot reserve memory by announcing a length.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from aiohttp import HttpVersion11, hdrs, web
+
+from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT
+from kvmesh.router.refusal import refusal
+from kvmesh.transport.limits import MIB
+
+BODY_BYTES_MAX: Final = 256 * MIB
+LARGE_BYTES_MIN: Final = 8 * MIB
+"""Larger bodies may fill only half of the memory, so that they do not lock ordinary requests out."""
+SILENCE_S_MAX: Final = 60.0
+"""Between two pieces of a body."""
+
+
+class BodyMemory:
+    """The memory of all bodies."""
+
+    def __init__(self, bytes_max: int = BODY_MEMORY_BYTES_DEFAULT) -> None:
+        self.used_bytes = 0
+        self.bytes_max = bytes_max
+        self.body_bytes_max = min(BODY_BYTES_MAX, max(bytes_max // 2, min(bytes_max, LARGE_BYTES_MIN)))
+
+    def too_large(self, size_bytes: int | None) -> web.Response | None:
+        """The refusal of a body of this size, if it can never be taken."""
+        if (size_bytes or 0) <= self.body_bytes_max:
+            return None
+        return _closing(refusal(413, f"the request body exceeds {self.body_bytes_max} bytes"))
+
+    async def expect(self, request: web.Request) -> web.Response | None:
+        """Answer a client that asks before it sends its body."""
+        if (refused := self.too_large(request.content_length)) is not None:
+            return refused
+        if request.version == HttpVersion11 and request.headers[hdrs.EXPECT].lower() == "100-continue":
+            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            request.writer.output_size = 0  # as aiohttp's own handler: the response has not begun
+        return None
+
+
+class Body:
+    """One request's share of the memory."""
+
+    __slots__ = ("_memory", "_size_bytes")
+
+    def __init__(self, memory: BodyMemory) -> None:
+        self._memory, self._size_bytes = memory, 0
+
+    def grow(self, size_bytes: int) -> web.Response | None:
+        """Count a piece. Returns the refusal if there is no room for it."""
+        memory = self._memory
+        memory.used_bytes += size_bytes
+        self._size_bytes += size_bytes
+        if (refused := memory.too_large(self._size_bytes)) is not None:
+            return refused
+        if memory.used_bytes > memory.bytes_max // (2 if self._size_bytes > LARGE_BYTES_MIN else 1):
+            why = "the router has no memory for more request bodies (--body-memory): try again later"
+            return _closing(refusal(503, why, retry_after_s=1))
+        return None
+
+    def release(self) -> None:
+        """The body is not needed any more."""
+        self._memory.used_bytes -= self._size_bytes
+        self._size_bytes = 0
+
+    async def read(self, request: web.Request) -> bytes | web.Response:
+        """The body, or the refusal. aiohttp's own `read` keeps it until the client sends another request."""
+        if (refused := self._memory.too_large(request.content_length)) is not None:
+            return refused
+        data, content = bytearray(), request.content
+        while not content.at_eof():
+            try:
+                piece = content.read_nowait() or await asyncio.wait_for(content.readany(), SILENCE_S_MAX)
+            except TimeoutError:
+                return _closing(refusal(408, f"the rest of the request body did not come in {SILENCE_S_MAX:g} s"))
+            if (refused := self.grow(len(piece))) is not None:
+                return refused
+            data += piece
+        return bytes(data)
+
+
+def _closing(response: web.Response) -> web.Response:
+    """The rest of the body is not read, so the connection cannot take another request."""
+    response.force_close()
+    return response

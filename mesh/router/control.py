@@ -1,0 +1,149 @@
+"""Requests that change an engine, or ask about one. By chance they would reach any.
+
+| request | goes to |
+|---|---|
+| any of these with the header ``x-kvmesh-node`` | the engine of that node, or with that URL |
+| load or unload a LoRA adapter | all engines of the model |
+| sleep, wake, pause, resume, reset, update weights | all engines with ``--control-all``; else it is refused |
+| ``/metrics``, ``/is_sleeping``, ``/is_paused`` | none: the refusal says where to ask |
+
+With a single engine, all go there. Runs on the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+import aiohttp
+import msgspec
+from aiohttp import hdrs, web
+from yarl import URL
+
+from kvmesh.router.engines import KEY_HEADERS, Engine, EnginePool
+from kvmesh.router.headers import passed, to_engine
+from kvmesh.router.refusal import error_text, refusal
+
+NODE_HEADER: Final = "x-kvmesh-node"
+LOADS_ADAPTER: Final = ("/v1/load_lora_adapter", "/load_lora_adapter", "/load_lora_adapter_from_tensors")
+UNLOADS_ADAPTER: Final = ("/v1/unload_lora_adapter", "/unload_lora_adapter")
+CHANGES: Final = frozenset((
+    # vLLM
+    "/sleep", "/wake_up", "/pause", "/resume", "/reset_prefix_cache", "/reset_mm_cache", "/reset_encoder_cache",
+    "/release_kv_cache_memory", "/collective_rpc", "/init_weight_transfer_engine", "/start_weight_update",
+    "/start_draft_weight_update", "/update_weights", "/finish_weight_update", "/update_weight_version",
+    # SGLang
+    "/pause_generation", "/continue_generation", "/release_memory_occupation", "/resume_memory_occupation",
+    "/flush_cache", "/hicache/storage-backend", "/hicache/storage-backend/clear", "/begin_weight_update",
+    "/end_weight_update", "/update_weights_from_disk", "/update_weights_from_distributed", "/update_weights_from_ipc",
+    "/update_weights_from_tensor",
+))  # fmt: skip
+QUESTIONS: Final = ("/metrics", "/is_sleeping", "/is_paused")
+CONTROL_PATHS: Final = frozenset((*LOADS_ADAPTER, *UNLOADS_ADAPTER, *CHANGES, *QUESTIONS))
+_RELEASES: Final = {"/release_memory_occupation": True, "/resume_memory_occupation": False}
+"""SGLang does not say when it is without its memory."""
+NAMES_SHOWN_MAX: Final = 8
+
+
+class Call(NamedTuple):
+    """A request to one of `CONTROL_PATHS`."""
+
+    method: str
+    target: str
+    """Its path with the query."""
+    headers: Mapping[str, str]
+    body: bytes
+
+    @property
+    def path(self) -> str:
+        """Without the query."""
+        return control_path(self.target)
+
+
+class _Adapter(msgspec.Struct):
+    lora_name: str = ""
+    model: str = ""
+    """Ours: the base model, where engines serve several."""
+
+
+def control_path(target: str) -> str:
+    """The path of a request as engines match it."""
+    return URL.build(path=target.partition("?")[0], encoded=True).path.rstrip("/")
+
+
+class Control:
+    """Passes calls to the engines that they are for. `session` uses no connection twice."""
+
+    def __init__(self, engines: EnginePool, session: aiohttp.ClientSession, *, reaches_all: bool) -> None:
+        self._engines, self._session, self._reaches_all = engines, session, reaches_all
+
+    async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
+        """The response for the client. `engines`: those that it may reach; at least one."""
+        targets = self._targets(call, engines)
+        if isinstance(targets, web.Response):
+            return targets
+        answers = await asyncio.gather(*(self._send(call, engine) for engine in targets))
+        failed = [(engine, answer) for engine, answer in zip(targets, answers, strict=True) if answer.status >= 400]
+        if failed and len({answer.status for answer in answers}) > 1:
+            each = [f"{engine.node} ({answer.status})" for engine, answer in failed]
+            done = len(targets) - len(failed)
+            return refusal(502, f"{done} of {len(targets)} engines have done it; it failed on {_listed(each)}")
+        answers[0].headers[NODE_HEADER] = _listed([engine.node for engine in targets])
+        return answers[0]
+
+    def _targets(self, call: Call, engines: Sequence[Engine]) -> Sequence[Engine] | web.Response:
+        path, nodes = call.path, _listed(sorted({engine.node for engine in engines}))
+        if name := call.headers.get(NODE_HEADER, ""):
+            named = [engine for engine in engines if name in (engine.node, engine.url)]
+            if len(named) > 1:
+                return refusal(400, f"that node has several engines: name {_listed([one.url for one in named])}")
+            return named or refusal(404, f"{NODE_HEADER} names no engine; they are on {nodes}")
+        if len(engines) == 1:
+            return engines
+        one = f"name one in the header {NODE_HEADER} ({nodes})"
+        if path == "/metrics":
+            return refusal(404, f"the router's metrics are at its --http-port. Scrape each engine itself, or {one}")
+        if path in QUESTIONS:
+            return refusal(400, f"there are several engines: {one}")
+        up = [engine for engine in engines if engine.is_up] or engines
+        if path in CHANGES:
+            why = f"there are several engines: {one}, or start the router with --control-all to reach all"
+            return up if self._reaches_all else refusal(400, why)
+        return _for_adapter(call, up, one)
+
+    async def _send(self, call: Call, engine: Engine) -> web.Response:
+        url, headers = URL(engine.url + call.target, encoded=True), to_engine(call.headers)
+        try:
+            async with self._session.request(
+                call.method, url, data=call.body or None, headers=headers, allow_redirects=False
+            ) as answer:
+                response = web.Response(body=await answer.read(), status=answer.status, headers=passed(answer.headers))
+        except (aiohttp.ClientError, TimeoutError) as error:
+            return refusal(502, f"{engine.url}: {error_text(error)}")
+        if answer.ok and call.path not in QUESTIONS and call.method != hdrs.METH_OPTIONS:
+            engine.is_released = _RELEASES.get(call.path, engine.is_released)
+            key = {name: value for name, value in call.headers.items() if name.lower() in KEY_HEADERS}
+            await self._engines.check_now(engine, key)  # the next request must know of the change
+        return response
+
+
+def _for_adapter(call: Call, engines: Sequence[Engine], hint: str) -> Sequence[Engine] | web.Response:
+    try:
+        adapter = msgspec.json.decode(call.body, type=_Adapter)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return engines[:1]  # it gives the error
+    if call.path in UNLOADS_ADAPTER:
+        return [one for one in engines if adapter.lora_name in one.models or not one.models] or engines[:1]
+    if adapter.model:
+        return [one for one in engines if adapter.model in one.models] or refusal(404, "no engine serves that model")
+    known = [set(engine.base_models) for engine in engines if engine.base_models]
+    if known and not set.intersection(*known):
+        models = _listed(sorted(set.union(*known)))
+        return refusal(400, f'the engines serve {models}: set "model" to the adapter\'s base model, or {hint}')
+    return engines
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

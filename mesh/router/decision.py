@@ -1,0 +1,119 @@
+"""Decides which engine gets a request, for the proxy and the endpoint picker.
+
+No I/O: it needs only the map and what agents last reported.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Collection
+from math import inf
+from typing import NamedTuple
+
+from aiohttp import web
+
+from kvmesh.limits import PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.router.disaggregation import Prefill, choose_prefiller
+from kvmesh.router.engines import Engine, EnginePool
+from kvmesh.router.refusal import refusal
+from kvmesh.router.statistics import Statistics
+from kvmesh.router.stored_responses import StoredResponses
+from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
+from kvmesh.routing.route import PromptRouter, loads_of, prompts_of, reason
+
+
+class Decision(NamedTuple):
+    """Where a request goes."""
+
+    engine: Engine
+    reason: str
+    expected_s: float | None = None
+    """Until its first token. None: no engine has reported its load."""
+    prefill: Prefill | None = None
+    """Another engine prefills it."""
+
+
+class EngineSelector:
+    """Selects engines. `prefetch` is called with the chosen node and the prompt if the node has chunks to fetch."""
+
+    def __init__(
+        self,
+        engines: EnginePool,
+        routes: PromptRouter,
+        prefetch: Callable[[str, ChunkedPrompt], None],
+        statistics: Statistics,
+        max_wait_s: float = inf,
+        prefill_tokens_min: int = PREFILL_TOKENS_MIN_DEFAULT,
+    ) -> None:
+        self.stored = StoredResponses()
+        self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
+        self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
+
+    def select(
+        self, request: InferenceRequest, excluded: Collection[Engine], *, disaggregates: bool = False
+    ) -> Decision | web.Response | None:
+        """The engine that gets a request, the refusal if all are too busy, or None if no engine is left. Later
+        decisions count on the request being sent there. `disaggregates`: the caller can send it to two engines."""
+        holder = self.holder_of(request)
+        if holder is None or holder in excluded:
+            holder, candidates = None, self._engines.candidates(request.model, excluded)
+        else:
+            candidates = {holder.node: holder}
+        if not candidates:
+            return None
+        if request.is_inference and any(node in self._engines.loads for node in candidates):
+            decision, kind, fallback = self._weigh(request, candidates, disaggregates=disaggregates)
+        else:
+            decision, kind, fallback = _least_busy(candidates), "load_only", "no_agent"
+        if isinstance(decision, Decision) and holder is not None:
+            decision, kind, fallback = decision._replace(reason="it has the stored response"), "stored_response", ""
+        if kind and request.is_inference:
+            self._statistics.decisions[kind] += 1
+            if fallback:
+                self._statistics.fallbacks[fallback] += 1
+        return decision
+
+    def holder_of(self, request: InferenceRequest) -> Engine | None:
+        """The engine that has the stored response which a request names, if that is known."""
+        url = self.stored.url_of(request.response_id) if request.response_id else None
+        return next((engine for engine in self._engines.all() if engine.url == url), None) if url else None
+
+    def _weigh(
+        self, request: InferenceRequest, candidates: dict[str, Engine], *, disaggregates: bool
+    ) -> tuple[Decision | web.Response, str, str]:
+        """The decision, its kind, and why the cache did not count, if so."""
+        running = {node: engine.running_requests for node, engine in candidates.items()}
+        length = max(len(request.tokens or ()) + request.more_tokens, 1)
+        prompts = prompts_of(request, length, loads_of(running, self._engines.loads))
+        waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
+        prompt, best, costs = self._routes.weigh(
+            prompts, waiting, running, will_send=False, max_wait_s=self._max_wait_s
+        )
+        if best.queue_s > self._max_wait_s:
+            wait_s = min(cost.queue_s for cost in costs) - self._max_wait_s
+            why = "every engine has too many requests waiting: try again later"
+            return refusal(429, why, retry_after_s=wait_s), "", ""
+        if best.fetch_chunks:
+            self._prefetch(best.node, prompt)
+        engine = candidates[best.node]
+        if (
+            disaggregates and self._engines.has_roles and request.may_disaggregate
+            and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min
+            and (prefill := choose_prefiller(self._engines, self._routes, request, prompt, engine))
+        ):  # fmt: skip
+            if prefill.cost.fetch_chunks:
+                self._prefetch(prefill.engine.node, prefill.prompt)
+            why = f"{uncached} uncached tokens; disaggregated"
+            return Decision(engine, why, prefill.cost.total_s, prefill), "disaggregated", ""
+        self._routes.sent(prompt, best, next(group[best.node] for _, group in prompts if best.node in group))
+        if request.tokens is None or all(one.space is None for one, _ in prompts):
+            fallback = "no_namespace" if request.tokens is not None else request.fallback or "no_text"
+            return Decision(engine, f"load only; {fallback.replace('_', ' ')}", best.total_s), "load_only", fallback
+        kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks else "uncached"
+        return Decision(engine, reason(best), best.total_s), kind, ""
+
+
+def _least_busy(candidates: dict[str, Engine]) -> Decision:
+    fewest = min(engine.running_requests for engine in candidates.values())
+    engine = random.choice([one for one in candidates.values() if one.running_requests == fewest])  # noqa: S311
+    return Decision(engine, f"load only; fewest open requests: {fewest}")

@@ -1,0 +1,114 @@
+"""What a router counts of its own work, and its access log. `kvmesh.web.metrics` shows the counts to Prometheus.
+
+Nothing that a client names becomes a label, and the counts of an engine leave with it. No I/O but the log.
+"""
+
+from __future__ import annotations
+
+import bisect
+import logging
+import time
+from collections import Counter
+from typing import Any, Final
+
+from kvmesh.router.engines import Engine
+
+BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0, 600.0)
+DECISIONS: Final = ("cached", "fetch", "uncached", "disaggregated", "stored_response", "load_only")
+FALLBACKS: Final = (
+    "no_agent", "no_namespace", "no_tokenizer", "tokenizer_error", "tokenizer_timeout", "unreadable", "no_text",
+    "stored_response",
+)  # fmt: skip
+"""Why a prompt was routed without its cache: see docs/routing.md."""
+CLIENT_LEFT: Final = 499
+"""The status of a request that was cancelled before its response, as in nginx."""
+LOGGED_CHARS_MAX: Final = 200
+
+access_log = logging.getLogger("kvmesh.access")
+
+
+class Record:
+    """One request, from its first byte to the end of its response."""
+
+    __slots__ = ("began_s", "engine", "is_inference", "model", "reason", "status", "ttft_s")
+
+    def __init__(self) -> None:
+        self.began_s = time.monotonic()
+        self.engine: Engine | None = None
+        """The one whose response the client gets."""
+        self.status = CLIENT_LEFT
+        self.model = self.reason = ""
+        self.is_inference = False
+        self.ttft_s: float | None = None
+        """Only a stream shows it."""
+
+
+class Histogram:
+    """Counts of durations."""
+
+    def __init__(self) -> None:
+        self._counts, self._sum_s = [0] * (len(BUCKETS_S) + 1), 0.0
+
+    def add(self, seconds: float) -> None:
+        """Count one."""
+        self._counts[bisect.bisect_left(BUCKETS_S, seconds)] += 1
+        self._sum_s += seconds
+
+    def document(self) -> dict[str, Any]:
+        """`counts` has one more bucket than `bounds_s`, and is not cumulative."""
+        return {"bounds_s": BUCKETS_S, "counts": [*self._counts], "sum_s": self._sum_s}
+
+
+class Statistics:
+    """The counts of one router."""
+
+    def __init__(self, *, logs_access: bool = False) -> None:
+        self.decisions, self.fallbacks = Counter(dict.fromkeys(DECISIONS, 0)), Counter(dict.fromkeys(FALLBACKS, 0))
+        self.retries = 0
+        self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
+        self._ttft, self._duration = Histogram(), Histogram()
+        self._logs_access = logs_access
+        if logs_access:
+            access_log.setLevel(logging.INFO)
+
+    def end(self, record: Record, method: str, path: str, client: str | None, request_id: str) -> None:
+        """Count a request that has ended."""
+        took_s = time.monotonic() - record.began_s
+        (self._own_statuses if record.engine is None else record.engine.statuses)[record.status] += 1
+        if record.is_inference and record.status == 200:
+            self._duration.add(took_s)
+            if record.ttft_s is not None:
+                self._ttft.add(record.ttft_s)
+        if self._logs_access:
+            fields: dict[str, Any] = {
+                "method": method, "path": path, "status": record.status, "duration_s": round(took_s, 4),
+                "ttft_s": record.ttft_s and round(record.ttft_s, 4), "node": record.engine and record.engine.node,
+                "model": record.model, "reason": record.reason, "client": client, "request_id": request_id,
+            }  # fmt: skip
+            fields = {
+                name: value[:LOGGED_CHARS_MAX] if isinstance(value, str) else value
+                for name, value in fields.items()
+                if value not in (None, "")
+            }
+            access_log.info(" ".join(f"{name}={value!r}" for name, value in fields.items()), extra={"fields": fields})
+
+    def document(self, engines: list[Engine], body_bytes: int) -> dict[str, Any]:
+        """For *stats*."""
+        return {
+            "engines": [
+                {"node": one.node, "url": one.url, "state": one.state, "open_requests": one.running_requests}
+                | {"statuses": _by_text(one.statuses)}
+                for one in engines
+            ],
+            "statuses": _by_text(self._own_statuses),
+            "decisions": dict(self.decisions),
+            "fallbacks": dict(self.fallbacks),
+            "retries": self.retries,
+            "body_bytes": body_bytes,
+            "ttft": self._ttft.document(),
+            "duration": self._duration.document(),
+        }
+
+
+def _by_text(statuses: Counter[int]) -> dict[str, int]:
+    return {str(status): count for status, count in statuses.items()}

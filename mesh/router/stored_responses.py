@@ -1,0 +1,42 @@
+"""Which engine has a stored response of ``/v1/responses``, for ``previous_response_id`` and for requests by id.
+
+A router knows the ids that it has passed on. For others, the proxy asks one engine after another. No I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import OrderedDict
+from typing import Final
+
+PATH: Final = "/v1/responses"
+RESPONSES_MAX: Final = 200_000
+"""The newest are remembered. Each takes some 200 bytes."""
+ID_CHARS_MAX: Final = 128
+SEARCHED_BYTES_MAX: Final = 4096
+"""A response has its id in front, and so has the first event of a stream."""
+_ID: Final = re.compile(rb'"id"\s*:\s*"([\w.:-]{1,%d})"' % ID_CHARS_MAX)
+
+
+class StoredResponses:
+    """The URLs of engines, by the ids of their responses."""
+
+    def __init__(self) -> None:
+        self._urls: OrderedDict[str, str] = OrderedDict()
+
+    def add(self, first_bytes: bytes, url: str) -> None:
+        """The engine at `url` has begun a response so."""
+        if (found := _ID.search(first_bytes, 0, SEARCHED_BYTES_MAX)) is not None:
+            self._urls[found[1].decode()] = url
+            if len(self._urls) > RESPONSES_MAX:
+                self._urls.popitem(last=False)
+
+    def url_of(self, response_id: str) -> str | None:
+        """None if it is unknown."""
+        return self._urls.get(response_id)
+
+
+def id_in_path(path: str) -> str:
+    """The id in ``/v1/responses/ID/…``. Empty for other paths."""
+    name = path.removeprefix(f"{PATH}/").partition("/")[0] if path.startswith(f"{PATH}/") else ""
+    return "" if name in ("render", "input_tokens", "compact") else name[:ID_CHARS_MAX]
