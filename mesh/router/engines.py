@@ -95,7 +95,8 @@ class Engine:
 
     def health_for(self, model: str) -> Health:
         """How its requests for `model` go. All names that it does not have count as one: clients may invent any."""
-        return self.health.setdefault(model if model in self.models else "", Health())
+        name = model if model in self.models else ""
+        return self.health.get(name) or self.health.setdefault(name, Health())
 
     def note(self, fault: str) -> None:
         """Set `is_up` after a check or a failed connection, and log a change. `fault`: empty if the engine answers."""
@@ -166,13 +167,13 @@ class EnginePool:
         then those that only prefill, are left out if others are there."""
         found = self.all()
         if model:
-            unknown = [engine for engine in found if not engine.models and engine.is_up]
-            found = [engine for engine in found if model in engine.models] or unknown or found
-        found = [engine for engine in found if engine not in excluded]
+            unknown = (engine for engine in found if not engine.models and engine.is_up)
+            found = [engine for engine in found if model in engine.models] or list(unknown) or found
+        found = [engine for engine in found if engine not in excluded] if excluded else found
         found = [engine for engine in found if engine.is_up] or found
         found = [engine for engine in found if not (engine.is_asleep or engine.is_released)] or found
         now = time.monotonic()
-        found = [engine for engine in found if not engine.health_for(model).rests(now)] or found
+        found = [engine for engine in found if not (engine.health and engine.health_for(model).rests(now))] or found
         return _by_node([engine for engine in found if engine.role != "prefill"] or found)
 
     def prefillers(self, model: str, decoder: Engine) -> dict[str, Engine]:

@@ -63,7 +63,7 @@ RTT_S: Final = 0.001
 """The round trip before a fetch, within one site."""
 
 
-class Candidate(msgspec.Struct):
+class Candidate(msgspec.Struct, gc=False):
     """A node that could take the prompt. If a rate was not measured, the caller assumes one; paths may be missing."""
 
     node: str
@@ -77,7 +77,7 @@ class Candidate(msgspec.Struct):
     """Without one it fetches nothing."""
 
 
-class Cost(NamedTuple):
+class Cost(msgspec.Struct, frozen=True, gc=False):
     """What a prompt is expected to take on one node."""
 
     node: str
@@ -149,15 +149,17 @@ class NodeSelector:
             have, disk_end = held.get(one.node, (0, 0))
             if one.node == sent_to and sent_chunks > disk_end:
                 have = sent_chunks
-            plan = self.plan(prompt, one, have, disk_end, sources if one.has_agent else {})
+            plan = _NO_LOAD
+            if have < longest or have < disk_end:
+                plan = self.plan(prompt, one, have, disk_end, sources if one.has_agent else {})
             read, reading_s, missing, fetching_s, measured = plan
             have += read
-            # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
-            copied = 0 if one.has_agent else max(longest - have, 0)
             queue_s = one.queue_tokens / rate
             computing_s = prefill_s(max(tokens - (have + missing) * chunk_tokens, 1), rate)
             weight_s = queue_s + reading_s + WORK_WEIGHT * (fetching_s + computing_s)
-            weight_s -= (WORK_WEIGHT - 1) * min(prefill_s(copied * chunk_tokens, rate), computing_s)
+            # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
+            if not one.has_agent:
+                weight_s -= (WORK_WEIGHT - 1) * min(prefill_s(max(longest - have, 0) * chunk_tokens, rate), computing_s)
             repeated = max(sent_chunks - max(longest, have), 0) if is_pending else 0
             requests = fewest if is_pending and one.node == sent_to else one.open_requests
             weight_s += requests * prefill_s(DECODE_TOKENS + repeated * chunk_tokens, rate)
@@ -181,6 +183,8 @@ class NodeSelector:
 
     def plan(self, prompt: ChunkedPrompt, one: Candidate, have: int, disk_end: int, sources: Sources) -> LoadPlan:
         """What saves most time for a node that has `have` chunks in memory, and those up to `disk_end` on disk."""
+        if disk_end <= have and len(sources) == 1:
+            return _fetch_plan(prompt, one, have, sources)
         best, best_saved_s, paths = _NO_LOAD, 0.0, one.paths
         read, reading_s, fetched, fetching_s, measured = best
         disk_rate = paths.get(OWN_DISK, self._disk_bytes_per_s)
@@ -226,3 +230,18 @@ class NodeSelector:
                 break
             node, count = entry[0], count + 1
         return node, count
+
+
+def _fetch_plan(prompt: ChunkedPrompt, one: Candidate, have: int, sources: Sources) -> LoadPlan:
+    """`NodeSelector.plan` where no disk has anything to add. A router does this for each node and request."""
+    ((end, holders),) = sources.items()
+    rate, chunks = 0.0, end - have
+    for name, _ in holders:
+        if (measured := one.paths.get(name, 0.0)) > rate:
+            rate = measured
+    if chunks <= 0 or not holders:
+        return _NO_LOAD
+    fetching_s = fetch_s(chunks * prompt.chunk_bytes, rate or BYTES_PER_S_ASSUMED, RTT_S)
+    if PRICE_SHARE * prefill_s(chunks * prompt.chunk_tokens, one.prefill_tokens_per_s) <= fetching_s:
+        return _NO_LOAD
+    return LoadPlan(0, 0.0, chunks, fetching_s, rate > 0)

@@ -51,7 +51,7 @@ def test_an_engine_that_sleeps_gets_no_requests_until_it_wakes(path):
     async def scene():
         async with fleet("ab", lambda engine: setattr(engine, "sleeps", "")) as (ask, (a, b)), asyncio.timeout(10):
             for a.sleeps, b.sleeps, awake in ((path, "", "b"), ("", "", "ab"), (path, path, "ab")):
-                while await nodes(ask) != set(awake):
+                while await nodes(ask) != set(awake):  # noqa: ASYNC110 - nothing tells the test
                     await asyncio.sleep(0.1)
                 assert await nodes(ask) == set(awake)
 

@@ -19,7 +19,7 @@ from grpc_health.v1 import health_pb2
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
-from kvmesh.router import bodies, gateway
+from kvmesh.router import bodies
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.health import FAILURES_MAX

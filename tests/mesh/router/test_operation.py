@@ -220,9 +220,13 @@ def test_the_order_of_very_many_documents_is_no_header():
 
 def test_errors_of_tls_name_tls():
     async def scene():
-        async with StubEngine() as a, router(f"a={a.url.replace('http', 'https')}") as url:
-            async with aiohttp.ClientSession() as session, session.post(url + CHAT, json=ASKED) as answer:
-                assert "the TLS handshake failed" in await answer.text()
+        async with (
+            StubEngine() as a,
+            router(f"a={a.url.replace('http', 'https')}") as url,
+            aiohttp.ClientSession() as session,
+            session.post(url + CHAT, json=ASKED) as answer,
+        ):
+            assert "the TLS handshake failed" in await answer.text()
 
     asyncio.run(scene())
     untrusted = aiohttp.ClientConnectorCertificateError(None, ssl.SSLCertVerificationError(1, "self-signed"))

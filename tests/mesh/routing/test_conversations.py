@@ -19,7 +19,8 @@ IMAGE = {"type": "image", "source": {"type": "base64", "data": "AAAA"}}
 def anthropic(result="the file"):
     answer = [
         {"type": "thinking", "thinking": "hm", "signature": "x"}, {"type": "redacted_thinking", "data": "x"},
-        {"type": "text", "text": "Reading."}, {"type": "tool_use", "id": "t1", "name": "read", "input": {"path": "a.py"}},
+        {"type": "text", "text": "Reading."},
+        {"type": "tool_use", "id": "t1", "name": "read", "input": {"path": "a.py"}},
     ]  # fmt: skip
     back = [{"type": "tool_result", "tool_use_id": "t1", "content": result}, {"type": "text", "text": "and the test?"}]
     messages = [CHAT[1], {"role": "assistant", "content": answer}, {"role": "user", "content": back}]
