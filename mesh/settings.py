@@ -135,6 +135,8 @@ class NodeSettings:
     """Listen beyond loopback without a key."""
     bulk: str = "sealed"
     """Whether chunks are encrypted between nodes that have a key."""
+    http_loopback: bool = field(default=False, kw_only=True)
+    """HTTP is also served on 127.0.0.1, with the same token."""
     state_dir: Path = field(default_factory=state_dir_default)
     map_entries: int = MAP_ENTRIES_MAX
     """Chunks of other nodes in this node's map. Each takes 44 to 130 bytes of memory."""

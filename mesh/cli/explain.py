@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 from itertools import groupby
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from kvmesh.cli import prompts
 from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_text, read_tokens
 from kvmesh.cli.options import (
     MODEL_IGNORED,
@@ -49,9 +51,21 @@ def explain(
         str | None,
         typer.Option(metavar="TEXT", help="The prompt as text, instead of --tokens. '-' reads it from stdin."),
     ] = None,
+    request: Annotated[
+        Path | None,
+        typer.Option(metavar="R.json", help="The prompt as a request for inference. '-' reads it from stdin."),
+    ] = None,
+    engine: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="The engine that tokenizes the prompt.", show_default="one of the node's"),
+    ] = None,
     tokenizer: Annotated[
         str | None,
-        typer.Option(metavar="MODEL", help="Tokenizer for --text: a model directory or name.", show_default="--model"),
+        typer.Option(
+            metavar="MODEL",
+            help="Tokenize --text here, with this model directory or name.",
+            show_default="an engine, or else --model",
+        ),
     ] = None,
     model: ModelName = None,
     space: SpaceFile = None,
@@ -85,53 +99,48 @@ def explain(
       damaged                corrupt: its checksum did not match
       late                   it was stored after the engine's last lookup
     """
+    from kvmesh.keys.prompts import with_salt
+
     if last is not None:
-        if tokens or space or model or text is not None:
+        if tokens or space or model or request or text is not None:
             raise SettingsError("--last shows past requests: it takes no prompt")
         with cluster.open() as client:
             return _show_gets(client.last_gets(last), as_json=cluster.as_json)
-    if tokens is not None and text is not None:
-        raise SettingsError("--tokens and --text exclude each other: pass only one")
-    if tokens is None and text is None:
-        raise SettingsError("pass a prompt with --tokens T.json or --text TEXT, or see recent requests with --last 20")
+    given = [
+        name for name, value in (("--tokens", tokens), ("--text", text), ("--request", request)) if value is not None
+    ]
+    if len(given) > 1:
+        raise SettingsError(f"{given[0]} and {given[1]} exclude each other: pass only one")
+    if not given:
+        raise SettingsError(
+            "pass a prompt with --request R.json, --text TEXT or --tokens T.json, or see recent requests with --last 20"
+        )
     if prefill_rate is not None and not 0 < prefill_rate < float("inf"):
         raise SettingsError(f"--prefill-rate {prefill_rate:g}: use a number of tokens/s above 0")
     token_ids = read_tokens(tokens) if tokens is not None else []
     namespace = read_space(space) if space is not None else None
+    body = prompts.read_request(request) if request is not None else {}
+    if text is not None:
+        body = {"prompt": read_text(STDIN, "--text") if text == str(STDIN) else text}
+    model, salt = model or body.get("model"), str(body.get("cache_salt") or "")
     with cluster.open() as client:
         if namespace is None:
             model, namespace = served(client.models(), model)
-        elif model is not None and text is None:
+        elif model is not None and tokens is not None:
             print_note(MODEL_IGNORED)
-        if text is not None:
-            token_ids = _encoded(text, tokenizer or model)
-        chain = chain_of_tokens(namespace, token_ids, "the text" if tokens is None else f"--tokens {tokens}")
+        if tokens is None:
+            urls = [engine] if engine else [] if tokenizer else client.engine_urls()
+            token_ids = prompts.tokens_of(body | {"model": model}, urls, tokenizer)
+        source = "the text" if text is not None else f"{given[0]} {tokens or request}"
+        namespace, chain = with_salt(namespace, salt), chain_of_tokens(namespace, token_ids, source, salt)
         document = client.explain(namespace, chain, deadline_s=deadline, prefill_tokens_per_s=prefill_rate)
     if cluster.as_json:
         print_json(document)
     else:
+        if document.get("label"):
+            print_line(f"label: {document['label']}")
         _print(document)
     return 0 if document["found"] else 1
-
-
-def _encoded(text: str, tokenizer: str | None) -> list[int]:
-    """The tokens of a text, as in an engine that serves the model."""
-    if tokenizer is None:
-        raise SettingsError("--text with --space needs --tokenizer: the model's directory or name")
-    if text == str(STDIN):
-        text = read_text(STDIN, "--text")
-    try:
-        from transformers import AutoTokenizer
-    except ImportError:
-        raise SettingsError("--text needs transformers: `pip install transformers`, or give --tokens") from None
-    try:
-        token_ids: list[int] = AutoTokenizer.from_pretrained(tokenizer).encode(text)
-    except (OSError, ValueError) as error:
-        reason = str(error).partition("\n")[0].rstrip(": .")
-        raise SettingsError(
-            f"cannot load the tokenizer of {tokenizer!r} ({reason}): pass the model's directory or name as --tokenizer"
-        ) from None
-    return token_ids
 
 
 def inspect(
@@ -247,7 +256,7 @@ def _show_gets(document: Document, *, as_json: bool) -> int:
 
 GET_COLUMNS = (
     Column("ago", lambda get: human_age(get["age_s"]), number=True),
-    Column("engine", lambda get: str(get["engine_pid"]), number=True, wide=True),
+    Column("pid", lambda get: str(get["engine_pid"]), number=True, wide=True),
     Column("call", lambda get: get["kind"]),
     Column("model", lambda get: get["model"], name=True, wide=True),
     Column("chunks", lambda get: human_count(get["chunks"]), number=True),
@@ -266,6 +275,7 @@ REQUEST_COLUMNS = (
     GET_COLUMNS[0],
     Column("pid", lambda request: str(request["engine_pid"]), number=True, wide=True),
     Column("call", lambda request: request["kind"], wide=True),
+    Column("label", lambda request: request.get("label", ""), name=True, spare=True),
     *(Column(source, functools.partial(_tokens, source), number=True) for source in SOURCES),
     Column("load", lambda request: human_duration(request["took_s"] or None), number=True),
     GET_COLUMNS[-1],

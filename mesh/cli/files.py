@@ -131,12 +131,12 @@ def read_space_and_chain(tokens: Path, space: Path) -> tuple[Namespace, list[byt
     return namespace, chain_of_tokens(namespace, read_tokens(tokens), f"--tokens {tokens}")
 
 
-def chain_of_tokens(namespace: Namespace, token_ids: Sequence[int], source: str) -> list[bytes]:
+def chain_of_tokens(namespace: Namespace, token_ids: Sequence[int], source: str, salt: str = "") -> list[bytes]:
     """The keys of a prompt's whole chunks. Raises `SettingsError` if the prompt is shorter than one chunk."""
     from kvmesh.keys.prompts import prompt_chain
 
     try:
-        _, chain = prompt_chain(namespace, token_ids)
+        _, chain = prompt_chain(namespace, token_ids, salt)
     except NamespaceError as error:
         raise NamespaceError(f"{source}: {error}") from None
     if not chain:

@@ -7,8 +7,6 @@ default. `kvmesh.settings` checks the values, so a mistake gets the same message
 from __future__ import annotations
 
 import functools
-import logging
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -17,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from kvmesh.cli.config import load
+from kvmesh.cli.logs import LOG_FORMATS, start_logging
 from kvmesh.cli.options import AsJson
 from kvmesh.cli.output import human_bytes, print_json, print_line
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
@@ -36,11 +35,12 @@ from kvmesh.settings import (
     parse_port,
     state_dir_default,
 )
+from kvmesh.transport.errors import SettingsError
 
 
-def flag(name: str, **more: Any) -> Any:
+def flag(name: str, *aliases: str, **more: Any) -> Any:
     """A flag with a variable: ``--mesh-port`` has ``KVMESH_MESH_PORT``."""
-    return typer.Option(name, envvar=f"KVMESH_{name[2:].replace('-', '_').upper()}", **more)
+    return typer.Option(name, *aliases, envvar=f"KVMESH_{name[2:].replace('-', '_').upper()}", **more)
 
 
 MeshPort = Annotated[str, flag("--mesh-port", metavar="N", help="TCP port for peers and chunks; 0 picks a free one.")]
@@ -140,6 +140,9 @@ class NodeFlags:
             help="Data plane with a cluster key: sealed (encrypted), or clear (unencrypted; trusted networks, RDMA).",
         ),
     ] = BULK[0]
+    http_loopback: Annotated[
+        bool, flag("--http-loopback", help="Serve HTTP on 127.0.0.1 too, beside --bind, as for kubectl port-forward.")
+    ] = False
     state_dir: Annotated[
         Path | None,
         flag(
@@ -160,6 +163,7 @@ class NodeFlags:
             "gossip_port": parse_port(self.gossip_port, flag="--gossip-port"),
             "http_port": parse_http_port(self.http_port),
             "advertise_mesh_port": parse_port(self.advertise_mesh_port, flag="--advertise-mesh-port", zero=OWN_PORT),
+            "http_loopback": self.http_loopback,
             "state_dir": self.state_dir or state_dir_default(),
         }
 
@@ -178,21 +182,20 @@ class OutputFlags:
     log_level: Annotated[str, flag("--log-level", metavar="LEVEL", help=f"Log level: {', '.join(LOG_LEVELS)}.")] = (
         "info"
     )
+    log_format: Annotated[
+        str, flag("--log-format", metavar="text|json", help="Log format; json is one object per line.")
+    ] = LOG_FORMATS[0]
     as_json: AsJson = False
 
     def __post_init__(self) -> None:
+        if self.log_format not in LOG_FORMATS:
+            raise SettingsError(f"--log-format {self.log_format!r}: use {' or '.join(LOG_FORMATS)}")
         object.__setattr__(self, "log_level", self.log_level.lower())  # many programs write ERROR
 
     def run(self, run: Callable[[Any, Callable[[dict[str, Any]], None]], None], settings: NodeSettings) -> int:
         """Run the process until a signal ends it."""
-        logging.basicConfig(
-            stream=sys.stderr,
-            level=settings.log_level.upper(),
-            format="%(asctime)s %(levelname)-7s %(name)s: %(message)s",
-            datefmt="%Y-%m-%d %H:%M:%S",
-            force=True,
-        )
-        run(settings, functools.partial(print_ready, as_json=self.as_json))
+        start_logging(settings.log_level, self.log_format, settings.name)
+        run(settings, functools.partial(print_ready, as_json=self.as_json or self.log_format == "json"))
         return 0
 
 

@@ -39,6 +39,7 @@ AgentSocket = Annotated[
     Path | None,
     typer.Option(
         "--agent",
+        "--socket",
         metavar="SOCKET",
         readable=False,
         help="The local agent's Unix socket. Default: $KVMESH_SOCKET, or else the agent's default socket.",

@@ -41,6 +41,7 @@ def agent(
         Path | None,
         flag(
             "--socket",
+            "--agent",
             metavar="PATH",
             readable=False,
             show_default="$XDG_RUNTIME_DIR/kvmesh/agent.sock or /tmp/kvmesh-UID/agent.sock",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -32,6 +33,10 @@ if TYPE_CHECKING:
 
 KEY_DIGITS = 12
 """The digits of a prefix's key in a table. The JSON document has all 64."""
+SUMMED = (
+    "requests", "local_chunks", "fetched_chunks", "bytes_in", "bytes_out", "held_bytes", "memory_bytes",
+    "saved_prefill_s",
+)  # fmt: skip
 
 
 class By(enum.StrEnum):
@@ -91,6 +96,8 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
         nonlocal before, read_at
         document, now = read(), time.monotonic()
         columns, rows = _table(by, document, before, now - read_at)
+        if by in (By.NODE, By.SOURCE) and len(rows) > 1:
+            rows = [rows[-1], *rows[:-1]]  # the screen may be too short for the last line
         before, read_at = {node["name"]: node for node in document["nodes"]}, now
         return table(columns, rows, columns_wide=columns_wide)
 
@@ -158,7 +165,8 @@ def _table(
     if by is By.SAVED:
         return PREFIX_COLUMNS, document["prefixes"]
     if by is By.SOURCE:
-        return SOURCE_COLUMNS, [node for node in document["nodes"] if node.get("requests")]
+        nodes = [node for node in document["nodes"] if node.get("requests")]
+        return SOURCE_COLUMNS, [*nodes, _total(nodes)] if len(nodes) > 1 else nodes
     if by is By.DISK:
         return DISK_COLUMNS, [node for node in document["nodes"] if node.get("disk")]
     if by is By.KEPT:
@@ -167,7 +175,22 @@ def _table(
             for node in document["nodes"]
             for label, kept in sorted(node.get("kept_for", {}).items(), key=lambda item: -item[1])
         ]
-    return NODE_COLUMNS, [_node_row(node, before, seconds) for node in document["nodes"]]
+    rows = [_node_row(node, before, seconds) for node in document["nodes"]]
+    if len(rows) > 1 and (nodes := [node for node in document["nodes"] if node["answers"]]):
+        total = _total(nodes)
+        if before is not None:  # a node that did not answer before adds no traffic
+            earlier = [before[node["name"]] if before.get(node["name"], {}).get("answers") else node for node in nodes]
+            before = {total["name"]: _total(earlier)} if before else {}
+        rows.append(_node_row(total, before, seconds))
+    return NODE_COLUMNS, rows
+
+
+def _total(nodes: Sequence[Document]) -> Document:
+    """The figures of nodes that answer, added up."""
+    total: dict[str, Any] = {name: sum(node.get(name, 0) for node in nodes) for name in SUMMED}
+    for name in ("missed_chunks", "prompt_tokens"):
+        total[name] = sum((Counter(node.get(name) or {}) for node in nodes), Counter())
+    return total | {"name": "total", "answers": True}
 
 
 def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: float) -> list[str]:

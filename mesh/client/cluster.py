@@ -111,10 +111,14 @@ class ClusterClient(ABC):
 
     def models(self) -> dict[str, Namespace]:
         """The namespace of each model served on this node (on all nodes, from a controller), by its name in requests.
-        Only vLLM and engines that call `Mesh.tell_load` report their models."""
+        Only vLLM, SGLang and engines that call `Mesh.tell_load` report their models."""
         load = self._ask(queries.LoadQuery())
         served: dict[str, str] = load.get("serves", {}) | load.get("serves_with_lookahead", {})
         return {name: namespace_from_json(space.encode()) for name, space in served.items()}
+
+    def engine_urls(self) -> list[str]:
+        """The URLs of the engines on this node, from the agent's `--engine` and their own `engine_url`."""
+        return list(self._ask(queries.LoadQuery()).get("engines", ()))
 
     def last_gets(self, count: int = 20) -> dict[str, Any]:
         """The last `count` gets of this node's engines, newest first, with miss reasons: `{"node", "gets": [{"kind",

@@ -1,4 +1,4 @@
-"""Finds the demo's model: in the folder that the user gives, or on Hugging Face.
+"""Finds the demo's model: in the folder that the user gives, in Hugging Face's cache, or on its Hub.
 
 The files are downloaded once, to ``KVMESH_CACHE`` or else the user's cache directory. There are no incomplete files
 there. Large packages are imported only when they are needed.
@@ -45,7 +45,12 @@ def given_model(folder: str) -> Path:
 def kept_model() -> Path | None:
     """The folder of the demo's own model, if it is complete."""
     folder = cache_folder() / NAME
-    return folder if all((folder / name).is_file() for name in FILES) else None
+    if all((folder / name).is_file() for name in FILES):
+        return folder
+    from huggingface_hub import try_to_load_from_cache
+
+    cached = [try_to_load_from_cache(REPOSITORY, name) for name in FILES]
+    return Path(str(cached[0])).parent if all(isinstance(path, str) for path in cached) else None
 
 
 def download_model() -> Path:

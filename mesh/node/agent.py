@@ -195,6 +195,7 @@ class Agent:
         """Learn what the disks have from before."""
 
         async def on_loaded(disk: Disk) -> None:
+            log.info("--disk %s is open, with %d chunks", disk.path, len(disk.index.order.chunks))
             file = FactLog(disk.path / FOLDER / "provenance", disk.writer)
             await self._provenance.open(file, disk.index.order.chunks)
             for space_id, description in disk.spaces.items():
@@ -351,6 +352,10 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
                 [] if settings.huge_pages else [asyncio.create_task(_prefault(agent.arena))]
             )
             await stopping.wait()
+            agent.node.begin_to_stop()
+            if settings.shutdown_s and agent.store.stats().chunks:
+                where = "its disks" if settings.disks else "its peers"
+                log.info("moving the cache to %s, for up to %g s (--shutdown-s)", where, settings.shutdown_s)
             stopping.clear()  # a second signal ends the drain
             drain_s = 0.0 if settings.disks else settings.shutdown_s
             ends = [asyncio.create_task(agent.leaving.stop(drain_s)), asyncio.create_task(stopping.wait())]

@@ -24,6 +24,7 @@ def run(settings: ControllerSettings, on_ready: Ready) -> None:
         async with open_controller(settings) as node:
             on_ready(node.facts())
             await stopping.wait()
+            node.begin_to_stop()
 
     run_until_signal(main)
 

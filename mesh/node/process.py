@@ -92,7 +92,9 @@ class MeshProcess:
 
     def begin_to_stop(self) -> None:
         """From now on ``/readyz`` says that the process takes no new work."""
-        self.is_stopping = True
+        if not self.is_stopping:
+            self.is_stopping = True
+            log.info("%s %s is stopping", self.role, self.name)
 
     async def handle(self, request: bytes) -> bytes:
         """Answer a peer's call."""
@@ -210,9 +212,14 @@ async def _open_http(
 
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
     health = Health(node.discovery, lambda: node.fault(), lambda: node.is_stopping, joins=bool(settings.join))
-    routes = [*Api(node.queries, node.discovery).routes(), *SelectionApi(node.queries.route).routes()]
-    stack.push_async_callback(await serve(listening, guard, [*health.routes(), *routes]))
-    node.http_address = join_host_port(host, listening.getsockname()[1])
+    api, port = Api(node.queries, node.discovery), listening.getsockname()[1]
+    routes = [*health.routes(), *api.routes(), *SelectionApi(node.queries.route).routes()]
+    stack.push_async_callback(await serve(listening, guard, routes))
+    if settings.http_loopback and bind not in ("0.0.0.0", "127.0.0.1", "::") and (local := listen("127.0.0.1", port)):  # noqa: S104
+        stack.callback(local.close)
+        stack.push_async_callback(await serve(local, guard, routes))
+    stack.callback(asyncio.create_task(api.overview.record_history()).cancel)
+    node.http_address = join_host_port(host, port)
 
 
 async def _tell_moves(node: MeshProcess, told: str, join: Sequence[str], *, is_v6: bool) -> None:
@@ -295,6 +302,7 @@ def run_until_signal(main: Callable[[asyncio.Event], Awaitable[None]]) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
         await main(stopping)
+        log.info("stopped")
 
     # Shells and containers often start a process with 1,024 open files. It may raise that itself.
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]

@@ -207,6 +207,10 @@ class QueryHandler:
         self._agent()
         return {"node": self._discovery.identity.name, "gets": self.usage.last(count, time.monotonic())}
 
+    def label_of(self, chain: Sequence[bytes]) -> str:
+        """The label of a prompt on this agent; empty if it has none, and on other nodes."""
+        return "" if self._local is None else self._local.labels.of_prompt(chain)
+
     def node_usage(self) -> NodeUsage:
         """This node's part of *top*."""
         labels, stats = self._agent().labels, self.stats()
@@ -238,7 +242,8 @@ class QueryHandler:
 
     def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
         """What a get of a chain would do now."""
-        return self._explainer.explain(query, self.load().prefill_tokens_per_s)
+        document = self._explainer.explain(query, self.load().prefill_tokens_per_s)
+        return document | {"label": self.label_of(protocol.unpack_keys(query.keys))}
 
     def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:
         """What this agent knows of the chunks of a chain, or of a label."""

@@ -11,17 +11,39 @@ import heapq
 import time
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+import msgspec
 from msgspec.structs import asdict, replace
 
 from kvmesh.discovery import Discovery, Member, MemberState
-from kvmesh.protocol.queries import Call, UsageQuery, ask_peer
+from kvmesh.protocol.queries import Call, StatsQuery, UsageQuery, ask_peer
 from kvmesh.queries.usage import NodeUsage, Prefix
 
 TOP_FRESH_S: Final = 0.5
 TOP_TIMEOUT_S: Final = 0.5
 PREFIXES_SHOWN_MAX: Final = 50
+
+
+class _Histogram(msgspec.Struct):
+    bounds_s: Annotated[list[float], msgspec.Meta(max_length=64)]
+    counts: list[int]
+
+
+class _Engine(msgspec.Struct):
+    url: str
+    state: str
+
+
+class RouterUsage(msgspec.Struct):
+    """A part of what `kvmesh.router.statistics` counts."""
+
+    ttft: _Histogram
+    engines: list[_Engine]
+
+
+class _Stats(msgspec.Struct):
+    router: RouterUsage | None = None
 
 
 class Top:
@@ -43,6 +65,13 @@ class Top:
                 document = await self._ask_all()
                 self._known = time.monotonic() + TOP_FRESH_S, document
             return document
+
+    async def routers(self) -> dict[str, RouterUsage]:
+        """What the routers that answer report, by name."""
+        members = [one for one in self._discovery.members() if one.role == "router" and one.state is MemberState.ALIVE]
+        asked = (ask_peer(self._call, one.address, StatsQuery(), _Stats, TOP_TIMEOUT_S) for one in members)
+        answers = zip(members, await asyncio.gather(*asked), strict=True)
+        return {member.name: stats.router for member, stats in answers if stats and stats.router}
 
     async def _ask_all(self) -> dict[str, Any]:
         members = [

@@ -52,6 +52,8 @@ class GetRecord(msgspec.Struct):
     chunk_tokens: int
     prompt_tokens: dict[str, int] | None = None
     """Of a request, by source."""
+    label: str = ""
+    """Of the longest labelled front of its prompt."""
 
     def document(self, now: float) -> dict[str, Any]:
         """The record as JSON."""
@@ -68,6 +70,7 @@ class GetRecord(msgspec.Struct):
             "bytes_moved": self.bytes_moved,
             "misses": [miss.document(now) for miss in self.misses],
             "prompt_tokens": self.prompt_tokens,
+            "label": self.label,
         }
 
 

@@ -24,7 +24,7 @@ CLIENT_LEFT: Final = 499
 """The status of a request that was cancelled before its response, as in nginx."""
 LOGGED_CHARS_MAX: Final = 200
 
-access_log = logging.getLogger("kvmesh.access")
+access_log = logging.getLogger(__package__).getChild("access")
 
 
 class Record:

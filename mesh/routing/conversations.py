@@ -1,5 +1,5 @@
 """Turns the conversations of ``/v1/messages`` and ``/v1/responses`` into chat messages, as vLLM does before it applies
-a chat template (``entrypoints/anthropic/serving.py``, ``entrypoints/openai/responses/utils.py``).
+a chat template (``vllm/entrypoints/anthropic/serving.py``, ``vllm/entrypoints/openai/responses/utils.py``).
 
 Where this differs from an engine, only the routing suffers: the tokens before the difference still count. No I/O.
 """

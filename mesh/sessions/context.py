@@ -40,3 +40,5 @@ class AgentContext:
     """By the client's process: why it copies to and from its GPU as pageable."""
     numbers: Iterator[int] = field(default_factory=itertools.count)
     """For the next sessions."""
+    engine_pids: set[int] = field(default_factory=set)
+    """The connected processes that are engines."""

@@ -46,6 +46,7 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
         "warm" if report.is_warm_up else "request", engine, "" if space is None else space.model, now, report.load_s,
         len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
     )  # fmt: skip
+    record.label = queries.label_of(keys)
     queries.usage.count_request(record, keys, wanted, rate or queries.engines.rate(now))
     return found
 

@@ -101,6 +101,9 @@ class Session(asyncio.Protocol):
                 del self._context.connections[self._engine]
                 self._context.gpu_fallbacks.pop(self._engine, None)
                 self._context.queries.engines.ended(self._engine)
+                if self._engine in self._context.engine_pids:
+                    self._context.engine_pids.remove(self._engine)
+                    log.info("the engine with pid %d has disconnected", self._engine)
         self._on_gone(self)
 
     def data_received(self, data: bytes) -> None:
@@ -235,6 +238,7 @@ class Session(asyncio.Protocol):
                 self._spawn_checked(self._confirm, request.id, held.delete(protocol.unpack_keys(request.keys)))
                 return None
             case protocol.LoadReport():
+                self._note_engine()
                 self._context.queries.engines.tell(
                     self._engine,
                     time.monotonic(),
@@ -248,6 +252,7 @@ class Session(asyncio.Protocol):
                 )
                 return None
             case protocol.RequestReport():
+                self._note_engine()
                 space = self._space(request.space_id) if request.space_id else None
                 return protocol.CountReply(request.id, count_request(self._context, self._engine, space, request))
             case protocol.QueryRequest():
@@ -332,6 +337,12 @@ class Session(asyncio.Protocol):
         local = local if node else self._context.held.prefix_length(keys, local)  # with those on disk
         fetch_s = self._context.fetcher.fetch_times(keys, found.missing, wanted, node) if request.each else []
         return protocol.LookupReply(request.id, local, found.chunks, fetch_s)
+
+    def _note_engine(self) -> None:
+        """Commands connect too. Only engines report a load or a request."""
+        if self._engine not in self._context.engine_pids:
+            self._context.engine_pids.add(self._engine)
+            log.info("the engine with pid %d has connected", self._engine)
 
     def _fetch_request(
         self, request: ChainRequest, space: Namespace, now: float, part: Slice | None = None

@@ -45,7 +45,7 @@ class Api:
     def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
         self._queries = queries
         self._discovery = discovery
-        self._overview = Overview(queries, discovery.map)
+        self.overview = Overview(queries, discovery)
 
     def routes(self) -> list[web.RouteDef]:
         """All paths."""
@@ -67,7 +67,7 @@ class Api:
         return json_response(await self._queries.top.document())
 
     async def _overview_document(self, _: web.Request) -> web.Response:
-        return web.Response(body=await self._overview.document(), content_type="application/json")
+        return web.Response(body=await self.overview.document(), content_type="application/json")
 
     async def _metrics(self, request: web.Request) -> web.Response:
         states = Counter(member.state for member in self._discovery.members())

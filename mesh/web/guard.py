@@ -25,7 +25,9 @@ OPEN_PATH = "/healthz"
 """It needs no token, because the supervisor that restarts a failed process has none."""
 READY_PATH = "/readyz"
 """Without a token it tells the status alone: the probes of Kubernetes have none."""
-PAGE_PATHS: Final = {"/": "index.html", "/page.css": "page.css", "/page.js": "page.js"}
+PAGE_PATHS: Final = {"/": "index.html"} | {
+    f"/{name}": name for name in ("page.css", "page.js", "parts.js", "charts.js", "nodes.js")
+}
 """The files of the page need no token either. They have no data of the mesh, and ask the user for the token."""
 
 

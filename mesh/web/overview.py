@@ -1,13 +1,18 @@
-"""The document that the page shows: how much each node holds of the prefixes, and the bytes that move between nodes.
+"""The document that the page shows: the last hour, the nodes, and how much each node holds of the prefixes.
 
 It has only what fits on a screen: the nodes with the most chunks, the largest namespaces, and in each the prefixes that
 save most. Of the rest it has only the number. Names from peers are cut to `TEXT_MAX`. `Overview` makes a new document
 at most once in `FRESH_S`, however many pages are open.
+
+The history needs the counters of all agents every few seconds. If each agent of a large cluster asked for them, the
+calls would grow with the square of its size. So there an agent records only for an hour after its page was open.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import re
 import time
 from collections import Counter, defaultdict
@@ -16,15 +21,22 @@ from typing import Any, Final
 
 import msgspec
 
-from kvmesh.discovery import ClusterMap, NamespaceSummary
+from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.reasons import SOURCES
 from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.queries.top import RouterUsage
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.web import history
 
 NODES_SHOWN_MAX: Final = 256
 NAMESPACES_SHOWN_MAX: Final = 32
 MOVES_SHOWN_MAX: Final = 64
 TEXT_MAX: Final = 120
+NAMES_SHOWN_MAX: Final = 8
+"""Models and engines of one node."""
+RECORDING_AGENTS_MAX: Final = 8
+"""Up to this size of a cluster, each agent records the history all the time."""
 FRESH_S: Final = 3.0
 """The page asks at this interval."""
 RATE_PERIOD_MAX_S: Final = 15.0
@@ -35,16 +47,19 @@ Received = Mapping[str, Mapping[str, int] | None]
 """For each node, the bytes since its start by the node that sent them; None if the node does not report them."""
 _FIELDS: Final = ("revision", "dtype", "layout", "chunk_tokens", "shard")
 
+log = logging.getLogger(__name__)
+
 
 class Overview:
     """Makes the document of one process."""
 
-    def __init__(self, queries: QueryHandler, cluster: ClusterMap) -> None:
+    def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
         self._queries = queries
-        self._map = cluster
+        self._discovery = discovery
+        self._history = history.History()
         self._asking = asyncio.Lock()
         self._made = b""
-        self._made_at = -RATE_PERIOD_MAX_S
+        self._made_at = -math.inf
         self._received: Received = {}
 
     async def document(self) -> bytes:
@@ -55,8 +70,33 @@ class Overview:
                 now, received = time.monotonic(), {node["name"]: node.get("received") for node in top["nodes"]}
                 rates = bytes_per_s(self._received, received, now - self._made_at)
                 self._made_at, self._received = now, received
-                self._made = msgspec.json.encode(overview(nodes, self._map, top, rates))
+                loads, routers = await asyncio.gather(self._queries.route.loads(), self._queries.top.routers())
+                document = overview(nodes, self._discovery.map, top, rates, loads, routers)
+                self._made = msgspec.json.encode(document | {"history": self._history.document(now)})
             return self._made
+
+    async def record_history(self) -> None:
+        """Take samples. Does not end."""
+        while True:
+            await asyncio.sleep(history.SAMPLE_S)
+            is_watched = time.monotonic() - self._made_at < history.SPAN_S
+            is_agent = self._discovery.identity.role == "agent"
+            if is_watched or not is_agent or len(self._discovery.agents()) <= RECORDING_AGENTS_MAX:
+                try:
+                    await self._sample()
+                except Exception:
+                    log.exception("internal error: the web UI's history lacks a sample")
+
+    async def _sample(self) -> None:
+        top, routers = await asyncio.gather(self._queries.top.document(), self._queries.top.routers())
+        counts: dict[str, history.Counts] = {
+            node["name"]: {"bytes": node["bytes_in"], **{one: node["prompt_tokens"].get(one, 0) for one in SOURCES}}
+            for node in top["nodes"]
+            if node["answers"]
+        }
+        for name, router in routers.items():
+            counts[name] = dict(zip((*router.ttft.bounds_s, math.inf), router.ttft.counts, strict=False))
+        self._history.add(time.monotonic(), counts)
 
 
 def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[str, str], float]:
@@ -71,13 +111,18 @@ def bytes_per_s(before: Received, now: Received, passed_s: float) -> dict[tuple[
 
 
 def overview(
-    nodes: Document, cluster: ClusterMap, top: Document, rates: Mapping[tuple[str, str], float]
+    nodes: Document,
+    cluster: ClusterMap,
+    top: Document,
+    rates: Mapping[tuple[str, str], float],
+    loads: Mapping[str, NodeLoad],
+    routers: Mapping[str, RouterUsage],
 ) -> dict[str, Any]:
     """Make the document. `nodes` and `top`: the answers to these queries. `rates`: from `bytes_per_s`. In each row,
     `held` has the chunks of each node, in the order of the nodes."""
     summary = cluster.summary()
     agents = [node for node in nodes["nodes"] if node["role"] == "agent" and node["state"] != "left"]
-    shown = sorted(agents, key=lambda node: -int(node["chunks"]))[:NODES_SHOWN_MAX]
+    shown = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))[:NODES_SHOWN_MAX]
     shown.sort(key=lambda node: _natural(node["name"]))
     names = [node["name"] for node in shown]
     used = {node["name"]: node for node in top["nodes"] if node["answers"]}
@@ -96,14 +141,18 @@ def overview(
         for (source, target), rate in sorted(rates.items(), key=lambda move: -move[1])[:MOVES_SHOWN_MAX]
         if rate >= 1 and source in indexes and target in indexes
     ]
+    states = {engine.url: engine.state[:TEXT_MAX] for router in routers.values() for engine in router.engines}
+    others = [node for node in nodes["nodes"] if node["role"] != "agent" and node["state"] != "left"]
+    served = _served_names(loads)
     return {
         "node": nodes["nodes"][0]["name"],
         "map_complete": summary.complete,
         "nodes_total": len(agents),
-        "nodes": [_node(node, used.get(node["name"])) for node in shown],
+        "nodes": [_node(node, used.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],
+        "others": [_member(node) | {"role": node["role"]} for node in others[:NODES_SHOWN_MAX]],
         "namespaces_total": len(spaces),
         "namespaces": [
-            _space(space, names) | {"prefixes": prefixes[space.namespace_id.hex()]}
+            _space(space, names, served) | {"prefixes": prefixes[space.namespace_id.hex()]}
             for space in spaces[:NAMESPACES_SHOWN_MAX]
         ],
         "moves": moves,
@@ -112,21 +161,58 @@ def overview(
     }
 
 
+def _member(node: Document) -> dict[str, Any]:
+    return {"name": node["name"], "state": node["state"], "version": node["version"] and node["version"][:TEXT_MAX]}
+
+
+def _load(load: NodeLoad | None, states: Mapping[str, str]) -> dict[str, Any]:
+    """The engines of a node. `states`: as routers see them, by URL."""
+    if load is None:
+        return {}
+    return {
+        "models": [name[:TEXT_MAX] for name in list(load.serves)[:NAMES_SHOWN_MAX]],
+        "engines": [{"state": states.get(url)} for url in load.engines[:NAMES_SHOWN_MAX]],
+        "queue_tokens": None if load.queue_tokens is None else round(load.queue_tokens),
+        "open_requests": load.open_requests,
+    }
+
+
+def _served_names(loads: Mapping[str, NodeLoad]) -> dict[tuple[str, str], str]:
+    """The names of models in requests, by the model and the revision of their namespaces."""
+    served = {description: name for load in loads.values() for name, description in reversed(load.serves.items())}
+    return {_model_of(descriptions.description_fields(text.encode())): name for text, name in served.items()}
+
+
+def _model_of(fields: Document) -> tuple[str, str]:
+    return str(fields.get("model")), str(fields.get("revision"))
+
+
 def _node(node: Document, used: Document | None) -> dict[str, Any]:
     """A node with the results of its engines' gets. `used`: these, or None if the node did not report them."""
-    document = {name: node[name] for name in ("name", "state", "chunks", "bytes")}
+    document = _member(node) | {name: node[name] for name in ("chunks", "bytes")}
     if used is None:
         return document
+    if disk := used.get("disk"):
+        problem = next((str(one["state"]) for one in disk["disks"] if one["state"] not in ("used", "loading")), "")
+        document["disk"] = {"used_bytes": disk["chunk_bytes"], "size_bytes": disk["size_bytes"], "problem": problem}
     names = ("memory_bytes", "held_bytes", "local_chunks", "fetched_chunks", "saved_prefill_s")
     document["prompt_tokens"] = {source: used["prompt_tokens"].get(source, 0) for source in SOURCES}
     return document | {name: used[name] for name in names} | {"missed_chunks": sum(used["missed_chunks"].values())}
 
 
-def _space(space: NamespaceSummary, names: Sequence[str]) -> dict[str, Any]:
+def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[str, str], str]) -> dict[str, Any]:
+    """`variant` tells it from other namespaces of its model."""
     fields = descriptions.description_fields(space.description)
+    shard = fields.get("shard")
+    variant = ["tails"] * str(fields.get("layout")).startswith("tail of ") + ["tenant or salt"] * bool(
+        fields.get("tenant")
+    )
+    variant += [f"rank {shard[0]}"] if isinstance(shard, list) and len(shard) == 2 and shard[1] != 1 else []
     return {
         "id": space.namespace_id.hex(),
         "model": str(fields.get("model", ""))[:TEXT_MAX],
+        "served_as": served.get(_model_of(fields), "")[:TEXT_MAX],
+        "variant": ", ".join(variant)[:TEXT_MAX],
         "fields": {name: str(fields[name])[:TEXT_MAX] for name in _FIELDS if name in fields},
         "chunks": space.totals.chunks,
         "bytes": space.totals.size_bytes,

@@ -50,6 +50,13 @@ PACKAGES = (
     ("safetensors", "0.5", False),
     ("transformers", "5.19", False),
 )
+NO_RESERVATION = {
+    "zfs": "ZFS does not reserve space, so it can fill up later",
+    "btrfs": "btrfs copies on write, so it can fill up later",
+    "nfs": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
+    "nfs4": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
+}
+"""By the type of a file system."""
 DISK_WRITES_A_DAY_MAX = 1.0
 """Many drives are rated for one full write a day over five years."""
 VersionOf = Callable[[str], str | None]
@@ -237,7 +244,22 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
     except KVMeshError:
         return []  # it has just ended
     disks, fallbacks = stats.get("disk", {}).get("disks", []), stats.get("gpu", {}).get("fallbacks", [])
-    return [*map(_check_disk, disks), *map(_check_fallback, fallbacks)]
+    notes = filter(None, (check_file_system(disk["path"]) for disk in disks))
+    return [*map(_check_disk, disks), *notes, *map(_check_fallback, fallbacks)]
+
+
+def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Finding | None:
+    """A note if the file system of a disk does not keep the space that the agent reserves at its start."""
+    try:
+        lines = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
+    except OSError:
+        return None
+    kinds = {Path(point.replace("\\040", " ")): kind for _, point, kind, *_ in lines}
+    real = Path(os.path.realpath(path))
+    kind = next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
+    if (why := NO_RESERVATION.get(kind)) is None:
+        return None
+    return Finding("disk", "note", f"{path}: {why}", "leave free space there, or use ext4 or XFS")
 
 
 def _check_fallback(fallback: dict[str, Any]) -> Finding:

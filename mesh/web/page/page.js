@@ -1,5 +1,9 @@
 // Draws /api/v1/overview, every three seconds while somebody looks. What nodes say becomes text, never markup.
 
+import { drawCharts } from "./charts.js";
+import { drawNodes, isSilent, problemOf } from "./nodes.js";
+import { $, bytes, count, fit, path, percent, put, time } from "./parts.js";
+
 const REFRESH_MS = 3000;
 const TIMEOUT_MS = 8000;
 const COLUMNS = 4; // before those of the nodes
@@ -25,26 +29,15 @@ const SOURCES = {
   computed: "Prefilled.",
 };
 
-const $ = (id) => document.getElementById(id);
 const table = document.querySelector("#map table");
-const count = (number) => number.toLocaleString("en");
 const chunks = (number) => `${count(number)} chunk${number === 1 ? "" : "s"}`;
-const percent = (part, whole) => (whole ? Math.round((100 * part) / whole) : 0);
-const scaled = (value, steps) => {
-  const [size, unit] = steps.findLast(([size]) => value >= size) ?? steps[0];
-  return `${(value / size).toFixed(size > 1 && value / size < 100 ? 1 : 0)} ${unit}`;
-};
-const bytes = (value) => scaled(value, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"].map((unit, n) => [1024 ** n, unit]));
-const time = (value) => scaled(value, [[1, "s"], [60, "min"], [3600, "h"], [86400, "d"]]);
-const isSilent = (node) => node.memory_bytes === undefined;
 const found = (node) => node.local_chunks + node.fetched_chunks;
 const wanted = (node) => found(node) + node.missed_chunks;
 const prompted = ({ prompt_tokens: tokens = {} }) => Object.values(tokens).reduce((total, one) => total + one, 0);
 const cached = (node) => prompted(node) - (node.prompt_tokens?.computed ?? 0);
 
 let shown; // the document
-// Rows of the map: {kind, name, title, facts, held: by node, says: held in words, and one of the two below}.
-// full: the chunks of a prefix, so a cell is blue for the part that the node has. percents: the grey bars, by node.
+// Rows of the map: {kind, name, title, facts, full: its chunks, held: those of each node, says: held in words}.
 let rows = [];
 let prompt; // the row of a prompt that was asked for
 
@@ -85,23 +78,12 @@ function labels(names) {
   return short.map((name) => cut(rest(name), LABEL_CHARS));
 }
 
-/** The children of `parent`, made to be `length` in number; those that stay keep the focus. */
-function fit(parent, length, tag, first = 0) {
-  while (parent.children.length > first + length) parent.lastElementChild.remove();
-  while (parent.children.length < first + length) parent.append(document.createElement(tag));
-  return [...parent.children].slice(first);
-}
-
-function put(element, text, className = "") {
-  if (element.textContent !== text) element.textContent = text;
-  if (element.className !== className) element.className = className;
-}
-
-function drawFigures({ nodes, nodes_total, moves, prompt_tokens }) {
+function drawFigures({ nodes, nodes_total, moves, prompt_tokens, history }) {
   const tokens = prompted({ prompt_tokens });
   const sum = (value) => nodes.reduce((total, node) => total + (value(node) || 0), 0);
   const silent = nodes.filter(isSilent).length;
   const [held, memory, asked] = [sum((node) => node.held_bytes), sum((node) => node.memory_bytes), sum(wanted)];
+  const rate = history.at(-1)?.bytes_per_s ?? moves.reduce((total, move) => total + move.bytes_per_s, 0);
   const figures = [
     ["Nodes", count(nodes_total), silent ? `${count(silent)} not responding` : "all responding"],
     ["Chunks cached", count(sum((node) => node.chunks)), bytes(sum((node) => node.bytes))],
@@ -110,7 +92,7 @@ function drawFigures({ nodes, nodes_total, moves, prompt_tokens }) {
       ? ["Hit rate", `${percent(cached({ prompt_tokens }), tokens)} %`, `of ${count(tokens)} prompt tokens`]
       : ["Chunk hit rate", asked ? `${percent(sum(found), asked)} %` : "–", `of ${chunks(asked)}`],
     ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "across all engines"],
-    ["Transfer rate", `${bytes(moves.reduce((total, move) => total + move.bytes_per_s, 0))}/s`, "between nodes"],
+    ["Transfer rate", `${bytes(rate)}/s`, "between nodes"],
   ];
   fit($("figures"), figures.length, "div").forEach((group, n) => {
     if (!group.children.length) group.append(...["dt", "dd", "small"].map((tag) => document.createElement(tag)));
@@ -119,25 +101,13 @@ function drawFigures({ nodes, nodes_total, moves, prompt_tokens }) {
 }
 
 function rowsOf({ nodes, namespaces }) {
-  const share = (name, part, whole, says) => {
-    const held = nodes.map((node) => percent(part(node), whole(node)));
-    const said = (number, n) => says(number, nodes[n]);
-    return { kind: "share", name, title: "", facts: [], held, percents: held, says: said };
-  };
-  const inUse = (number, node) => `uses ${number} % of its ${bytes(node.memory_bytes)}`;
-  const gave = (number, node) => `had ${number} % of ${count(wanted(node))} requested chunks cached`;
-  const hit = (number, node) => `had ${number} % of ${count(prompted(node))} prompt tokens cached`;
-  const all = [
-    share("Memory in use, %", (node) => node.held_bytes, (node) => node.memory_bytes, inUse),
-    nodes.some(prompted) ? share("Hit rate, %", cached, prompted, hit) : share("Chunk hits, %", found, wanted, gave),
-  ];
+  const all = [];
   if (prompt) all.push({ ...prompt, held: nodes.map((node) => prompt.runs[node.name] ?? 0) });
-  for (const { model, fields, id, held, prefixes, ...space } of namespaces) {
-    const percents = held.map((number, n) => percent((number * space.bytes) / space.chunks, nodes[n].bytes));
-    const name = model || id.slice(0, 12);
-    const title = `${name}: ${Object.entries(fields).map(([field, value]) => `${field} ${value}`).join(", ")}`;
-    const says = (number, n) => `has ${chunks(number)} of ${title}: ${percents[n]} % of its cache`;
-    all.push({ kind: "space", name, title, facts: [count(space.chunks)], held, percents, says });
+  for (const { model, served_as, variant, fields, id, held, prefixes, chunks: full } of namespaces) {
+    const name = `${served_as || model || id.slice(0, 12)}${variant && ` (${variant})`}`;
+    const title = `${name}: ${Object.entries({ model, ...fields }).map((field) => field.join(" ")).join(", ")}`;
+    const says = (number) => `has ${count(number)} of ${chunks(full)} of ${title}`;
+    all.push({ kind: "space", name, title, facts: [count(full)], held, full, says });
     for (const prefix of prefixes) all.push(prefixRow(prefix, name));
   }
   return all;
@@ -159,7 +129,7 @@ function drawMap({ nodes, moves }) {
     cell.className = isSilent(nodes[n]) ? "node bad" : "node";
   });
   fit(table.tBodies[0], rows.length, "tr").forEach((line, y) => {
-    const { kind, name, title, facts, held, full, percents, label } = rows[y];
+    const { kind, name, title, facts, held, full, label } = rows[y];
     line.className = label ? `${kind} named` : kind;
     if (!line.cells.length) line.append(document.createElement("th"));
     put(line.cells[0], cut(name, NAME_CHARS));
@@ -167,8 +137,7 @@ function drawMap({ nodes, moves }) {
     fit(line, COLUMNS - 1 + nodes.length, "td", 1).forEach((cell, n) => {
       if (n < COLUMNS - 1) return put(cell, facts[n] ?? "", "n");
       const number = held[n - COLUMNS + 1];
-      put(cell, number ? count(number) : "", percents ? "c bar" : `c l${Math.ceil((4 * number) / full)}`);
-      cell.style.setProperty("--part", `${percents ? percents[n - COLUMNS + 1] : 0}%`);
+      put(cell, number ? count(number) : "", `c l${Math.min(Math.ceil((4 * number) / full), 4)}`);
       if (!cell.hasAttribute("tabindex")) cell.tabIndex = -1;
     });
   });
@@ -185,10 +154,9 @@ function drawArcs(moves, nodes) {
   svg.setAttribute("viewBox", `0 0 ${nodes} 1`);
   svg.setAttribute("height", moves.length ? 44 : 0);
   const draw = (d, width) => {
-    const path = document.createElementNS("http://www.w3.org/2000/svg", "path");
-    path.setAttribute("d", d);
-    path.setAttribute("stroke-width", width);
-    return path;
+    const arc = path(d, "arc");
+    arc.setAttribute("stroke-width", width);
+    return arc;
   };
   svg.replaceChildren(
     ...moves.flatMap(({ source, target, bytes_per_s }) => {
@@ -217,6 +185,8 @@ function draw() {
   labels(nodes.map(({ name }) => name)).forEach((label, n) => (nodes[n].label = label));
   rows = rowsOf(shown);
   drawFigures(shown);
+  drawCharts(shown);
+  drawNodes(shown);
   drawMap(shown);
   const largest = (counts) => Object.entries(counts).filter(([, n]) => n).sort((one, other) => other[1] - one[1]);
   const source = ([name, number]) => [name, number, `${percent(number, prompted(shown))} %`, SOURCES[name]];
@@ -261,7 +231,10 @@ async function refresh() {
       document.title = `${shown.node} – kvmesh`;
       document.querySelector("main").hidden = false;
       draw();
-      put($("state"), `as seen by node ${shown.node}${lacks(shown)}`, "live");
+      const wrong = [...shown.nodes, ...shown.others].filter(problemOf);
+      const first = wrong.slice(0, 3).map((node) => `${cut(node.name, NAME_CHARS)}: ${problemOf(node)}; `).join("");
+      const problems = `${first}${wrong.length > 3 ? `${count(wrong.length - 3)} more; ` : ""}`;
+      put($("state"), `${problems}as seen by node ${shown.node}${lacks(shown)}`, wrong.length ? "dot wrong" : "dot");
     } catch (error) {
       put($("state"), `${error.message}${shown ? ` Showing data from ${shown.at}.` : ""}`, "bad");
     }

@@ -111,7 +111,19 @@ def hub(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
 
     monkeypatch.setenv("KVMESH_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
     return asked
+
+
+def test_a_model_in_the_cache_of_hugging_face_is_not_downloaded(hub: list[str], tmp_path: Path) -> None:
+    repository = tmp_path / "hub" / f"models--{model.REPOSITORY.replace('/', '--')}"
+    (snapshot := repository / "snapshots" / "abc").mkdir(parents=True)
+    (repository / "refs").mkdir()
+    (repository / "refs" / "main").write_text("abc")
+    for name in model.FILES:
+        assert model.kept_model() is None
+        (snapshot / name).touch()
+    assert (model.download_model(), hub) == (snapshot, [])
 
 
 def test_the_model_is_downloaded_once_and_kept(hub: list[str], tmp_path: Path) -> None:

@@ -97,7 +97,7 @@ def test_the_access_log_has_one_line_without_prompt_key_or_escape_code(caplog):
         asyncio.run(scene())
     finally:
         statistics.access_log.setLevel(logging.NOTSET)
-    [line] = [record.getMessage() for record in caplog.records if record.name == "kvmesh.access"]
+    [line] = [record.getMessage() for record in caplog.records if record.name == "kvmesh.router.access"]
     assert all(part in line for part in ("path='/v1/completions' status=200", "ttft_s=", "node='a'", "'id-4711'"))
     assert (line.isprintable(), "secret" in line, len(line) < 600) == (True, False, True)
 

@@ -62,6 +62,10 @@ def test_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             crowd.move(3, 1 << 30)
             await page.until("document.querySelectorAll('#arcs path').length > 0")
             assert page.complaints == []
+            crowd.nodes["n2"].told = b"no answer"
+            await page.until("state.className === 'dot wrong' && state.textContent.startsWith('n2: not responding')")
+            assert await page.run("members.tBodies[0].rows[0].cells[0].textContent") == "n2"
+            crowd.nodes["n2"].told = b""
             await page.go_offline()
             await page.until("state.textContent.startsWith('This browser is offline. Showing data from ')")
             await page.go_offline(is_offline=False)
@@ -113,10 +117,10 @@ def test_what_is_on_a_disk_takes_no_memory(tmp_path: Path, agents: LocalAgents) 
     async def scene() -> None:
         async with browser(tmp_path / "browser") as page:
             await page.open(f"http://127.0.0.1:{agents.do(agent.facts)['http_address'].rpartition(':')[2]}/")
-            await page.until("document.querySelectorAll('td.c.bar').length === 3")
+            await page.until("document.querySelector('td.used') !== null")
             assert f"Chunks cached{2 * chunks}1.5 MiB" in await page.run("figures.textContent")
-            parts = await page.run("[...document.querySelectorAll('td.c.bar')].map((cell) => cell.style.cssText)")
-            assert [int(re.sub(r"\D", "", part)) <= 100 for part in parts] == [True] * 3
+            parts = await page.run("[...document.querySelectorAll('td.used')].map((cell) => cell.textContent)")
+            assert [int(part.split()[0]) <= 100 for part in parts] == [True] * 2, "memory and disk"
 
     asyncio.run(scene())
 
@@ -146,7 +150,7 @@ async def looks(page: Page) -> None:
     await page.press("ArrowDown")
     await page.press("ArrowRight")
     said = await page.run("cell.textContent")
-    assert re.fullmatch(r"n1 had \d+ % of [\d,]+ requested chunks cached\.", said)
+    assert re.fullmatch(r"n1 has [\d,]+ of [\d,]+ chunks? of .*\.", said)
     assert said != before
 
 

@@ -1,0 +1,79 @@
+"""The last hour, from counters since each node's start."""
+
+import asyncio
+import math
+
+import pytest
+
+from kvmesh.web import history
+from kvmesh.web.history import History, quantile
+from kvmesh.web.overview import Overview
+from tests.support.chunks import SPACE
+from tests.support.waiting import wait_until
+
+
+def test_points_are_differences_and_survive_restarts_and_silence():
+    kept = History()
+    kept.add(100, {"a": {"peer": 50, "bytes": 1000}, "b": {"peer": 7}, "r": {0.1: 5, 0.2: 0, math.inf: 0}})
+    kept.add(105, {"a": {"peer": 80, "bytes": 1500}, "r": {0.1: 5, 0.2: 10, math.inf: 0}})
+    kept.add(110, {"a": {"peer": 90, "bytes": 100}, "b": {"peer": 1000}})  # a has restarted, and b is back
+    kept.add(400, {"a": {"peer": 9999, "bytes": 9999}})  # after a pause
+    points = [
+        (one["age_s"], one["prompt_tokens"]["peer"], one["bytes_per_s"], one["ttft_s"]) for one in kept.document(400)
+    ]
+    assert points == [(295, 30, 100, {"p50": 0.15, "p90": 0.19}), (290, 90, 20, {"p50": None, "p90": None})]
+
+
+def test_it_keeps_an_hour_in_few_points():
+    kept = History()
+    for now in range(0, 4 * 3600, 5):
+        kept.add(now, {"a": {"computed": now}})
+    points = kept.document(now)
+    assert len(kept._samples) == 720
+    assert len(points) <= history.POINTS_MAX + 1
+    assert sum(one["prompt_tokens"]["computed"] for one in points) == 3600
+
+
+def test_a_quantile_beyond_the_last_bound_is_that_bound():
+    assert quantile([(1.0, 1), (math.inf, 9)], 0.9) == 1.0
+
+
+def test_the_overview_has_the_history_the_load_and_the_served_name(agents, monkeypatch):
+    import json
+
+    monkeypatch.setattr(history, "SAMPLE_S", 0.01)
+    monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
+    agent, mesh = agents.start("a"), agents.mesh("a")
+    mesh.tell_load(700, serves={"smol": SPACE}, open_requests=3)
+    mesh.put(SPACE, {SPACE.chain([1] * SPACE.chunk_tokens)[0]: lambda view: None})
+    overview = Overview(agent.node.queries, agent.node.discovery)
+    agents.run(overview._sample())
+    mesh.report_request(SPACE, [], prompt_tokens=100, engine_tokens=60)
+    agents.run(overview._sample())
+    shown = wait_until(lambda: (one := json.loads(agents.run(overview.document())))["namespaces"] and one, 5, "a chunk")
+    assert [(one["prompt_tokens"]["engine"], one["prompt_tokens"]["computed"]) for one in shown["history"]] == [
+        (60, 40)
+    ]
+    assert [shown["nodes"][0][name] for name in ("models", "queue_tokens", "open_requests")] == [["smol"], 700, 3]
+    assert shown["namespaces"][0]["served_as"] == "smol"
+
+
+@pytest.mark.parametrize(
+    ("agents_max", "is_watched", "records"), [(1, False, True), (0, False, False), (0, True, True)]
+)
+def test_an_agent_of_a_large_cluster_records_only_after_a_visit(agents, monkeypatch, agents_max, is_watched, records):
+    monkeypatch.setattr(history, "SAMPLE_S", 0.001)
+    monkeypatch.setattr("kvmesh.web.overview.RECORDING_AGENTS_MAX", agents_max)
+    node = agents.start("a").node
+    overview = Overview(node.queries, node.discovery)
+
+    async def scene():
+        if is_watched:
+            await overview.document()
+        task = asyncio.create_task(overview.record_history())
+        await asyncio.sleep(0.05)
+        task.cancel()
+
+    agents.run(scene())
+    assert bool(overview._history._last) == records
