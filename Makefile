@@ -20,7 +20,8 @@ VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py
 
 .PHONY: help setup demo demo-conda hosts test coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
-	test-newest test-newest-transformers test-newest-vllm test-newest-sglang nightly check docs sim fuzz soak bench \
+	test-newest test-newest-transformers test-newest-vllm test-newest-sglang \
+	test-helm test-kubernetes test-ray manifests nightly check docs sim fuzz soak bench \
 	bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -100,7 +101,19 @@ test-newest-sglang: $(MADE)/sglang $(MADE)/package ## the same with the newest S
 install-newest = rm -rf .venv/newest/$(1); $(PIP) install --no-deps --target .venv/newest/$(1) $(1); \
 	echo "==> $@: $$(basename .venv/newest/$(1)/*.dist-info .dist-info)" >&2
 
-nightly: coverage demo-conda test-vllm test-sglang test-newest soak ## what takes too long for each change: run it once a day, and before a release
+test-helm: $(MADE)/dev $(MADE)/package $(MADE)/helm ## lint and render the Helm chart
+	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py -k "not install" $(ARGS)
+
+test-kubernetes: $(MADE)/dev $(MADE)/package $(MADE)/helm $(MADE)/kubernetes ## install the chart on a kube-apiserver
+	@PATH="$(CURDIR)/.venv/helm/bin:$(CURDIR)/.venv/kubernetes/bin:$$PATH" $(BIN)/python -m pytest -q tests/deploy/test_helm.py $(ARGS)
+
+test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the example for Ray, on a local cluster of two nodes
+	@KVMESH_RAY="$(CURDIR)/.venv/ray" $(BIN)/python -m pytest -q tests/deploy/test_ray.py $(ARGS)
+
+manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from the chart
+	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh
+
+nightly: coverage demo-conda test-vllm test-sglang test-kubernetes test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
 
 check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
 	@echo "==> check: ruff" >&2

@@ -157,6 +157,26 @@ $(MADE)/sglang: $(MADE)/torch tests/sglang/requirements.txt
 		$$install '$(SGLANG)' --requirement tests/sglang/requirements.txt
 	@touch $@
 
+# Programs for the tests of the Helm chart, from conda-forge.
+conda-create = command -v micromamba >/dev/null || { echo "micromamba is needed to install $(2)" >&2; exit 1; }; \
+	echo "==> set-up: $(2)" >&2; rm -rf .venv/$(1); \
+	micromamba create --yes --quiet --prefix "$(CURDIR)/.venv/$(1)" --override-channels --channel conda-forge $(2)
+
+$(MADE)/helm: $(MADE)/venv
+	@$(call conda-create,helm,kubernetes-helm=4.2)
+	@touch $@
+
+$(MADE)/kubernetes: $(MADE)/venv
+	@$(call conda-create,kubernetes,kubernetes-server=1.34 kubernetes-client=1.34 etcd)
+	@touch $@
+
+# Beside the environment, since Ray is no dependency.
+$(MADE)/ray: $(MADE)/venv
+	@echo "==> set-up: Ray" >&2
+	@rm -rf .venv/ray && $(PIP) install --target .venv/ray 'ray[serve]==2.61.0'
+	@touch .venv/ray/opentelemetry/__init__.py # else the package of that name in the gateway's protos hides it
+	@touch $@
+
 # A strict editable install links the files of the package one by one (pyproject.toml says why), so the stamp holds
 # their names, and the install is redone when a file came or went, or when the links themselves are gone. It also holds
 # the commit, which is a part of the version.

@@ -1,18 +1,20 @@
-# An agent on each GPU node, and two controllers.
+# An agent on each GPU node, and two controllers. Generated from deploy/helm by: make manifests
 # Build the image (deploy/Containerfile), push it to your registry, and set its name at each `image:`.
 #   (umask 077; docker run --rm kvmesh keygen > cluster.key)
 #   kubectl create secret generic kvmesh --from-file=cluster.key
-# Set the agents' KVMESH_MEMORY, and request 4 GiB more for the pod. The namespace must allow hostPath volumes. Then:
+# Set the agents' KVMESH_MEMORY, and request 4 GiB more for the pod; KVMESH_SHUTDOWN_S and the grace period grow with it.
+# The namespace must allow hostPath volumes. Then:
 #   kubectl apply --filename deploy/kubernetes.yaml
 
 apiVersion: v1
 kind: Service
 metadata:
   name: kvmesh
+  labels: {kvmesh-metrics: "kvmesh"}
 spec:
   clusterIP: None # headless: the name resolves to all pods, which a new pod joins
   publishNotReadyAddresses: true # pods find each other before they are ready
-  selector: {app: kvmesh}
+  selector: {app: "kvmesh"}
   ports:
     - {name: mesh, port: 7950}
     - {name: gossip, port: 7951}
@@ -25,49 +27,66 @@ metadata:
   name: kvmesh-agent
 spec:
   selector:
-    matchLabels: {app: kvmesh, role: agent}
+    matchLabels: {app: "kvmesh", role: agent}
+  updateStrategy: # one at a time: the others take its cache
+    rollingUpdate: {maxUnavailable: 1}
+  minReadySeconds: 10
   template:
     metadata:
-      labels: {app: kvmesh, role: agent}
+      labels: {app: "kvmesh", role: agent}
     spec:
-      nodeSelector: {nvidia.com/gpu.present: "true"} # a label of NVIDIA's GPU operator
-      tolerations: [{key: nvidia.com/gpu, operator: Exists}]
+      terminationGracePeriodSeconds: 211
+      nodeSelector: {"nvidia.com/gpu.present":"true"}
+      tolerations: [{"key":"nvidia.com/gpu","operator":"Exists"}]
       securityContext:
+        runAsNonRoot: true
         runAsUser: 7950
         runAsGroup: 7950
         fsGroup: 7950 # to read the cluster key
         seccompProfile: {type: RuntimeDefault}
+      automountServiceAccountToken: false
       initContainers:
-        - name: socket-folder # Kubernetes creates the directory owned by root
-          image: kvmesh
+        - name: socket-folder # Kubernetes creates host directories owned by root
+          image: "kvmesh"
           command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh]
           securityContext:
+            runAsNonRoot: false
             runAsUser: 0
             capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
-          volumeMounts: [{name: socket, mountPath: /run/kvmesh}]
+          volumeMounts:
+            - {name: socket, mountPath: /run/kvmesh}
       containers:
         - name: agent
-          image: kvmesh
-          args: [agent]
+          image: "kvmesh"
+          args:
+            - agent
           env:
             - {name: KVMESH_MEMORY, value: 64GiB}
+            - {name: KVMESH_SHUTDOWN_S, value: "151"} # to move the cache
             - {name: KVMESH_JOIN, value: "kvmesh:7951"}
             - {name: KVMESH_KEY_FILE, value: /etc/kvmesh/cluster.key}
+            - {name: KVMESH_LOG_FORMAT, value: text}
+            - {name: KVMESH_HTTP_LOOPBACK, value: "true"} # for kubectl port-forward
             - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: KVMESH_NAME # stable across pod restarts on this node
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           ports: [{name: http, containerPort: 7952}]
+          startupProbe: # huge pages are allocated before an agent listens
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe: # a rolling upgrade continues once the new pod has synced the cluster index
+          readinessProbe: # a rollout continues once the new pod has synced the cluster index
             httpGet: {path: /readyz, port: http}
             timeoutSeconds: 5
           resources:
             requests: {cpu: "2", memory: 68Gi}
-            limits: {memory: 68Gi}
+            limits:
+              memory: 68Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -77,10 +96,10 @@ spec:
             - {name: key, mountPath: /etc/kvmesh}
             - {name: state, mountPath: /var/lib/kvmesh}
       volumes:
-        - name: socket # engines mount it, too: see engine-pod.yaml
+        - name: socket # engines mount it, too
           hostPath: {path: /run/kvmesh, type: DirectoryOrCreate}
         - name: key
-          secret: {secretName: kvmesh, defaultMode: 0440}
+          secret: {secretName: "kvmesh", defaultMode: 0440}
         - name: state
           emptyDir: {}
 ---
@@ -91,43 +110,54 @@ metadata:
 spec:
   replicas: 2
   selector:
-    matchLabels: {app: kvmesh, role: controller}
+    matchLabels: {app: "kvmesh", role: controller}
   template:
     metadata:
-      labels: {app: kvmesh, role: controller}
+      labels: {app: "kvmesh", role: controller}
     spec:
       securityContext:
+        runAsNonRoot: true
         runAsUser: 7950
         runAsGroup: 7950
-        fsGroup: 7950
+        fsGroup: 7950 # to read the cluster key
         seccompProfile: {type: RuntimeDefault}
+      automountServiceAccountToken: false
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: kvmesh, role: controller}
+            matchLabels: {app: "kvmesh", role: controller}
       containers:
         - name: controller
-          image: kvmesh
-          args: [controller]
+          image: "kvmesh"
+          args: ["controller"]
           env:
-            - {name: KVMESH_MAP_ENTRIES, value: "25000000"} # 130 bytes each, at most
+            - {name: KVMESH_MAP_ENTRIES, value: "25000000"}
             - {name: KVMESH_JOIN, value: "kvmesh:7951"}
             - {name: KVMESH_KEY_FILE, value: /etc/kvmesh/cluster.key}
+            - {name: KVMESH_LOG_FORMAT, value: text}
+            - {name: KVMESH_HTTP_LOOPBACK, value: "true"} # for kubectl port-forward
             - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
           ports: [{name: http, containerPort: 7952}]
+          startupProbe: # huge pages are allocated before an agent listens
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:
+          readinessProbe: # a rollout continues once the new pod has synced the cluster index
             httpGet: {path: /readyz, port: http}
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 500m, memory: 1Gi}
-            limits: {memory: 4Gi}
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -137,6 +167,6 @@ spec:
             - {name: state, mountPath: /var/lib/kvmesh}
       volumes:
         - name: key
-          secret: {secretName: kvmesh, defaultMode: 0440}
+          secret: {secretName: "kvmesh", defaultMode: 0440}
         - name: state
           emptyDir: {}

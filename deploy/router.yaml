@@ -1,6 +1,7 @@
 # A KV-aware, OpenAI-compatible router: it picks the engine with the lowest expected TTFT. Apply kubernetes.yaml first.
 # Engines report their URL to their agent: see engine_url in engine-pod.yaml. Clients use http://kvmesh-router/v1.
 #   kubectl apply --filename deploy/router.yaml
+# Generated from deploy/helm by: make manifests
 
 apiVersion: v1
 kind: Service
@@ -26,35 +27,47 @@ spec:
     spec:
       terminationGracePeriodSeconds: 660
       securityContext:
+        runAsNonRoot: true
         runAsUser: 7950
         runAsGroup: 7950
-        fsGroup: 7950
+        fsGroup: 7950 # to read the cluster key
         seccompProfile: {type: RuntimeDefault}
+      automountServiceAccountToken: false
       containers:
         - name: router
-          image: kvmesh
-          args: [router, --gateway-port=9002]
+          image: "kvmesh"
+          args: ["router","--gateway-port=9002"]
           env:
+            - {name: KVMESH_SHUTDOWN_S, value: "600"} # for responses in flight
+            - {name: KVMESH_ACCESS_LOG, value: "false"}
             - {name: KVMESH_JOIN, value: "kvmesh:7951"}
             - {name: KVMESH_KEY_FILE, value: /etc/kvmesh/cluster.key}
-            - {name: KVMESH_SHUTDOWN_S, value: "600"} # time to drain in-flight responses
-            - name: KVMESH_BIND
+            - {name: KVMESH_LOG_FORMAT, value: text}
+            - {name: KVMESH_HTTP_LOOPBACK, value: "true"} # for kubectl port-forward
+            - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
           ports:
             - {name: openai, containerPort: 8000}
             - {name: gateway, containerPort: 9002}
             - {name: http, containerPort: 7952}
           lifecycle: {preStop: {exec: {command: [sleep, "5"]}}} # until clients and gateways see it terminating
+          startupProbe: # huge pages are allocated before an agent listens
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:
+          readinessProbe: # a rollout continues once the new pod has synced the cluster index
             httpGet: {path: /readyz, port: http}
             timeoutSeconds: 5
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 4Gi}
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: "1"
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -64,6 +77,6 @@ spec:
             - {name: state, mountPath: /var/lib/kvmesh}
       volumes:
         - name: key
-          secret: {secretName: kvmesh, defaultMode: 0440}
+          secret: {secretName: "kvmesh", defaultMode: 0440}
         - name: state
           emptyDir: {}

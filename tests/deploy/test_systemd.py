@@ -36,4 +36,5 @@ def test_the_agent_may_write_where_it_has_to(monkeypatch: pytest.MonkeyPatch) ->
     assert isinstance(settings, AgentSettings)
     assert settings.socket.parent == Path("/run", unit["RuntimeDirectory"])
     assert settings.state_dir == settings.key_file.parent == Path("/var/lib", unit["StateDirectory"])
+    assert (unit["ProtectSystem"], "ProtectHome" in unit) == ("full", False), "a --disk may be anywhere else"
     assert settings.socket_group == unit["User"]

@@ -1,0 +1,97 @@
+{{- $agent := .Values.agent }}
+{{- if $agent.enabled }}
+{{- $memory := int $agent.memoryGiB }}
+{{- $podMemory := ternary 4 (add $memory 4) $agent.hugePages }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ .Release.Name }}-agent
+spec:
+  selector:
+    matchLabels: {app: {{ .Release.Name | quote }}, role: agent}
+  updateStrategy: # one at a time: the others take its cache
+    rollingUpdate: {maxUnavailable: 1}
+  minReadySeconds: 10
+  template:
+    metadata:
+      labels: {app: {{ .Release.Name | quote }}, role: agent}
+      {{- with $agent.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      terminationGracePeriodSeconds: {{ add (include "kvmesh.shutdownSeconds" .) 60 }}
+      nodeSelector: {{ toJson ($agent.nodeSelector | default dict) }}
+      tolerations: {{ toJson $agent.tolerations }}
+      {{- with $agent.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      {{- if $agent.hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- include "kvmesh.podSecurity" . | nindent 6 }}
+      initContainers:
+        - name: socket-folder # Kubernetes creates host directories owned by root
+          image: {{ .Values.image | quote }}
+          command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh
+            {{- range $index, $_ := $agent.disks }}, /mnt/disk{{ $index }}{{ end }}]
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
+          volumeMounts:
+            - {name: socket, mountPath: /run/kvmesh}
+            {{- range $index, $_ := $agent.disks }}
+            - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
+            {{- end }}
+      containers:
+        - name: agent
+          image: {{ .Values.image | quote }}
+          args:
+            - agent
+            {{- range $index, $disk := $agent.disks }}
+            - --disk=/mnt/disk{{ $index }}:{{ int $disk.sizeGiB }}GiB
+            {{- end }}
+            {{- if $agent.hugePages }}
+            - --huge-pages
+            {{- end }}
+            {{- if and $agent.rdma.enabled $agent.rdma.devices }}
+            - {{ printf "--nixl-devices=%s" $agent.rdma.devices | quote }}
+            {{- end }}
+            {{- range $agent.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - {name: KVMESH_MEMORY, value: {{ $memory }}GiB}
+            - {name: KVMESH_SHUTDOWN_S, value: "{{ include "kvmesh.shutdownSeconds" . }}"} # to move the cache
+            {{- include "kvmesh.env" . | nindent 12 }}
+            - name: KVMESH_NAME # stable across pod restarts on this node
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          ports: [{name: http, containerPort: 7952}]
+          {{- include "kvmesh.probes" . | nindent 10 }}
+          resources:
+            requests: {cpu: {{ quote $agent.cpu }}, memory: {{ $podMemory }}Gi}
+            limits:
+              memory: {{ $podMemory }}Gi
+              {{- if $agent.hugePages }}
+              hugepages-2Mi: {{ $memory }}Gi
+              {{- end }}
+              {{- if $agent.rdma.enabled }}
+              {{ quote $agent.rdma.resource }}: {{ int $agent.rdma.count }}
+              {{- end }}
+          {{- include "kvmesh.containerSecurity" $agent.rdma.enabled | nindent 10 }}
+          volumeMounts:
+            - {name: socket, mountPath: /run/kvmesh}
+            {{- include "kvmesh.mounts" . | nindent 12 }}
+            {{- range $index, $_ := $agent.disks }}
+            - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
+            {{- end }}
+      volumes:
+        - name: socket # engines mount it, too
+          hostPath: {path: /run/{{ .Release.Name }}, type: DirectoryOrCreate}
+        {{- include "kvmesh.volumes" . | nindent 8 }}
+        {{- range $index, $disk := $agent.disks }}
+        - name: disk{{ $index }}
+          hostPath: {path: {{ quote $disk.path }}, type: DirectoryOrCreate}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,47 @@
+{{- if .Values.router.enabled }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-router
+spec:
+  selector: {app: {{ .Release.Name }}-router}
+  ports:
+    - {name: openai, port: 80, targetPort: openai}
+    - {name: gateway, port: 9002, targetPort: gateway} # the endpoint picker for gateways: see docs/routing.md
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-router
+spec:
+  replicas: {{ int .Values.router.replicas }}
+  selector:
+    matchLabels: {app: {{ .Release.Name }}-router}
+  template:
+    metadata:
+      labels: {app: {{ .Release.Name }}-router}
+    spec:
+      terminationGracePeriodSeconds: {{ add .Values.router.shutdownSeconds 60 }}
+      {{- include "kvmesh.podSecurity" . | nindent 6 }}
+      containers:
+        - name: router
+          image: {{ .Values.image | quote }}
+          args: {{ concat (list "router" "--gateway-port=9002") .Values.router.extraArgs | toJson }}
+          env:
+            - {name: KVMESH_SHUTDOWN_S, value: "{{ int .Values.router.shutdownSeconds }}"} # for responses in flight
+            - {name: KVMESH_ACCESS_LOG, value: "{{ .Values.router.accessLog }}"}
+            {{- include "kvmesh.env" . | nindent 12 }}
+          ports:
+            - {name: openai, containerPort: 8000}
+            - {name: gateway, containerPort: 9002}
+            - {name: http, containerPort: 7952}
+          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}} # until clients and gateways see it terminating
+          {{- include "kvmesh.probes" . | nindent 10 }}
+          resources:
+            {{- toYaml .Values.router.resources | nindent 12 }}
+          {{- include "kvmesh.containerSecurity" false | nindent 10 }}
+          volumeMounts:
+            {{- include "kvmesh.mounts" . | nindent 12 }}
+      volumes:
+        {{- include "kvmesh.volumes" . | nindent 8 }}
+{{- end }}

@@ -1,0 +1,14 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {kvmesh-metrics: {{ .Release.Name | quote }}}
+spec:
+  clusterIP: None # headless: the name resolves to all pods, which a new pod joins
+  publishNotReadyAddresses: true # pods find each other before they are ready
+  selector: {app: {{ .Release.Name | quote }}}
+  ports:
+    - {name: mesh, port: 7950}
+    - {name: gossip, port: 7951}
+    - {name: gossip-udp, port: 7951, protocol: UDP}
+    - {name: http, port: 7952}

@@ -1,0 +1,53 @@
+# The image of agents, controllers and routers. deploy/Containerfile builds it; none is published.
+image: kvmesh
+imagePullSecrets: []
+# An existing Secret with the cluster key as cluster.key. For the ServiceMonitor, also its HTTP token as token.
+secretName: kvmesh
+# The gossip address of a mesh to join. Default: this release's own.
+join: ""
+logFormat: text # or json
+
+agent:
+  enabled: true
+  memoryGiB: 64 # the host memory cache; the pod gets 4 GiB more
+  hugePages: false # take it from the node's hugepages-2Mi
+  # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
+  disks: []
+  # A stopping agent writes its cache to its disks, or without one to its peers. The time that it gets follows from this.
+  flushMiBPerSecond: 500
+  rdma:
+    enabled: false # needs an image with NIXL. Chunks then travel unencrypted (--bulk clear)
+    resource: rdma/hca # as the device plugin names the NICs
+    count: 1
+    devices: "" # --nixl-devices
+  hostNetwork: false # for RoCE without a secondary network
+  cpu: "2"
+  nodeSelector: {nvidia.com/gpu.present: "true"} # a label of NVIDIA's GPU operator; set it to null for another one
+  tolerations: [{key: nvidia.com/gpu, operator: Exists}]
+  priorityClassName: "" # without a high one, an agent stays pending on a full node
+  podAnnotations: {}
+  extraArgs: []
+
+controller:
+  enabled: true
+  replicas: 2
+  mapEntries: 25000000 # 130 bytes each, at most
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+    limits: {memory: 4Gi}
+  extraArgs: []
+
+router:
+  enabled: false
+  replicas: 2
+  shutdownSeconds: 600 # for responses in flight
+  accessLog: false
+  resources:
+    requests: {cpu: "1", memory: 1Gi}
+    limits: {memory: 4Gi}
+  extraArgs: []
+
+monitoring:
+  serviceMonitor: false # with a PrometheusRule of the alerts; needs the Prometheus Operator
+  dashboard: false # a ConfigMap for Grafana's sidecar
+  labels: {} # by which your Prometheus selects them, such as {release: kube-prometheus-stack}

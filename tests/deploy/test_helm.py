@@ -1,0 +1,172 @@
+"""The chart: as Helm lints and renders it, and on a real kube-apiserver. No pod runs."""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from kvmesh.engines.vllm import identity
+from tests.deploy.support import DEPLOY
+from tests.deploy.test_kubernetes import settings
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+
+yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: run `make setup`")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("helm"), reason="Helm is missing: make test-helm")]
+CHART = DEPLOY / "helm"
+EVERYTHING = {
+    "logFormat": "json",
+    "agent": {
+        "memoryGiB": 1024, "hugePages": True, "hostNetwork": True, "priorityClassName": "system-node-critical",
+        "disks": [{"path": "/mnt/a/kvmesh", "sizeGiB": 800}, {"path": "/mnt/b/kvmesh", "sizeGiB": 2000000}],
+        "rdma": {"enabled": True, "devices": "mlx5_0:1,mlx5_1:1"}, "extraArgs": ["--disk-write=all"],
+    },
+    "router": {"enabled": True, "accessLog": True, "extraArgs": ["--max-wait=5"]},
+    "monitoring": {"serviceMonitor": True, "dashboard": True, "labels": {"release": "ours"}},
+}  # fmt: skip
+
+
+def run(*command, given=None, check=True):
+    ran = subprocess.run(list(map(str, command)), input=given, capture_output=True, text=True, timeout=120)
+    assert not (check and ran.returncode), ran.stdout + ran.stderr
+    return ran
+
+
+def rendered(values):
+    text = run("helm", "template", "kvmesh", CHART, "--values", "-", given=json.dumps(values)).stdout
+    return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
+
+
+@pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
+def test_lint(values):
+    run("helm", "lint", "--strict", CHART, "--values", "-", given=json.dumps(values))
+
+
+def test_the_manifests_are_those_of_the_chart():
+    files = [
+        one for name in ("kubernetes", "router") for one in yaml.safe_load_all((DEPLOY / f"{name}.yaml").read_text())
+    ]
+    assert {(one["kind"], one["metadata"]["name"]): one for one in files} == rendered({"router": {"enabled": True}})
+
+
+@pytest.mark.parametrize(
+    "wrong", ["agent.memory=1", "agent.memoryGiB=64GiB", "agent.disks[0].path=/mnt", "logFormat=x"]
+)
+def test_the_schema_refuses_wrong_values(wrong):
+    assert "schema" in run("helm", "template", "kvmesh", CHART, "--set", wrong, check=False).stderr
+
+
+def test_all_values_reach_the_processes(monkeypatch):
+    found = rendered(EVERYTHING)
+    pods = {name: one["spec"]["template"]["spec"] for (kind, name), one in found.items() if kind.startswith("D")}
+    agent, controller, router = (
+        settings(monkeypatch, pods[f"kvmesh-{role}"]) for role in ("agent", "controller", "router")
+    )
+    assert (agent.memory_bytes, agent.huge_pages, agent.disk_write) == (1 << 40, True, "all")
+    assert agent.disks == ("/mnt/disk0:800GiB", "/mnt/disk1:2000000GiB")
+    assert {one.bulk for one in (agent, controller, router)} == {"clear"}
+    assert (router.access_log, router.max_wait_s, controller.map_entries) == (True, 5, 25_000_000)
+    assert 1024 * 1024 / 500 < agent.shutdown_s < pods["kvmesh-agent"]["terminationGracePeriodSeconds"] - 30
+    limits = pods["kvmesh-agent"]["containers"][0]["resources"]["limits"]
+    assert limits == {"memory": "4Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
+    assert found["PrometheusRule", "kvmesh"]["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
+    assert found["ConfigMap", "kvmesh-dashboard"]["data"]["kvmesh.json"] == (DEPLOY / "dashboard.json").read_text()
+    wanted = found["ServiceMonitor", "kvmesh"]["spec"]["selector"]["matchLabels"]
+    scraped = [one["spec"]["selector"] for one in found.values() if one["metadata"].get("labels") == wanted]
+    assert sorted(one["app"] for one in scraped) == ["kvmesh", "kvmesh-router"]
+
+
+@pytest.fixture
+def apiserver(tmp_path, monkeypatch):
+    """kube-apiserver and etcd on loopback. Helm and kubectl use it."""
+    if not (shutil.which("kube-apiserver") and shutil.which("etcd")):
+        pytest.skip("kube-apiserver is not installed here: make test-kubernetes")
+    key = rsa.generate_private_key(65537, 2048)
+    form = (serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption())
+    (tmp_path / "accounts.pem").write_bytes(key.private_bytes(*form))
+    (tmp_path / "tokens.csv").write_text(f"{(token := os.urandom(16).hex())},admin,admin,system:masters\n")
+    store, peers, port = f"http://127.0.0.1:{free_port()}", f"http://127.0.0.1:{free_port()}", free_port()
+    etcd = ["etcd", "--listen-client-urls", store, "--advertise-client-urls", store, "--listen-peer-urls", peers]
+    etcd += ["--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}", "--unsafe-no-fsync"]
+    server = [
+        "kube-apiserver", f"--etcd-servers={store}", "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
+        f"--secure-port={port}", "--cert-dir=certificates", "--token-auth-file=tokens.csv", "--authorization-mode=RBAC",
+        "--service-account-key-file=accounts.pem", "--service-account-signing-key-file=accounts.pem",
+        "--service-account-issuer=kvmesh", "--service-cluster-ip-range=10.96.0.0/24", "--endpoint-reconciler-type=none",
+        "--disable-admission-plugins=ServiceAccount",
+    ]  # fmt: skip
+    cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": f"{tmp_path}/certificates/apiserver.crt"}
+    config = {"clusters": [{"name": "c", "cluster": cluster}], "users": [{"name": "u", "user": {"token": token}}]}
+    config |= {"contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}], "current-context": "x"}
+    (tmp_path / "kubeconfig").write_text(json.dumps({"apiVersion": "v1", "kind": "Config"} | config))
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with contextlib.ExitStack() as stack:
+        log = stack.enter_context((tmp_path / "servers.log").open("w"))
+        for command in (etcd, server):
+            stack.callback(stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log)).kill)
+        wait_until(lambda: run("kubectl", "get", "--raw", "/readyz", check=False).stdout == "ok", 120, "it is ready")
+        yield
+
+
+def custom_resource(kind):
+    """As far as the API server must know the Prometheus Operator's."""
+    names = {"kind": kind, "plural": f"{kind.lower()}s"}
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    spec = {"group": "monitoring.coreos.com", "scope": "Namespaced", "names": names}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{names['plural']}.monitoring.coreos.com"},
+        "spec": spec | {"versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}]},
+    }  # fmt: skip
+
+
+@pytest.mark.timeout(600)
+def test_install_upgrade_and_uninstall(apiserver):
+    def create(document, *flags, check=True):
+        return run("kubectl", "create", "--filename", "-", *flags, given=json.dumps(document), check=check)
+
+    def names():
+        kinds = "daemonsets,deployments,services,servicemonitors,prometheusrules,configmaps"
+        return run("kubectl", "get", kinds, "--namespace", "gpu", "--output", "name").stdout.split()
+
+    def admits(level, spec):
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": level}, "spec": spec}
+        ran = create(pod, "--dry-run=server", check=False)
+        assert not ran.returncode or "violates PodSecurity" in ran.stderr, ran.stderr
+        return not ran.returncode
+
+    for kind in ("ServiceMonitor", "PrometheusRule"):
+        create(custom_resource(kind))
+    for level in ("restricted", "privileged"):
+        metadata = {"name": level, "labels": {"pod-security.kubernetes.io/enforce": level}}
+        create({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+    notes = run("helm", "install", "kvmesh", CHART, "--namespace", "gpu", "--create-namespace").stdout
+    assert len(names()) == 3
+    run("helm", "upgrade", "kvmesh", CHART, "--namespace", "gpu", "--values", "-", given=json.dumps(EVERYTHING))
+    assert len(names()) == 9
+    workloads = json.loads(
+        run("kubectl", "get", "daemonsets,deployments", "--namespace", "gpu", "--output", "json").stdout
+    )
+    pods = {one["metadata"]["name"]: one["spec"]["template"]["spec"] for one in workloads["items"]}
+    assert {name for name, pod in pods.items() if admits("restricted", pod)} == {"kvmesh-controller", "kvmesh-router"}
+    engine = yaml.safe_load(notes[notes.index("  spec:") : notes.index("Agents and engines")])["spec"]
+    transfer = json.loads(engine["containers"][0]["args"][1].replace("$(POD_IP)", "10.1.0.5"))
+    assert identity.settings(transfer["kv_connector_extra_config"]) == {"engine_url": "http://10.1.0.5:8000"}
+    engine["containers"][0]["image"] = "vllm"
+    assert (admits("privileged", engine), admits("privileged", pods["kvmesh-agent"])) == (True, True)
+    run("helm", "uninstall", "kvmesh", "--namespace", "gpu")
+    assert names() == []
+    run(
+        "kubectl",
+        "apply",
+        "--validate=strict",
+        *(f"--filename={DEPLOY / name}.yaml" for name in ("kubernetes", "router")),
+    )
