@@ -88,6 +88,7 @@ def test_an_ambiguous_file_says_why_and_the_format_decides(tmp_path):
         (json.dumps([CHAT, CHAT], indent=1)[:-9], "invalid JSON"),
         (json.dumps(CHAT) + "\n" + "[" * 5000, "line 2: invalid JSON: it is nested too deeply"),
     ],
+    ids=lambda value: "file" if isinstance(value, bytes) else None,  # gzip writes the time into its header
 )
 def test_a_file_that_cannot_be_read_is_named_for_what_it_is(tmp_path, monkeypatch, data, said):
     monkeypatch.setattr(files, "UNPACKED_BYTES_MAX", 10_000)
