@@ -105,12 +105,13 @@ def test_a_conversation_goes_to_its_chunks_and_goes_on_without_their_node(tmp_pa
                         ((100_000, 0), f"b: 0 of {count} chunks cached, {count} to fetch from peers"),
                         ((100_000, 100_000), "429: "),
                         ((0, 100_000), f"a: {count} of {count} chunks cached"),
+                        ((100_000, 1_000), "b: "),  # the router has seen b's short queue before a stops
+                        ((0, 1_000), "a: "),
                     ):
                         for mesh, queue in zip((mesh_a, mesh_b), queues, strict=True):
                             mesh.tell_load(queue, 100.0, serves={"m": SPACE})
                         once = client.with_options(max_retries=0)
                         await until(once, wanted)
-                    mesh_b.tell_load(0)
                     await at_a.stop()
                     assert (await ask(client)).startswith("b: ")  # the client has asked again, as it does by itself
                     await at_b.stop()

@@ -98,7 +98,8 @@ def connect_encoder(config):
 
 
 def connect_sglang(config):
-    our_class("sglang", "MeshStorage")(SimpleNamespace(extra_config=config))
+    ranks = {"tp_rank": 0, "pp_rank": 0, "attn_cp_rank": 0, "pp_size": 1}
+    our_class("sglang", "MeshStorage")(SimpleNamespace(extra_config=config, **ranks))
 
 
 def taken(connect):

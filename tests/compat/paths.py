@@ -115,6 +115,8 @@ def answered(answers, address, method, path, body):
 def metrics_in(text):
     """{name with its label: type}"""
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
+    for name in [name for name, kind in kinds.items() if kind == "histogram"]:
+        kinds |= {f"{name}_{part}": "histogram" for part in ("bucket", "sum", "count")}
     return {name + labels: kinds[name] for name, labels in re.findall(r"^(\w+)(\{.*?\})? ", text, re.MULTILINE)}
 
 

@@ -166,7 +166,7 @@ def test_what_is_wrong_is_said(cli: Cli, agents: LocalAgents, files: Path) -> No
     (files / "short.json").write_text("[1, 2, 3]")
     space = ("--space", files / "s.json")
     for arguments, words in (
-        ((), "--tokens T.json or --text TEXT, or see recent requests with --last 20"),
+        ((), "--request R.json, --text TEXT or --tokens T.json, or see recent requests with --last 20"),
         (("--last", 5, *space), "it takes no prompt"),
         (("--tokens", files / "none.json"), "none.json: No such file"),
         (("--tokens", files / "object.json", *space), "object.json must be a JSON list of token ids"),

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from kvmesh.engines.vllm import hints
+from kvmesh.engines import hints
 from kvmesh.engines.vllm import scheduler as planning
 from kvmesh.engines.vllm.reports import EngineLoad
 from tests.mesh.engines.vllm import fixtures
