@@ -182,7 +182,7 @@ def test_a_route_takes_the_namespace_that_an_engine_tells(cli: Cli, tmp_path: Pa
     assert "the engines there serve 'chat'" in wrong.err
     cli.answer(FakeClusterClient({**documents, "models": {}}))
     assert (
-        "no engine on the node reports its namespace, as vLLM and SGLang do: pass --space"
+        "no engine on the node reports its namespace, as vLLM and SGLang do: pass --space SPACE.json"
         in cli("route", "--tokens", tmp_path / "t.json").err
     )
 
