@@ -5,10 +5,12 @@ No I/O: it needs only the map and what agents last reported.
 
 from __future__ import annotations
 
+import logging
 import random
+import time
 from collections.abc import Callable, Collection
 from math import inf
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
@@ -20,6 +22,10 @@ from kvmesh.router.statistics import Statistics
 from kvmesh.router.stored_responses import StoredResponses
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter, loads_of, prompts_of, reason
+
+WARNING_INTERVAL_S: Final = 60.0
+
+log = logging.getLogger(__name__)
 
 
 class Decision(NamedTuple):
@@ -48,6 +54,7 @@ class EngineSelector:
         self.stored = StoredResponses()
         self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
         self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
+        self._warn_at: dict[str, float] = {}
 
     def select(
         self, request: InferenceRequest, excluded: Collection[Engine], *, disaggregates: bool = False
@@ -95,22 +102,32 @@ class EngineSelector:
             return refusal(429, why, retry_after_s=wait_s), "", ""
         if best.fetch_chunks:
             self._prefetch(best.node, prompt)
-        engine = candidates[best.node]
+        engine, note = candidates[best.node], ""
         if (
             disaggregates and self._engines.has_roles and request.may_disaggregate
             and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min
-            and (prefill := choose_prefiller(self._engines, self._routes, request, prompt, engine))
         ):  # fmt: skip
-            if prefill.cost.fetch_chunks:
-                self._prefetch(prefill.engine.node, prefill.prompt)
-            why = f"{uncached} uncached tokens; disaggregated"
-            return Decision(engine, why, prefill.cost.total_s, prefill), "disaggregated", ""
+            prefill = choose_prefiller(self._engines, self._routes, request, prompt, engine)
+            if isinstance(prefill, Prefill):
+                if prefill.cost.fetch_chunks:
+                    self._prefetch(prefill.engine.node, prefill.prompt)
+                why = f"{uncached} uncached tokens; disaggregated"
+                return Decision(engine, why, prefill.cost.total_s, prefill), "disaggregated", ""
+            note = self._note_not_disaggregated(prefill) if prefill else ""
         self._routes.sent(prompt, best, next(group[best.node] for _, group in prompts if best.node in group))
         if request.tokens is None or all(one.space is None for one, _ in prompts):
             fallback = "no_namespace" if request.tokens is not None else request.fallback or "no_text"
-            return Decision(engine, f"load only; {fallback.replace('_', ' ')}", best.total_s), "load_only", fallback
+            why = f"load only; {fallback.replace('_', ' ')}{note}"
+            return Decision(engine, why, best.total_s), "load_only", fallback
         kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks else "uncached"
-        return Decision(engine, reason(best), best.total_s), kind, ""
+        return Decision(engine, reason(best) + note, best.total_s), kind, ""
+
+    def _note_not_disaggregated(self, why: str) -> str:
+        """Log why a long prompt goes to its decode engine alone. Returns the same for the decision's reason."""
+        if (now := time.monotonic()) >= self._warn_at.get(why, now):
+            self._warn_at[why] = now + WARNING_INTERVAL_S
+            log.warning("a long prompt is not disaggregated, so its decode engine prefills it: %s", why)
+        return f"; not disaggregated: {why}"
 
 
 def _least_busy(candidates: dict[str, Engine]) -> Decision:

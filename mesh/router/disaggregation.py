@@ -59,17 +59,22 @@ class Prefill(NamedTuple):
 
 def choose_prefiller(
     engines: EnginePool, routes: PromptRouter, request: InferenceRequest, prompt: ChunkedPrompt, decoder: Engine
-) -> Prefill | None:
-    """The engine that should prefill `prompt` for `decoder`, if there is one whose cache that can read."""
+) -> Prefill | str:
+    """The engine that should prefill `prompt` for `decoder`, or why there is none. Empty: by their roles, none may."""
     prefillers, ours = engines.prefillers(request.model, decoder), prompt.space
+    if not prefillers:
+        is_expected = decoder.role == "decode" or (decoder.role == "both" and engines.has_prefiller(request.model))
+        return "no prefill engine is available" if is_expected else ""
+    if ours is None:
+        return "its chunk keys are unknown"
     groups = prompts_of(request, prompt.tokens, {node: engines.loads[node] for node in prefillers})
-    groups = [(own, loads) for own, loads in groups if ours and own.space and _reads(ours, own.space)]
+    groups = [(own, loads) for own, loads in groups if own.space and _reads(ours, own.space)]
     if not groups:
-        return None
+        return "the prefill engines have other weights or settings, or have not reported them"
     waiting = {node: engine.running_requests * prompt.tokens for node, engine in prefillers.items()}
     own, best, _ = routes.weigh(groups, waiting, max_wait_s=QUEUE_S_MAX)
     if best.queue_s > QUEUE_S_MAX or own.space is None:
-        return None
+        return f"the prefill engines have queues of over {QUEUE_S_MAX:.0f} s"
     wait_s = min(max(WAIT_FACTOR * best.total_s, WAIT_S_MIN), PREFILL_WAIT_S_MAX)
     expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=round(wait_s, 1))
     return Prefill(prefillers[best.node], expected, own, best)
@@ -101,6 +106,8 @@ class DisaggregatedRequest:
         self._scope, self._prefill, self._model, self._path = scope, prefill, model, path
         self.has_failed = False
         """The prefill engine has handed over nothing."""
+        self._is_in_time = False
+        """The decode engine began to respond before it would have given up the prefill."""
 
     async def begin(self, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
         """The response of the decode engine. Raises as `to_decoder`."""
@@ -108,10 +115,13 @@ class DisaggregatedRequest:
         prefilling = asyncio.ensure_future(self._ask_prefiller(to_prefiller, _prefill_body(fields, self._path)))
         self._scope.callback(prefilling.cancel)
         decoding = asyncio.ensure_future(to_decoder(_with_params(fields, expected.params())))
+        late_at = time.monotonic() + expected.wait_s
         try:
             await asyncio.wait((prefilling, decoding), return_when=asyncio.FIRST_COMPLETED)
             if decoding.done() or _is_expected(handover := prefilling.result(), expected):
-                return await decoding
+                begun = await decoding
+                self._is_in_time = time.monotonic() < late_at
+                return begun
         except BaseException:
             _abandon(decoding)
             raise
@@ -128,6 +138,11 @@ class DisaggregatedRequest:
                     data += await answer.content.read()
                 fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
                 handover = handover_in(_params(_fields.decode(data))) if answer.ok else None
+            except asyncio.CancelledError:
+                # A short response may end before that of the prefill engine, which waits for one more step.
+                if self._is_in_time and not attempt.status:
+                    attempt.answer(200, time.monotonic())
+                raise
             except (aiohttp.ClientError, TimeoutError, *_INVALID) as error:
                 fault = error_text(error)
                 if not is_own_fault(error):

@@ -93,6 +93,10 @@ class Engine:
         """ "up", "asleep" or "down"."""
         return "down" if not self.is_up else "asleep" if self.is_asleep or self.is_released else "up"
 
+    def may_have(self, model: str) -> bool:
+        """False if it is known not to serve `model`."""
+        return not model or not self.models or model in self.models
+
     def health_for(self, model: str) -> Health:
         """How its requests for `model` go. All names that it does not have count as one: clients may invent any."""
         name = model if model in self.models else ""
@@ -184,10 +188,14 @@ class EnginePool:
             engine
             for engine in self.all()
             if engine.state == "up" and engine.node in self.loads and not engine.health_for(model).rests(now)
-            if not model or not engine.models or model in engine.models
+            if engine.may_have(model)
         ]
         roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
         return _by_node(next(filter(None, ([one for one in found if one.role == role] for role in roles)), []))
+
+    def has_prefiller(self, model: str) -> bool:
+        """Whether an engine has the role "prefill" for `model`, working or not."""
+        return any(engine.role == "prefill" and engine.may_have(model) for engine in self.all())
 
     def least_busy(self, model: str) -> Engine | None:
         """The engine with the fewest requests of those that have the model."""

@@ -17,6 +17,7 @@ from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.protocol.handover import FIELD, Chain, Handover
 from kvmesh.router.connections import open_session
 from kvmesh.router.engines import EnginePool
+from kvmesh.router.health import FAILURES_MAX
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import EngineLoads
 from kvmesh.routing.route import PromptRouter
@@ -121,12 +122,31 @@ def test_a_burst_with_one_new_prefix_goes_through_the_prefiller():
     run(work)
 
 
-def test_a_prefiller_with_other_weights_is_not_used():
+@pytest.mark.parametrize("why", ["other weights", "no prefill engine is available", "queues of over 30 s"])
+def test_the_log_and_the_response_say_why_a_prefiller_is_not_used(why, caplog):
     async def work(r):
-        await r.ask()
-        assert r.got(r.p) == []
+        r.pool.all()[0].is_up = "available" not in why
+        r.pool.loads["p"].queue_tokens = 31_000 * ("queues" in why)
+        for _ in range(2):
+            assert why in (await r.ask())[2]["x-kvmesh-reason"]
+        assert (r.got(r.p), caplog.text.count(why)) == ([], 1)
 
-    run(work, space=replace(SPACE, revision="other"))
+    run(work, space=replace(SPACE, revision="other") if "weights" in why else SPACE)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is_late(monkeypatch, is_late):
+    monkeypatch.setattr("kvmesh.router.health.SILENCE_S", 0.0)
+    monkeypatch.setattr("kvmesh.router.disaggregation.PREFILL_WAIT_S_MAX", 0.0 if is_late else 60.0)
+
+    async def work(r):
+        r.p.hangs = True
+        for _ in range(FAILURES_MAX):
+            await r.ask()
+            await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        assert ("x-kvmesh-prefill-node" in (await r.ask())[2]) != is_late
+
+    run(work)
 
 
 @pytest.mark.parametrize("fault", ["drops", "500", "no handover", "no JSON", "gone", "other node", "other size"])
