@@ -200,7 +200,10 @@ class Servers:
         command = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--model", str(self._model), "--port", str(port)]
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
         # On a CPU vLLM computes a float32 model in bfloat16 unless it is told; compiling takes minutes.
-        command += ["--dtype", "float32", "--enforce-eager", *flags]
+        command += ["--dtype", "float32", "--enforce-eager"]
+        if agent is None:  # its default. Unless it is set, vLLM 0.32 caches wrong states: see `_keep_block_size`
+            command += ["--block-size", "128"]
+        command += flags
         if agent is not None:
             command += [
                 "--kv-transfer-config",

@@ -46,7 +46,9 @@ def deployment(request, tmp_path_factory):
             own = extra | {"role": role, "engine_url": f"http://127.0.0.1:{port}"}
             return start(name, socket, core=core, port=port, extra=own)
 
-        started = [with_role("a", a, 0, "prefill"), with_role("b", b, 1, "decode"), start("plain", None, core=1)]
+        keeps_states = ("--prefix-cache-retention-interval", str(case.chunk_tokens)) * bool(case.states)
+        plain = start("plain", None, core=1, flags=(*flags, *keeps_states))
+        started = [with_role("a", a, 0, "prefill"), with_role("b", b, 1, "decode"), plain]
         for server in started:
             server.wait_ready()
         hybrids = Hybrids(case, plane, start, flags, *started)
@@ -106,13 +108,12 @@ def loadable(engines, prompt):
 def check(engines, prompt, answer, cached=None):
     cached = loadable(engines, prompt) if cached is None else cached
     assert answer.cached == cached
-    engines.check(answer, engines.right(prompt, 4, cached))
+    engines.check(answer, engines.right(prompt, 4))
 
 
 def check_some(engines, prompts, answers):
-    """The second half was asked at once. In bfloat16, a batch rounds differently from a single request."""
-    end = len(prompts) // 2 if engines.case.states else len(prompts)
-    for prompt, answer in zip(prompts[:end:5], answers[:end:5], strict=True):
+    step = 5 if len(prompts) > 20 else 2
+    for prompt, answer in zip(prompts[::step], answers[::step], strict=True):
         check(engines, prompt, answer)
 
 
@@ -132,7 +133,7 @@ def test_every_handover_is_found_singly_and_in_bursts(engines):
 def test_behind_kvmesh_router(engines, router):
     prompts = [text() for _ in range(count(engines))]
     half, ask = len(prompts) // 2, functools.partial(answer_of, router, max_tokens=4)
-    with ThreadPoolExecutor(2 if engines.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
+    with ThreadPoolExecutor(3 if engines.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
         answers = [*map(ask, prompts[:half]), *pool.map(ask, prompts[half:])]
     assert [answer.cached for answer in answers] == [loadable(engines, prompt) for prompt in prompts]
     check_some(engines, prompts, answers)
@@ -143,6 +144,8 @@ def test_behind_kvmesh_router(engines, router):
 def test_the_next_turn_at_the_prefiller_loads_what_the_decoder_has_computed(engines, router):
     prompt = text()
     turn = [*prompt, *answer_of(router, prompt, 400).tokens]
+    if engines.case.states:  # decoding rounds a state differently from a prefill, so `plain` must decode it, too
+        assert answer_of(engines.plain, prompt, 400).tokens == turn[len(prompt) :]
     engines.empty(engines.b)
     engines.empty(engines.a)
     a, b = engines.plane.nodes["a"].mesh, engines.plane.nodes["b"].mesh
@@ -239,6 +242,4 @@ def test_a_prefiller_that_is_killed_under_load_fails_no_request(engines, router,
         (engines.a if victim == "engine" else engines.plane.nodes["a"].process).kill()
     assert any(answer.result().cached < loadable(engines, one) for one, answer in zip(prompts, answers, strict=True))
     for prompt, answer in zip(prompts, answers, strict=True):
-        assert len(answer.result().tokens) == 4
-        if not engines.case.states:
-            check(engines, prompt, answer.result(), answer.result().cached)
+        check(engines, prompt, answer.result(), answer.result().cached)

@@ -43,7 +43,7 @@ CASES = {
     "gemma3": Case(hybrid_models.gemma3, torch.float32, 256, 1e-4),
     "gpt_oss": Case(hybrid_models.gpt_oss, torch.float32, 64, 1e-4, ("--block-size", "32")),
     "llama4": Case(hybrid_models.llama4, torch.float32, 256, 1e-4),
-    "qwen3_next": Case(hybrid_models.qwen3_next, torch.bfloat16, 384, 5e-3, states=3),
+    "qwen3_next": Case(hybrid_models.qwen3_next, torch.bfloat16, 384, 1e-4, states=3),
 }
 
 
@@ -63,7 +63,7 @@ class Hybrids:
     def ask(self, server: Server, prompt: list[int], max_tokens: int = 24, right: Answer | None = None) -> Answer:
         """The answer of a server, which must be the right one."""
         answer = answer_of(server, prompt, max_tokens)
-        self.check(answer, right or self.right(prompt, max_tokens, answer.cached))
+        self.check(answer, right or self.right(prompt, max_tokens))
         assert len(answer.logprobs) == max_tokens
         return answer
 
@@ -72,18 +72,9 @@ class Hybrids:
         assert answer.tokens == right.tokens
         assert answer.logprobs == pytest.approx(right.logprobs, abs=self.case.tolerance)
 
-    def right(self, prompt: list[int], max_tokens: int, start: int) -> Answer:
-        """What vLLM says without kvmesh. Recurrent states are rounded once more when they are stored, so it goes on
-        from one as well, after `start` tokens. That state must end a step: one that vLLM stores in the middle of a
-        prompt's last step (of `FLAGS`) is not rounded."""
-        if not self.case.states:
-            return answer_of(self.plain, prompt, max_tokens)
-        self.plain.post("/reset_prefix_cache").close()
-        if start:
-            answer_of(self.plain, prompt[: start + self.case.chunk_tokens - 1], 1)
-        right = answer_of(self.plain, prompt, max_tokens)
-        assert right.cached == start
-        return right
+    def right(self, prompt: list[int], max_tokens: int) -> Answer:
+        """What vLLM says without kvmesh."""
+        return answer_of(self.plain, prompt, max_tokens)
 
     def uses_agent(self, server: Server) -> bool:
         """Whether a server stores what it computes, and finds it."""
@@ -145,6 +136,19 @@ def test_what_one_engine_has_computed_another_one_loads(hybrids: Hybrids, prompt
     assert 0 < loaded <= (1499 // chunk - 899 // chunk) * chunk
 
 
+def test_each_state_is_the_one_at_its_boundary(hybrids: Hybrids, prompt: list[int]) -> None:
+    """A random model soon forgets a wrong state, so each prompt ends right behind its hit."""
+    if not hybrids.case.states:
+        pytest.skip("it has no recurrent layers")
+    chunk = hybrids.case.chunk_tokens
+    answer_of(hybrids.a, prompt, 1)
+    hybrids.empty(hybrids.a)
+    for end in range(1499 // chunk * chunk, 0, -chunk):
+        hybrids.empty(hybrids.b)
+        hybrids.plain.post("/reset_prefix_cache").close()
+        assert hybrids.ask(hybrids.b, prompt[: end + 1], 4).cached == end
+
+
 @pytest.mark.parametrize("dies", ["b", "a"])
 def test_an_agent_that_dies_in_the_middle_of_a_load(hybrids: Hybrids, prompt: list[int], dies: str) -> None:
     """Of the peer that has it, or the engine's own. vLLM gives up the whole load, and the engine goes on."""
@@ -176,9 +180,8 @@ def test_a_preempted_request_goes_on_where_it_was(hybrids: Hybrids, prompt: list
         wait_until(lambda: a.metric("vllm:kvmesh_saved_chunks_total") > saved + 3, 60, "some of it is saved")
         a.post("/reset_prefix_cache?reset_running_requests=true").close()
         answer = asked.result()
-    # vLLM does not count what a preempted request finds. A block here is a chunk, or a state.
-    chunks = round(a.metric("vllm:kvmesh_loaded_blocks_total") - blocks) - hybrids.case.states
-    hybrids.check(answer, hybrids.right(long, 24, chunks * hybrids.case.chunk_tokens))
+    hybrids.check(answer, hybrids.right(long, 24))
+    assert a.metric("vllm:kvmesh_loaded_blocks_total") > blocks + hybrids.case.states
     assert a.metric("vllm:num_preemptions_total") == preemptions + 1
     assert a.metric("vllm:kvmesh_loads_total") == loads + 1
 

@@ -116,6 +116,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 self._refuse(reason)
             else:
                 self._keep_ends()
+                self._keep_block_size()
                 self._watch_weights()
 
     @safe(lambda: None)
@@ -131,9 +132,20 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             # For several MTP modules a window has extra tokens, which vLLM keeps only if it keeps all blocks.
             is_dense = identity.lookahead_tokens(self._vllm_config) > 1
             interval: int | None = kinds.alignment(config) if is_dense else self._chunk_tokens()
-            if any(kind.is_state for kind in kinds.kinds_of(config)) and vllm.__version_tuple__[:2] >= (0, 36):
+            if kinds.has_states(config) and vllm.__version_tuple__[:2] >= (0, 36):
                 interval = None  # all states: this release does not start with an interval for them
             config.prefix_cache_retention_interval = interval
+
+    @safe(lambda: None)
+    def _keep_block_size(self) -> None:
+        """Keep vLLM's scheduler from caching recurrent states under the wrong tokens.
+
+        It ends prefill steps at multiples of this size, so that a block has the state at its end. After startup, vLLM
+        0.32 on a CPU resets a size that the user has not set (``CpuPlatform.check_and_update_config``). Steps then
+        cross block boundaries, and the state from before such a step is cached as the one at the boundary.
+        """
+        if kinds.has_states(self._kv_cache_config):
+            self._vllm_config.cache_config.user_specified_block_size = True
 
     def _chunk_tokens(self) -> int:
         return identity.chunk_tokens(kinds.alignment(self._kv_cache_config), self._settings.get("chunk_tokens"))

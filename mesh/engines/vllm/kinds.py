@@ -85,6 +85,11 @@ def kinds_of(cache_config: Any) -> list[LayerKind]:
     return sorted((kind for _, kind in found.values()), key=lambda kind: kind.reach is not None)
 
 
+def has_states(cache_config: Any) -> bool:
+    """Whether the model has recurrent layers."""
+    return any(kind.is_state for kind in kinds_of(cache_config))
+
+
 def alignment(cache_config: Any) -> int:
     """The smallest number of tokens that is whole blocks of every group. vLLM's own hits end at its multiples, too."""
     return math.lcm(*(_specs(group)[0].block_size for group in cache_config.kv_cache_groups))
