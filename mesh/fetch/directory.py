@@ -27,6 +27,7 @@ from kvmesh.protocol.queries import HANDOVER_FEATURE, Awaited, AwaitQuery, Call,
 ASK_TIMEOUT_S: Final = 0.5
 ANSWER_S: Final = 0.25
 """For the answer of a node that has waited."""
+PROBE_TIMEOUT_S: Final = 1.0
 NAMED_S: Final = 10.0
 """How long a named holder counts beside the map, which has its chunks long before."""
 NAMED_CHUNKS_MAX: Final = 65_536
@@ -103,6 +104,17 @@ class Directory:
         while len(self._named) > NAMED_CHUNKS_MAX:
             self._named.popitem(last=False)
         return answer
+
+    def named(self, key: bytes) -> str | None:
+        """The node that has lately answered `await_peer` with this chunk."""
+        node, until = self._named.get(key, (None, 0.0))
+        return node if node is not None and time.monotonic() < until else None
+
+    async def responds(self, node: str) -> bool:
+        """Whether a named node answers within `PROBE_TIMEOUT_S`."""
+        if (reached := self._discovery.reach(node)) is None:
+            return False
+        return await ask_peer(self._call, reached[0], AwaitQuery(node, b""), Awaited, PROBE_TIMEOUT_S) is not None
 
     def forget(self, node: str, key: bytes) -> bool:
         """See `ClusterMap.forget`."""

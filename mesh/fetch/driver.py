@@ -11,6 +11,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Final, Protocol
 
 from kvmesh.fetch.events import (
     Action,
@@ -37,7 +38,21 @@ from kvmesh.keys.namespace import parent_of
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.chunk import ReserveRefusal
 
+QUIET_S: Final = 0.4
+"""A named holder is probed after an interval of this length without a chunk. Two of them and the probe's timeout are
+what its silence costs at most."""
+
 log = logging.getLogger(__name__)
+
+
+class NamedHolders(Protocol):
+    """The nodes that hand prompts over: see `Directory`. A handover's deadline is long, so they are watched."""
+
+    def named(self, key: bytes) -> str | None:
+        """The node that hands this chunk over, if any."""
+
+    async def responds(self, node: str) -> bool:
+        """Whether it still answers."""
 
 
 class FetchDriver:
@@ -52,6 +67,7 @@ class FetchDriver:
         request: FetchRequest,
         on_end: Callable[[FetchDriver], None],
         referrals: Referrals | None = None,
+        named: NamedHolders | None = None,
     ) -> None:
         """`flights`: by the keys of the whole chunks, as holders know them, in the chain's order. `on_end` is called
         once, when no flight is left."""
@@ -70,6 +86,9 @@ class FetchDriver:
         self._will_check = False
         self._referrals = referrals
         self._asking: asyncio.Task[None] | None = None
+        self._named = named
+        self._watching: asyncio.Task[None] | None = None
+        self._commits = 0
 
     def begin(self) -> None:
         """Start."""
@@ -83,7 +102,19 @@ class FetchDriver:
                 flight.offer = loop.create_future()
             self._plan.await_referral()
             self._asking = loop.create_task(self._ask(referrals, holder))
+        if self._named is not None and (node := self._named.named(self._keys[0])) is not None:
+            self._watching = asyncio.get_running_loop().create_task(self._watch(self._named, node))
         self._handle(FetchStarted())
+
+    async def _watch(self, named: NamedHolders, node: str) -> None:
+        """Give up a holder that neither delivers nor answers. One that is only slow has until the deadline."""
+        while True:
+            commits = self._commits
+            await asyncio.sleep(QUIET_S)
+            if commits == self._commits and not await named.responds(node) and commits == self._commits:
+                break
+        for read in [read for read in self._open.values() if read.maker == node]:
+            read.abandon()
 
     async def _ask(self, referrals: Referrals, holder: Holder) -> None:
         referral, relay = await referrals.ask(holder, self._keys[: holder.spans[0].stop])
@@ -166,6 +197,7 @@ class FetchDriver:
 
     def _commit(self, action: CommitChunks) -> None:
         read, store = self._open[action.read], self._reads.store
+        self._commits += 1
         for index in action.chunks:
             flight = self._flights[index]
             flight.is_from_disk = read.is_from_disk
@@ -222,8 +254,8 @@ class FetchDriver:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._handle, TimerFired())
 
     def _finish(self) -> None:
-        if self._asking is not None:
-            self._asking.cancel()
+        for task in filter(None, (self._asking, self._watching)):
+            task.cancel()
         if self._timer is not None:
             self._timer.cancel()
         self._reads.counts["reassigned"] += self._plan.reassigned

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvmesh.discovery import Run
-from kvmesh.fetch.driver import FetchDriver
+from kvmesh.fetch.driver import FetchDriver, NamedHolders
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.flights import Flight, FlightTable
 from kvmesh.fetch.price import Stretch, chunks_worth_fetching, fetch_s
@@ -73,13 +73,14 @@ class Fetcher:
         shuffle: Callable[[list[Run]], None],
         clock: Callable[[], float] = time.monotonic,
         referrals: Referrals | None = None,
+        named: NamedHolders | None = None,
     ) -> None:
         """`node`: the name of this node, which is never asked. Make it on the loop that it runs on."""
         self.flights = FlightTable(store, clock)
         self.reads = ReadRegistry(store, arena, transport, holders, clock)
         self._store = store
         self._clock = clock
-        self._referrals = referrals
+        self._referrals, self._named = referrals, named
         self._surveyor = Surveyor(holders, self.reads.rates, transport.backend, reach, shuffle, node)
         self._fetches: set[FetchDriver] = set()
         self.is_closed = False
@@ -121,8 +122,9 @@ class Fetcher:
                 flight.is_prefetch = True
         if begun:
             fetch = FetchDriver(
-                self.reads, self.flights, begun, survey.holders, request, self._fetches.discard, self._referrals
-            )
+                self.reads, self.flights, begun, survey.holders, request, self._fetches.discard, self._referrals,
+                self._named,
+            )  # fmt: skip
             self._fetches.add(fetch)
             fetch.begin()
         return joined

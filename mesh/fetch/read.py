@@ -174,6 +174,12 @@ class HolderRead:
             self._end(late=late)
             self._cancel()
 
+    def abandon(self) -> None:
+        """Its holder is silent: end it as if that had died."""
+        if not self.is_over:
+            self.drop(late=False)
+            self._on_event(ReadFinished(self._number))
+
     def _end(self, *, late: bool) -> None:
         self.is_over = True
         late_bytes = self._request.size_bytes if late else 0

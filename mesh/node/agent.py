@@ -223,6 +223,7 @@ class Agent:
             node=self.settings.name,
             shuffle=random.shuffle,
             referrals=Referrals(node.discovery, node.transport.call, node.transport.backend),
+            named=self._directory,
         )
         urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
         self.held.on_delete = self.fetcher.cancel

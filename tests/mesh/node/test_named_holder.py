@@ -39,3 +39,27 @@ def test_a_silent_node_is_given_up(agents):
     agents.do(lambda: agents.network.stall("a"))
     assert b.mesh.await_chunks("a", chain(1), wait_s=0.01) is None
     agents.do(lambda: agents.network.resume("a"))
+
+
+@pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "slow"])
+def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, monkeypatch, is_silent):
+    a, b = nodes(agents, a=16, b=16)
+    keys, probes, responds = chain(1), [], b.agent._directory.responds
+    put(a, keys)
+    assert b.mesh.await_chunks("a", keys) == [0, 1, 2, 3]
+
+    async def probe(node):
+        probes.append(await responds(node) if is_silent else True)
+        if len(probes) == 2:
+            agents.network.resume("a")
+        return probes[-1]
+
+    monkeypatch.setattr("kvmesh.fetch.driver.QUIET_S", 0.01)
+    monkeypatch.setattr("kvmesh.fetch.directory.PROBE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(b.agent._directory, "responds", probe)
+    agents.do(lambda: agents.network.stall("a"))
+    with b.mesh.get(SPACE, keys, deadline_s=5) as hit:
+        assert (hit.missing, probes[:2]) == ((("holder_gone",) * 4, [False]) if is_silent else ((), [True, True]))
+    agents.do(lambda: agents.network.resume("a"))
+    monkeypatch.undo()
+    assert agents.run(responds("a"))
