@@ -201,7 +201,7 @@ class Servers:
         command += ["--host", "127.0.0.1", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
         # On a CPU vLLM computes a float32 model in bfloat16 unless it is told; compiling takes minutes.
         command += ["--dtype", "float32", "--enforce-eager"]
-        if agent is None:  # its default. Unless it is set, vLLM 0.32 caches wrong states: see `_keep_block_size`
+        if agent is None:  # its default. Unless it is set, vLLM 0.32 caches wrong states: see `pin_block_size`
             command += ["--block-size", "128"]
         command += flags
         if agent is not None:

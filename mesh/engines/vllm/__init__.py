@@ -17,6 +17,7 @@ not import vLLM, and are tested without it:
                 identity.py     what a cache's bytes depend on
                 kinds.py        the kinds of layers, and what each needs of a prompt
                 weight_updates.py   names weights that were updated while the engine runs
+                hybrid_config.py    the settings of vLLM that are changed for hybrid models
     server      media.py        names images by their content, and not by the model's folder
     worker      worker.py       loads and saves, in threads of its own
                 forms.py        sorts the layers by the shape of their blocks

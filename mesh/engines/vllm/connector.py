@@ -27,7 +27,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm import forms, identity, kinds
+from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
 from kvmesh.engines.vllm.events import BlockEvents
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
@@ -115,37 +115,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             if reason := identity.unsupported_reason(vllm_config, kv_cache_config, vllm.__version__):
                 self._refuse(reason)
             else:
-                self._keep_ends()
-                self._keep_block_size()
+                self._configure_hybrid_cache()
                 self._watch_weights()
 
     @safe(lambda: None)
-    def _keep_ends(self) -> None:
-        """Make vLLM keep the end of each chunk, as it does for its own prefix cache.
-
-        Sliding-window and recurrent layers release blocks while a request runs. By default vLLM reuses these blocks
-        before all others, and nothing of them could be saved.
-        """
-        config = self._kv_cache_config
-        slides = any(kind.reach is not None and not kind.restarts for kind in kinds.kinds_of(config))
-        if slides and config.prefix_cache_retention_interval == 0:  # vLLM keeps all of chunked attention
-            # For several MTP modules a window has extra tokens, which vLLM keeps only if it keeps all blocks.
-            is_dense = identity.lookahead_tokens(self._vllm_config) > 1
-            interval: int | None = kinds.alignment(config) if is_dense else self._chunk_tokens()
-            if kinds.has_states(config) and vllm.__version_tuple__[:2] >= (0, 36):
-                interval = None  # all states: this release does not start with an interval for them
-            config.prefix_cache_retention_interval = interval
-
-    @safe(lambda: None)
-    def _keep_block_size(self) -> None:
-        """Keep vLLM's scheduler from caching recurrent states under the wrong tokens.
-
-        It ends prefill steps at multiples of this size, so that a block has the state at its end. After startup, vLLM
-        0.32 on a CPU resets a size that the user has not set (``CpuPlatform.check_and_update_config``). Steps then
-        cross block boundaries, and the state from before such a step is cached as the one at the boundary.
-        """
-        if kinds.has_states(self._kv_cache_config):
-            self._vllm_config.cache_config.user_specified_block_size = True
+    def _configure_hybrid_cache(self) -> None:
+        config, cache_config = self._vllm_config, self._kv_cache_config
+        hybrid_config.pin_block_size(config, cache_config)
+        if any(kind.reach is not None for kind in kinds.kinds_of(cache_config)):
+            hybrid_config.retain_chunk_ends(config, cache_config, self._chunk_tokens(), vllm.__version_tuple__)
 
     def _chunk_tokens(self) -> int:
         return identity.chunk_tokens(kinds.alignment(self._kv_cache_config), self._settings.get("chunk_tokens"))

@@ -60,7 +60,7 @@ def worker_caches(
         if replay:  # what follows a replayed window differs a little from a full prefill
             spec = replace(spec, layout=f"{spec.layout} replay {replay}")
         if cache.device.type == "cpu" and kinds.has_states(cache_config):
-            # Chunks that were stored without `MeshConnector._keep_block_size` may be wrong.
+            # Chunks that were stored without `hybrid_config.pin_block_size` may be wrong.
             spec = replace(spec, layout=f"{spec.layout} aligned")
         space = space_of(spec, "model", "", "", chunk_tokens).digest
         if not is_alone or space in spaces:

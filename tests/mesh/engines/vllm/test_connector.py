@@ -20,7 +20,7 @@ import torch
 import kvmesh.engines.vllm
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.test_link import no_answers
-from tests.mesh.engines.vllm.test_identity import attention, cache_config_of, config_of
+from tests.mesh.engines.vllm.test_identity import attention, cache_config_of, config_of, state
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until
 
@@ -208,6 +208,18 @@ def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable
     assert (counts["loads"], counts["loaded_blocks"]) == (1, 6)
     assert b.worker.get_kv_connector_stats() is None
     b.scheduler.request_finished_all_groups(second, ([],))
+
+
+@pytest.mark.parametrize("is_recurrent", [False, True])
+def test_vllm_must_not_reset_the_block_size_of_a_recurrent_model(connector, tmp_path, monkeypatch, is_recurrent):
+    monkeypatch.setattr(connector.vllm, "__version_tuple__", (0, 32, 0), raising=False)
+    config = config_of(tmp_path, cache_config__user_specified_block_size=False)
+    config.kv_transfer_config = Fields(kv_connector_extra_config={"socket": str(tmp_path / "none")})
+    specs = [attention(), *[state(block_size=16)] * is_recurrent]
+    cache_config = cache_config_of(*specs, prefix_cache_retention_interval=0)
+    connector.MeshConnector(config, connector.base.KVConnectorRole.SCHEDULER, cache_config).shutdown()
+    assert config.cache_config.user_specified_block_size == is_recurrent
+    assert cache_config.prefix_cache_retention_interval == 256 * is_recurrent
 
 
 def test_no_error_of_ours_reaches_vllm(start: Callable[[], Engine], caplog: pytest.LogCaptureFixture) -> None:

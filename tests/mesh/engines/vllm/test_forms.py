@@ -7,7 +7,7 @@ import torch
 
 from kvmesh.engines.vllm import forms
 from kvmesh.engines.vllm.sharding import source_shards, space_of
-from tests.mesh.engines.vllm.test_identity import CACHE, FullAttentionSpec, attention, config_of, window
+from tests.mesh.engines.vllm.test_identity import CACHE, FullAttentionSpec, attention, config_of, state, window
 
 
 class Layer:
@@ -56,6 +56,12 @@ def test_each_form_is_stored_by_itself(tmp_path):
 def test_the_namespace_of_a_single_form_does_not_name_its_layers(tmp_path):
     [found] = caches_of(tmp_path, mixed(a=attention(), b=attention(is_index_group_leader=True)))
     assert found.layout.endswith(" FullAttentionSpec block 16 cache auto")
+
+
+def test_a_recurrent_model_on_a_cpu_reads_nothing_from_before_its_block_size_was_pinned(tmp_path):
+    recurrent = state(block_size=16, num_kv_heads=1, head_size=8, page_size_bytes=512)
+    found = caches_of(tmp_path, plain(attention(), "a"), plain(recurrent, "b"))
+    assert [one.layout.endswith(" aligned") for one in found] == [True, True]
 
 
 def test_kinds_that_look_alike_have_their_own_keys(tmp_path):
