@@ -56,6 +56,8 @@ def purge(
     chosen = {name: value for name, value in chosen.items() if value is not None}
     if len(chosen) != 1:
         raise SettingsError("select the chunks with exactly one of --model, --tenant, --salt, --label and --all")
+    if empty := [name for name, value in chosen.items() if value == ""]:
+        raise SettingsError(f"--{empty[0]} is empty: give it a value")
     if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
         raise SettingsError("a purge cannot be undone: confirm it with --yes, or preview it with --dry-run")
     with cluster.open() as client:

@@ -236,7 +236,8 @@ def test_the_command_shows_what_it_will_delete_and_asks(agents: LocalAgents, cli
     command = ("purge", "--all", "--agent", node.mesh.socket)
     ran = cli(*command)
     assert (ran.code, "--yes" in ran.err) == (2, True), "a script must say so"
-    assert cli(*command, "--label", "x", "--yes").code == cli(*command[:1], "--label", "", "--yes").code == 2
+    assert cli(*command, "--label", "x", "--yes").code == 2
+    assert "--label is empty" in cli(*command[:1], "--label", "", "--yes").err
     assert "4 chunks (32.0 KiB) would be deleted" in cli(*command, "--dry-run").out
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     for answer, code, left in (("", 1, 4), ("y", 0, 0)):
