@@ -43,8 +43,8 @@ def text(tokens, seed):
 
 
 def check(hybrids, loaded, prompt):
-    """A resumed recurrent state is rounded once more. So the right answer is that of vLLM's own hit at the same token,
-    for which it must have seen a further block: with a draft model it drops the last one."""
+    """Decoding rounds a recurrent state differently from a prefill. So the right answer is that of vLLM's own hit at
+    the same token, for which it must have seen a further block: with a draft model it drops the last one."""
     right = answer_of(hybrids.plain, prompt)
     assert right.cached == loaded.cached or not hybrids.case.states
     hybrids.check(loaded, right)
@@ -52,12 +52,24 @@ def check(hybrids, loaded, prompt):
 
 def test_another_engine_loads_a_prompt(hybrids):
     prompt = text(1600, 1)
-    assert answer_of(hybrids.a, prompt[:1200], 1).cached == 0
+    # With a draft model, vLLM makes no state at the last block boundary of a prompt.
+    assert answer_of(hybrids.a, prompt[:1200] + text(400, 9), 1).cached == 0
     hybrids.empty(hybrids.a)
     loaded = answer_of(hybrids.b, prompt)
     assert loaded.cached == 1152
     answer_of(hybrids.plain, prompt, 1)
     check(hybrids, loaded, prompt)
+
+
+def test_a_handover_has_the_last_state_despite_the_draft_model(hybrids):
+    prompt = text(1200, 20)
+    body = {"prompt": prompt, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
+    with hybrids.a.post("/v1/completions", body) as response:
+        params = {"kvmesh_handover": json.load(response)["kv_transfer_params"]["kvmesh_handover"]}
+    loaded = hybrids.b.ask(prompt, 8, logprobs=1, return_tokens_as_token_ids=True, kv_transfer_params=params)
+    assert loaded.cached == (1152 if hybrids.case.states else 1184)
+    answer_of(hybrids.plain, prompt + text(400, 21), 1)
+    hybrids.check(loaded, answer_of(hybrids.plain, prompt, 8))
 
 
 def test_the_next_turn_loads_an_answer_that_was_made_with_drafts(hybrids):
@@ -69,7 +81,7 @@ def test_the_next_turn_loads_an_answer_that_was_made_with_drafts(hybrids):
         prompt, saved = text(768 - 20, seed), a.metric("vllm:kvmesh_saved_chunks_total")
         said = answer_of(a, prompt, 60).tokens
         hybrids.empty(a)
-        if a.metric("vllm:kvmesh_saved_chunks_total") - saved > 768 // hybrids.case.chunk_tokens:
+        if a.metric("vllm:kvmesh_saved_chunks_total") - saved > 768 // hybrids.case.chunk_tokens + bool(states):
             break
     accepted, drafted = (a.metric(name) - count for name, count in zip(counters, before, strict=True))
     assert 0 < accepted < drafted

@@ -169,6 +169,7 @@ class SavePlanner:
                 self._add_states(tracker, cache, states)
             elif not cache.is_state and cache.reach is not None and chunks:
                 self._add_windows(tracker, cache, chunks, block_ids_of())
+        self.stop_at_handover(tracker, first + tokens)
         if tracker.hands_over and first <= (end := self._handed_tokens(tracker)) < first + tokens:
             for save in self._tail_saves(tracker, end, block_ids_of()):  # this step reads what a decode engine needs
                 self._add_waiting(save)
@@ -277,6 +278,17 @@ class SavePlanner:
             for job_id in [one for one in tracker.pending_saves if one in self._active and self._active[one].is_tail]:
                 tracker.pending_saves.remove(job_id)
                 self._start_tail(job_id, self._active.pop(job_id), end)
+
+    def stop_at_handover(self, tracker: RequestTracker, computed: int) -> None:
+        """Have vLLM end a step where a decode engine will continue: only then is there a recurrent state.
+
+        vLLM stops at a request's ``shared_prefix_boundary``, which its own offloading connector sets, too. A boundary
+        that it has found itself comes first. `computed`: the tokens that the request has before its next step.
+        """
+        if tracker.hands_over and any(cache.is_state for cache in self.savers):
+            end = self._handed_tokens(tracker)
+            if not computed < getattr(tracker.request, "shared_prefix_boundary", 0) < end:
+                tracker.request.shared_prefix_boundary = end
 
     def _handed_tokens(self, tracker: RequestTracker) -> int:
         """How much of a prompt a decode engine loads."""

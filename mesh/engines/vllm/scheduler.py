@@ -153,7 +153,8 @@ class MeshConnectorScheduler:
 
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> int | None:
         """How many tokens can be loaded after the first `computed`, which vLLM has. None: not known yet."""
-        tracker = self._requests.get(request.request_id)
+        if (tracker := self._requests.get(request.request_id)) is not None:
+            self._saves.stop_at_handover(tracker, computed)
         if tracker is None or tracker.bypass or not self._wants_loads:
             return 0
         if tracker.preemptions_at_lookup != request.num_preemptions:
@@ -223,6 +224,7 @@ class MeshConnectorScheduler:
         self.counts["loads"] += 1
         self._waiting.pop(request.request_id, None)
         tracker.loaded_from, tracker.load_reason = first, ""
+        self._saves.stop_at_handover(tracker, first + tokens)
 
         def whole(cache: WorkerCacheSpec) -> Sequence[HeadSlice]:
             return self._lookups.head_slices(lookup, cache.id, lookup.writer_tp_size)

@@ -329,8 +329,9 @@ def test_a_tail_with_an_unfinished_block_is_noticed(start, monkeypatch):
 
 @every_family
 @pytest.mark.parametrize("ahead", [0, 1], ids=["no draft", "EAGLE"])
-def test_a_decoder_computes_at_most_one_block(start, family, ahead):
-    p, d = (start(family, ahead=ahead, chunk_tokens=3 * CHUNK, budget=3 * CHUNK) for _ in range(2))
+@pytest.mark.parametrize("budget", [3 * CHUNK, 16 * CHUNK], ids=["a chunk a step", "one step"])
+def test_a_decoder_computes_at_most_one_block(start, family, ahead, budget):
+    p, d = (start(family, ahead=ahead, chunk_tokens=3 * CHUNK, budget=budget) for _ in range(2))
     for length, at_once in itertools.product((CHUNK + 5, 6 * CHUNK, 6 * CHUNK + 1, 8 * CHUNK + 9), (False, True)):
         prompt, before = text(length, random.random()), d.loaded_tokens
         if at_once:
@@ -342,6 +343,17 @@ def test_a_decoder_computes_at_most_one_block(start, family, ahead):
             d.ask(prompt, 4, json.loads(json.dumps(p.responses[request.request_id])))
         d.run()
         assert d.loaded_tokens - before == (length - 1) // block_of(d) * block_of(d), (length, at_once)
+
+
+def test_a_prefiller_saves_the_state_at_a_shared_prefix_and_at_the_handover(start):
+    p, d = (start(STATES, chunk_tokens=3 * CHUNK, budget=16 * CHUNK) for _ in range(2))
+    for seed in (1, 2):
+        request = p.ask(prompt := text(3 * CHUNK + 1) + text(8 * CHUNK, seed), 1, {"do_remote_decode": True})
+        p.run()
+    d.ask(prompt, 4, json.loads(json.dumps(p.responses[request.request_id])))
+    d.run()
+    assert d.loaded_tokens == 9 * CHUNK
+    assert start(STATES, chunk_tokens=3 * CHUNK).answer(text(3 * CHUNK + 1) + text(9, 3)) == 3 * CHUNK
 
 
 def test_a_decoder_stops_waiting_for_a_prefill_that_never_comes(start, monkeypatch, caplog):
