@@ -1,6 +1,6 @@
 """Decides which engine gets a request, for the proxy and the endpoint picker.
 
-No I/O: it needs only the map and what agents last reported.
+No I/O but the log: it needs only the map and what agents last reported.
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ class DisaggregatedRequest:
         self.has_failed = False
         """The prefill engine has handed over nothing."""
         self._is_in_time = False
-        """The decode engine began to respond before it would have given up the prefill."""
+        """The decode engine began a successful response before it would have given up the prefill."""
 
     async def begin(self, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
         """The response of the decode engine. Raises as `to_decoder`."""
@@ -120,7 +120,7 @@ class DisaggregatedRequest:
             await asyncio.wait((prefilling, decoding), return_when=asyncio.FIRST_COMPLETED)
             if decoding.done() or _is_expected(handover := prefilling.result(), expected):
                 begun = await decoding
-                self._is_in_time = time.monotonic() < late_at
+                self._is_in_time = begun[0].ok and time.monotonic() < late_at
                 return begun
         except BaseException:
             _abandon(decoding)

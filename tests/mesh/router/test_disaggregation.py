@@ -149,6 +149,20 @@ def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is
     run(work)
 
 
+def test_an_error_of_the_decoder_says_nothing_good_of_a_hung_prefiller():
+    async def work(r):
+        r.p.hangs, r.d.status = True, 400
+        health = r.pool.all()[0].health_for("m")
+        for _ in range(FAILURES_MAX - 1):
+            health.add(0.0, ok=False)
+        assert (await r.ask())[0] == 400
+        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        health.add(1.0, ok=False)
+        assert health.rests(1.0)
+
+    run(work)
+
+
 @pytest.mark.parametrize("fault", ["drops", "500", "no handover", "no JSON", "gone", "other node", "other size"])
 def test_the_decoder_is_asked_again_if_the_handover_is_not_as_expected(fault):
     async def work(r):
