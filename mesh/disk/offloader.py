@@ -49,7 +49,13 @@ class Offloader:
         self._ends_s: float | None = None
         """When the agent stops: until then the rest of memory is written."""
 
-    def __len__(self) -> int:
+    @property
+    def unwritten(self) -> int:
+        """Chunks that wait or are being written. Once there are none, a crash loses no chunk that was due."""
+        return self._waiting + len(self._writing)
+
+    @property
+    def _waiting(self) -> int:
         return len(self._unplaced) + sum(map(len, self._queues.values()))
 
     def __contains__(self, key: bytes) -> bool:
@@ -81,7 +87,7 @@ class Offloader:
             if not (workers := [task for disk, task in self._workers.items() if disk.takes_chunks]):
                 break
             await asyncio.wait(workers, timeout=RETRY_S)
-        is_late, self._ends_s = time.monotonic() >= self._ends_s and len(self) > 0, 0.0
+        is_late, self._ends_s = time.monotonic() >= self._ends_s and self._waiting > 0, 0.0
         return not is_late
 
     def _place_all(self) -> None:
@@ -101,7 +107,7 @@ class Offloader:
         for disk in usable:
             if self._queues[disk] and disk not in self._workers and self._may_write(disk):
                 self._workers[disk] = asyncio.create_task(self._work(disk))
-        if len(self) and self._ends_s is None and not all(disk.is_out for disk in self._disks):
+        if self._waiting and self._ends_s is None and not all(disk.is_out for disk in self._disks):
             self._timer = asyncio.get_running_loop().call_later(RETRY_S, self._place_all)
 
     def _place(self, chunk: Chunk, disks: Sequence[Disk]) -> None:

@@ -103,7 +103,7 @@ class DiskTier:
         """What is not written yet, the sums over all disks, and the state of each."""
         disks = [disk.stats() for disk in self.disks]
         return {
-            "unwritten_chunks": len(self.offloader),
+            "unwritten_chunks": self.offloader.unwritten,
             "lost_chunks": self.offloader.lost,
             **{name: sum(disk[name] for disk in disks) for name in SUMS},
             "disks": disks,

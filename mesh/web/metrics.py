@@ -52,7 +52,7 @@ METRICS: Final = (
            "admitted evicted removed refused corrupt"),
     MetricSpec("disk_bytes", "Capacity of the disk cache", "disk.size_bytes"),
     MetricSpec("disk_used_bytes", "Disk space used by chunks", "disk.chunk_bytes"),
-    MetricSpec("disk_unwritten_chunks", "Chunks waiting to be written to disk", "disk.unwritten_chunks"),
+    MetricSpec("disk_unwritten_chunks", "Chunks not yet written to disk", "disk.unwritten_chunks"),
     MetricSpec("disk_chunks_total", "Chunk writes, reads and failures of the disk cache", "disk", "event",
            "written read corrupt errors lost"),
     MetricSpec("leases_expired_total", "Leases that expired without renewal", "leases.expired"),

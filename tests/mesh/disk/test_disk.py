@@ -93,6 +93,19 @@ def read(mesh: Mesh, chain: list[bytes], expected: list[torch.Tensor]) -> int:
         return hit.count
 
 
+def hold(monkeypatch: pytest.MonkeyPatch, method: str) -> tuple[threading.Event, threading.Event]:
+    """Calls of this method of `Volume` set the first event, and wait for the second."""
+    begun, goes_on, call = threading.Event(), threading.Event(), getattr(Volume, method)
+
+    def wait(*arguments: Any) -> None:
+        begun.set()
+        assert goes_on.wait(10)
+        call(*arguments)
+
+    monkeypatch.setattr(Volume, method, wait)
+    return begun, goes_on
+
+
 # --- a node ----------------------------------------------------------------------------------------------------------
 def test_what_memory_has_no_room_for_comes_from_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
@@ -108,10 +121,26 @@ def test_all_that_was_on_disk_is_there_after_a_crash(agents: LocalAgents, folder
     node = Node(agents, folder)
     chains = prompts(3)
     tensors = node.fill(chains)
-    shutil.copytree(folder, tmp_path / "copy")
+    [disk] = node.agent.disk.disks
+    unfinished = shutil.ignore_patterns(".provenance*")  # a temporary file: it may be renamed during the copy
+    disk.writer.submit(lambda: shutil.copytree(folder, tmp_path / "copy", ignore=unfinished)).result()  # between writes
     other = Node(agents, tmp_path / "copy", "b")
     other.wait(lambda stats: stats["disks"][0]["loaded"] == 3 * PROMPT)
     assert [read(other.mesh, chain, tensors) for chain in chains] == [PROMPT] * 3
+
+
+@pytest.mark.parametrize("step", ["write", "write_record"])
+def test_a_chunk_counts_as_unwritten_until_it_would_survive_a_crash(
+    agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    node = Node(agents, folder)
+    begun, goes_on = hold(monkeypatch, step)
+    put(node.mesh, SPACE, chain_of(SPACE, 1))
+    assert begun.wait(10)
+    unwritten = node.stats()["unwritten_chunks"]
+    goes_on.set()
+    assert unwritten == 1
+    node.wait_written(1)
 
 
 def test_an_agent_that_is_stopped_saves_its_memory(agents: LocalAgents, folder: Path) -> None:
@@ -266,14 +295,7 @@ def test_a_chunk_that_is_unpinned_while_it_is_written_is_unpinned_there(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(agents, folder)
-    begun, goes_on, write = threading.Event(), threading.Event(), Volume.write
-
-    def wait(*arguments: Any) -> None:
-        begun.set()
-        assert goes_on.wait(10)
-        write(*arguments)
-
-    monkeypatch.setattr(Volume, "write", wait)
+    begun, goes_on = hold(monkeypatch, "write")
     chain = prompts(1)[0][:1]
     node.mesh.put(SPACE, dict.fromkeys(chain, torch.zeros(SPACE.tensors["kv"].shape)), pin=True)
     assert begun.wait(10)
@@ -318,14 +340,7 @@ def test_a_chunk_that_is_deleted_while_it_is_written_is_deleted(
 ) -> None:
     node = Node(agents, folder)
     [chain] = prompts(1)
-    begun, goes_on, write = threading.Event(), threading.Event(), Volume.write
-
-    def wait(*arguments: Any) -> None:
-        begun.set()
-        assert goes_on.wait(10)
-        write(*arguments)
-
-    monkeypatch.setattr(Volume, "write", wait)
+    begun, goes_on = hold(monkeypatch, "write")
     put(node.mesh, SPACE, chain[:1])
     assert begun.wait(10)
     with ThreadPoolExecutor(1) as pool:
@@ -493,7 +508,7 @@ def test_a_disk_that_never_answers_holds_up_nobody(
     chains = prompts(3)
     for chain in chains:
         tensors = put(node.mesh, SPACE, chain)
-        node.wait(lambda stats: not stats["unwritten_chunks"])
+        node.wait(lambda stats: stats["unwritten_chunks"] == 1)  # the one whose write hangs
     node.wait(lambda stats: [disk["state"] for disk in stats["disks"]] == ["hangs", "used"])
     assert sum(read(node.mesh, chain, tensors) for chain in chains) >= 3 * PROMPT - 1
     node.stop()

@@ -108,7 +108,7 @@ def test_chunks_on_disk_move_too(agents):
     chains = []
     for seed in range(5):
         chains.append(put(a, chain(seed), pin=False))
-        agents.wait_for(lambda: a.agent.disk.get(chains[-1][-1]) is not None and not len(a.agent.disk.offloader))
+        agents.wait_for(lambda: a.agent.disk.get(chains[-1][-1]) is not None and not a.agent.disk.offloader.unwritten)
     assert not a.mesh.drain()["lost"]["chunks"]
     assert [held(b, keys) for keys in chains] == [4] * 5
 

@@ -71,7 +71,7 @@ class Node:
         """Wait until the disks have done all that they are to do."""
 
         def is_quiet() -> bool:
-            is_writing = len(self.agent.disk.offloader) or self.agent.store.stats().leases
+            is_writing = self.agent.disk.offloader.unwritten or self.agent.store.stats().leases
             return not is_writing and not self.agent.held.is_erasing
 
         self.agents.wait_for(is_quiet)
