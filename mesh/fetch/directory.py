@@ -31,6 +31,7 @@ PROBE_TIMEOUT_S: Final = 1.0
 NAMED_S: Final = 10.0
 """How long a named holder counts beside the map, which has its chunks long before."""
 NAMED_CHUNKS_MAX: Final = 65_536
+"""The holders of so many chunks are remembered; the oldest are forgotten first."""
 
 
 class _Holder(msgspec.Struct):
@@ -57,7 +58,7 @@ class Directory:
         self._answers: dict[bytes, tuple[Sequence[Run], int]] = {}
         """By key: the runs that were told of its chain, and its index there."""
         self._named: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
-        """By key: the node that has said that it holds the chunk, and until when that counts."""
+        """By key: the node that has said that it holds the chunk, and until when that counts beside the map."""
 
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
         """See `ClusterMap.runs`."""
@@ -82,14 +83,9 @@ class Directory:
             yield Run(run.node, chunks, run.tier, 0, min(max(run.fast_chunks - index, 0), chunks))
 
     def _named_runs(self, keys: Sequence[bytes], start: int) -> Iterator[Run]:
-        named, now = self._named, time.monotonic()
-        while named and next(iter(named.values()))[1] <= now:
-            named.popitem(last=False)
-        if start < len(keys) and keys[start] in named:
-            node, _ = named[keys[start]]
-            yield Run(
-                node, sum(1 for _ in takewhile(lambda key: named.get(key, ("",))[0] == node, keys[start:])), "ram", 0
-            )
+        if start < len(keys) and (named := self._named.get(keys[start])) and time.monotonic() < named[1]:
+            node = named[0]
+            yield Run(node, sum(1 for _ in takewhile(lambda key: self.named(key) == node, keys[start:])), "ram", 0)
 
     async def await_peer(self, query: AwaitQuery) -> Awaited:
         """Pass the query on, if it names a live agent of the mesh, and remember what that one holds."""
@@ -106,9 +102,9 @@ class Directory:
         return answer
 
     def named(self, key: bytes) -> str | None:
-        """The node that has lately answered `await_peer` with this chunk."""
-        node, until = self._named.get(key, (None, 0.0))
-        return node if node is not None and time.monotonic() < until else None
+        """The node that has answered `await_peer` with this chunk, however long ago: a request may wait in the
+        engine's queue before its load begins."""
+        return self._named[key][0] if key in self._named else None
 
     async def responds(self, node: str) -> bool:
         """Whether a named node answers within `PROBE_TIMEOUT_S`."""

@@ -11,7 +11,7 @@ Runs on the loop, once for a get that ended early.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -59,7 +59,9 @@ class Miss(msgspec.Struct):
 class MissReasons:
     """Finds the reasons, from the discovery of one process."""
 
-    def __init__(self, discovery: Discovery) -> None:
+    def __init__(self, discovery: Discovery, named: Callable[[bytes], str | None] | None = None) -> None:
+        """`named`: the node that has handed a chunk over, which the map may not show yet (`Directory.named`)."""
+        self._named = named or (lambda _key: None)
         self._discovery = discovery
         self._map = discovery.map
         self._spaces: dict[bytes, tuple[int, dict[str, Any]]] = {}
@@ -83,6 +85,8 @@ class MissReasons:
         while index < len(keys):
             held = max((run.run_chunks for run in self._map.runs(keys, index)), default=0)
             miss = first if held else self._departed(keys, index)
+            if miss is None and self._named(keys[index]):
+                miss = first
             chunks = held or 1
             if miss is None:
                 miss, chunks = Miss(Reason.ABSENT), len(keys) - index

@@ -62,7 +62,7 @@ class QueryHandler:
         self.usage = Usage()
         """What these engines have got."""
         self.route = RouteQueryHandler(discovery, self.load, call)
-        self.misses = MissReasons(discovery)
+        self.misses = MissReasons(discovery, None if local is None else local.directory.named)
         self.top = Top(discovery, self.node_usage, call)
         self._explainer = Explainer(discovery, self.misses, local)
         self._discovery = discovery

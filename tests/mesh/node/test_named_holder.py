@@ -41,11 +41,18 @@ def test_a_silent_node_is_given_up(agents):
     agents.do(lambda: agents.network.resume("a"))
 
 
+@pytest.mark.parametrize("is_late", [False, True], ids=["before the map has it", "after a long queue"])
 @pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "slow"])
-def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, monkeypatch, is_silent):
+def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, monkeypatch, is_silent, is_late):
     a, b = nodes(agents, a=16, b=16)
     keys, probes, responds = chain(1), [], b.agent._directory.responds
+    if is_late:
+        monkeypatch.setattr("kvmesh.fetch.directory.NAMED_S", 0.0)
+    else:
+        monkeypatch.setattr(a.agent.journal, "admit", lambda *_: None)
     put(a, keys)
+    if is_late:
+        agents.wait_for(lambda: [run.run_chunks for run in b.agent.node.discovery.map.runs(keys)] == [4])
     assert b.mesh.await_chunks("a", keys) == [0, 1, 2, 3]
 
     async def probe(node):
