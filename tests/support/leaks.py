@@ -102,7 +102,7 @@ def left_over(pick: Callable[[frozenset[Resource]], frozenset[Resource]]) -> lis
     gc.collect()
     left = _settled(lambda: pick(snapshot()))
     shared = frozenset(one for one in left if one.kind == SHARED)
-    unused = frozenset(one for one in shared if not _is_mapped_elsewhere(one.description))
+    unused = frozenset(one for one in shared if not _is_anothers(one.description))
     # /dev/shm is the whole machine's. An entry of a process that has just ended gets its own time to go.
     return sorted((left - shared) | _settled(lambda: unused & _shared_memory()), key=str)
 
@@ -250,7 +250,12 @@ def _fds() -> set[Resource]:
 
 
 def _shared_memory() -> set[Resource]:
-    return {Resource(SHARED, name, name) for name in os.listdir("/dev/shm") if not _names_another(name)}
+    return {Resource(SHARED, name, name) for name in os.listdir("/dev/shm")}
+
+
+def _is_anothers(name: str) -> bool:
+    """Not for snapshots: the answer changes as processes come and go, so an old entry could look new."""
+    return _names_another(name) or _is_mapped_elsewhere(name)
 
 
 def _names_another(name: str) -> bool:

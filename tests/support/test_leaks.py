@@ -205,6 +205,19 @@ input()
         Path("/dev/shm", name).unlink()
 
 
+def test_old_shared_memory_whose_name_ends_like_a_passing_process_is_no_leak(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leaks, "SETTLE_S", 0.0)
+    entry = Path(f"/dev/shm/kvmesh-test-old-{os.getpid()}")
+    entry.touch()
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(leaks, "_names_another", lambda _: True)
+            before = leaks.snapshot()
+        assert entry.name not in {one.description for one in leaks.left_over(lambda found: found - before)}
+    finally:
+        entry.unlink()
+
+
 @pytest.mark.parametrize("after_s", [0.0, 0.05], ids=["by its process", "by a resource tracker"])
 @pytest.mark.slow  # the detector waits
 def test_shared_memory_whose_process_ends_during_the_search_for_it_is_no_leak(
