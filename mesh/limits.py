@@ -4,7 +4,7 @@ from typing import Final
 
 from kvmesh.transport.limits import GIB
 
-AGENT_PROTOCOL_VERSION: Final = 10
+AGENT_PROTOCOL_VERSION: Final = 11
 """Of the messages between a client and its agent, over the unix socket. Both must have the same version."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096

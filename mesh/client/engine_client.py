@@ -79,6 +79,7 @@ class EngineClient(ClusterClient):
         reason: str = "",
         part: Part | None = None,
         is_warm_up: bool = False,
+        is_handover: bool = False,
         prefill_tokens_per_s: float | None = None,
     ) -> None:
         """For engines: report a request once, when its prefill starts. It appears in `kvmesh top`,
@@ -87,13 +88,15 @@ class EngineClient(ClusterClient):
         `chains`: the prompt's chunk keys in `space`, then those of other shards and layer types. The first
         `engine_tokens` hit the engine's own prefix cache; the next `loaded_tokens` were loaded in `load_s` seconds, as
         this `part` of their chunks. `reason`: the miss reason, as in `Hit.missing`; if empty, the agent determines it.
-        `is_warm_up`: list the request, but do not count it.
+        `is_warm_up`: list the request, but do not count it. `is_handover`: another engine has prefilled and counted it,
+        so count it only if chunks are missing.
         """
         with self._connection(space) as connection:
             report = protocol.RequestReport(
                 connection.next_id(), space.id_bytes if space else b"", [protocol.pack_keys(one) for one in chains],
                 None if part is None else slice_numbers(part.slice), prompt_tokens, engine_tokens, loaded_tokens,
                 min(load_s, DEADLINE_MAX_S), cast("Reason | None", reason or None), is_warm_up, prefill_tokens_per_s,
+                is_handover,
             )  # fmt: skip
             self._call(connection, report, protocol.CountReply)
 

@@ -244,6 +244,7 @@ class RequestReport(Message, frozen=True, tag="request"):
     reason: Reason | None
     is_warm_up: bool
     prefill_tokens_per_s: float | None
+    is_handover: bool = False
 
 
 class QueryRequest(Message, frozen=True, tag="query"):

@@ -146,9 +146,10 @@ class Usage:
     def count_request(
         self, request: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, rate: float | None
     ) -> None:
-        """The prefill of a request begins. One of ``kvmesh warm`` is only listed: nobody waits for it."""
+        """The prefill of a request begins. Two kinds are only listed: nobody waits for one of ``kvmesh warm``, and the
+        prefill engine has counted a handover, which is no cache hit."""
         self._last.append(request)
-        if request.kind == "warm":
+        if request.kind != "request":
             return
         tokens = request.prompt_tokens
         assert tokens is not None

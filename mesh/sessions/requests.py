@@ -42,8 +42,10 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
     tokens = _tokens_by_source(context.store, report, keys, wanted)
     misses = _misses(context.fetcher, queries.misses, keys, found, wanted, report.reason)
     fetched = -(-tokens["peer"] // wanted.chunk_tokens)
+    is_handed_over = report.is_handover and space is not None and not misses
+    kind = "warm" if report.is_warm_up else "handover" if is_handed_over else "request"
     record = GetRecord(
-        "warm" if report.is_warm_up else "request", engine, "" if space is None else space.model, now, report.load_s,
+        kind, engine, "" if space is None else space.model, now, report.load_s,
         len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
     )  # fmt: skip
     record.label = queries.label_of(keys)

@@ -57,6 +57,7 @@ class ScheduledRequest(NamedTuple):
     load_s: float
     reason: str
     is_warm_up: bool
+    is_handover: bool
 
 
 Report = EngineLoad | Keeping | ScheduledRequest

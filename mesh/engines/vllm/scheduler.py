@@ -346,6 +346,7 @@ class MeshConnectorScheduler:
                 functools.partial(self._lookups.all_slices, lookup) if lookup is not None else list,
                 tracker.request.num_tokens, own, cached - own, tracker.load_s,
                 tracker.load_reason or (lookup.reason if lookup is not None else ""), is_warm_up(tracker.request),
+                self._handovers and handover_of(tracker.request) is not None,
             )
         )  # fmt: skip
 

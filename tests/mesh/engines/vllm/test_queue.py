@@ -13,18 +13,12 @@ from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.pair import pair, patient, sources
 from tests.mesh.engines.vllm.pool import HYBRID, MODELS, ONE_WINDOW
-from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.mesh.engines.vllm.world import CHUNK
 from tests.support.waiting import wait_until
 
-__all__ = ["shelf", "start"]
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_WAIT_S", 5.0)
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
-    monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
+__all__ = ["pair", "patient", "shelf", "start"]
 
 
 def later(engine, seconds=1.0):
@@ -110,47 +104,6 @@ def test_a_prefix_that_the_mesh_lost_is_saved_from_the_engines_own_cache(start, 
 
 
 # --- with real agents ------------------------------------------------------------------------------------------------
-class Pair:
-    """Two nodes with an engine each."""
-
-    def __init__(self, agents, **how):
-        self.agents = agents
-        agents.start("a")
-        agents.wait_alive(agents.start("b", join=("a",)), "a")
-        self.a, self.b = (Engine(agents.mesh(name), name=name, **how) for name in "ab")
-        self.asked = {"a": 0, "b": 0}
-
-    def answer(self, engine, tokens, **more):
-        """Its row in `explain --last`, after the other node has learnt of its chunks."""
-        engine.ask(tokens, 1, **more)
-        engine.run()
-        return self.last_row(engine)
-
-    def last_row(self, engine):
-        self.asked[engine.name] += 1
-        mesh = self.agents.mesh(engine.name)
-        wait_until(lambda: len(mesh.last_gets(99)["gets"]) == self.asked[engine.name], 10, "it has one row a request")
-        other = self.agents.mesh("b" if engine is self.a else "a")
-        wait_until(lambda: self.chunks(other, engine.name) == self.chunks(mesh, engine.name), 10, "the map has it")
-        return mesh.last_gets(1)["gets"][0]
-
-    @staticmethod
-    def chunks(mesh, name):
-        return next((node["fingerprint"] for node in mesh.map()["nodes"] if node["name"] == name), None)
-
-
-@pytest.fixture
-def pair(request, agents):
-    made = Pair(agents, **getattr(request, "param", {}))
-    yield made
-    made.a.close()
-    made.b.close()
-
-
-def sources(row):
-    return {source: tokens for source, tokens in row["prompt_tokens"].items() if tokens}
-
-
 @pytest.mark.parametrize("pair", [{}, {"tp": 2}, {"kinds": HYBRID, "blocks": 300, "budget": 16}], indirect=True)
 def test_each_request_is_counted_once_by_source(pair):
     first = pair.answer(pair.a, text(50))

@@ -70,6 +70,10 @@ class Request:
         return len(self.all_token_ids)
 
     @property
+    def num_output_tokens(self) -> int:
+        return self.num_tokens - (self.end - self.answer_tokens)
+
+    @property
     def blocks(self) -> list[int]:
         """All its blocks."""
         return [block for row in self.rows for block in row if block != NULL_BLOCK_ID]

@@ -1,0 +1,59 @@
+"""Two engines of world.py, each with a real agent."""
+
+import pytest
+
+from kvmesh.engines.vllm import scheduler as planning
+from tests.mesh.engines.vllm.world import Engine
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_WAIT_S", 5.0)
+    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
+
+
+class Pair:
+    """Two nodes with an engine each."""
+
+    def __init__(self, agents, a=None, b=None, **how):
+        """`a`, `b`: settings of the agents. `how`: of both engines."""
+        self.agents = agents
+        agents.start("a", **a or {})
+        agents.wait_alive(agents.start("b", join=("a",), **b or {}), "a")
+        self.a, self.b = (Engine(agents.mesh(name), name=name, **how) for name in "ab")
+        self.asked = {"a": 0, "b": 0}
+
+    def answer(self, engine, tokens, **more):
+        """Its row in `explain --last`, after the other node has learnt of its chunks."""
+        engine.ask(tokens, 1, **more)
+        engine.run()
+        return self.last_row(engine)
+
+    def last_row(self, engine):
+        self.asked[engine.name] += 1
+        mesh = self.agents.mesh(engine.name)
+        wait_until(lambda: len(mesh.last_gets(99)["gets"]) == self.asked[engine.name], 10, "it has one row a request")
+        other = self.agents.mesh("b" if engine is self.a else "a")
+        wait_until(lambda: self.chunks(other, engine.name) == self.chunks(mesh, engine.name), 10, "the map has it")
+        return mesh.last_gets(1)["gets"][0]
+
+    def close(self):
+        self.a.close()
+        self.b.close()
+
+    @staticmethod
+    def chunks(mesh, name):
+        return next((node["fingerprint"] for node in mesh.map()["nodes"] if node["name"] == name), None)
+
+
+@pytest.fixture
+def pair(request, agents):
+    made = Pair(agents, **getattr(request, "param", {}))
+    yield made
+    made.close()
+
+
+def sources(row):
+    return {source: tokens for source, tokens in row["prompt_tokens"].items() if tokens}

@@ -1,0 +1,78 @@
+"""Handovers through real agents: how they are counted, and beside disks and retention. world.py checks every byte."""
+
+import contextlib
+
+import pytest
+
+from kvmesh.protocol.handover import Handover
+from tests.mesh.engines.vllm.fixtures import text
+from tests.mesh.engines.vllm.pair import Pair, pair, patient, sources
+from tests.mesh.engines.vllm.pool import HYBRID
+from tests.mesh.tiers.support import SPACE, chain
+from tests.support import content
+from tests.support.waiting import wait_until
+
+__all__ = ["pair", "patient"]
+
+PAGE = 4096
+"""What a chunk of these engines takes in an agent's memory."""
+
+
+def hand_over(pair, prompts, **hints):
+    """As `kvmesh router` does it: both engines are asked at once. Returns the tokens that the decoder loads of each."""
+    handover = Handover(1, node="a", wait_s=20).params()
+    requests = [pair.b.ask(prompt, 4, kv_transfer_params=handover | hints) for prompt in prompts]
+    for prompt in prompts:
+        pair.a.ask(prompt, 1, kv_transfer_params={"do_remote_decode": True} | hints)
+    pair.b.step()
+    pair.a.run()
+    pair.b.run()
+    return [request.loaded_tokens for request in requests]
+
+
+def counted(pair, name):
+    gets = pair.agents.mesh(name).stats()["gets"]
+    return gets["requests"], sources(gets), gets["saved_prefill_s"]
+
+
+@pytest.mark.parametrize("pair", [{}, {"kinds": HYBRID, "blocks": 300, "budget": 16}], indirect=True)
+def test_a_handed_over_prompt_is_counted_once_and_is_no_hit(pair):
+    pair.b.planner._rate.tokens_per_s = 1.0
+    assert hand_over(pair, [text(50)]) == [48]
+    assert pair.last_row(pair.a)["kind"] == "request"
+    row = pair.last_row(pair.b)
+    assert (row["kind"], sources(row)) == ("handover", {"peer": 48, "computed": 2})
+    assert (counted(pair, "a"), counted(pair, "b")) == ((1, {"computed": 50}, 0), (0, {}, 0))
+
+
+def test_the_decoder_counts_a_prompt_whose_handover_failed(pair):
+    row = pair.answer(pair.b, text(50), kv_transfer_params=Handover(1, node="gone", wait_s=20).params())
+    assert (row["kind"], counted(pair, "b")) == ("request", (1, {"computed": 50}, 0))
+
+
+def test_prompts_that_only_the_prefillers_disk_has_are_handed_over(agents, tmp_path):
+    (tmp_path / "disk").mkdir()
+    settings = {"memory": 40 * PAGE, "disks": (f"{tmp_path / 'disk'}:1MiB",), "disk_write": "all"}
+    with contextlib.closing(Pair(agents, a=settings)) as pair:
+        mesh, prompts = agents.mesh("a"), [text(50, seed) for seed in range(12)]
+        for prompt in prompts:
+            pair.answer(pair.a, prompt)
+            wait_until(lambda: not mesh.stats()["disk"]["unwritten_chunks"], 10, "it is on disk")
+        assert pair.a.pool.reset()
+        assert hand_over(pair, [prompt + text(16, 99) for prompt in prompts[:3]]) == [64] * 3
+        assert mesh.stats()["disk"]["disks"][0]["read"] >= 3 * 6
+
+
+def test_a_handed_over_prompt_is_kept_as_its_request_says(pair):
+    assert hand_over(pair, [text(50)], kvmesh={"keep_s": 600}) == [48]
+    for name in "ab":
+        mesh = pair.agents.mesh(name)
+        wait_until(lambda mesh=mesh: mesh.stats()["store"]["kept_bytes"] >= 6 * PAGE, 10, f"{name} keeps it")
+
+
+def test_a_decoder_whose_agent_has_no_room_computes_the_prompt(agents):
+    with contextlib.closing(Pair(agents, b={"memory": 4 * SPACE.chunk_bytes})) as pair:
+        agents.mesh("b").put(SPACE, {key: content.fill(key) for key in chain(1)}, pin=True)
+        hand_over(pair, [text(50)])
+        row = pair.last_row(pair.b)
+        assert (row["kind"], sources(row), row["misses"][0]["reason"]) == ("request", {"computed": 50}, "no_room")
