@@ -26,7 +26,7 @@ from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.discovery.membership import HeadReceived
 from kvmesh.discovery.messages import Entries, EntriesRequest, Identity, decode_answer
 from kvmesh.protocol import queries
-from kvmesh.protocol.messages import pack_keys
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.transport import Transport, codec, open_zmq
 

@@ -15,8 +15,8 @@ from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.keys.descriptions import describe, namespace_from_json, namespace_to_json
 from kvmesh.keys.namespace import Namespace, token_bytes
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
-from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.transport.errors import CallerError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class ClusterClient(ABC):
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
         """The nodes that have a cached prefix of `chain` (chunk keys), the longest prefix first: `{"chunks", "holders":
         [{"node", "run_chunks", "tier"}]}`."""
-        return self._ask(queries.LocateQuery(protocol.pack_keys(chain)))
+        return self._ask(queries.LocateQuery(pack_keys(chain)))
 
     def route(
         self,
@@ -49,7 +49,7 @@ class ClusterClient(ABC):
         least = max(len(chain) * space.chunk_tokens, 1)
         if tokens is not None and tokens < least:
             raise CallerError(f"tokens is {tokens}: the chain alone covers {least} tokens")
-        keys = protocol.pack_keys(chain)
+        keys = pack_keys(chain)
         return self._ask(
             queries.RouteQuery(keys, tokens or least, space.chunk_tokens, space.chunk_bytes, list(nodes), will_send)
         )
@@ -69,7 +69,7 @@ class ClusterClient(ABC):
         """
         return self._ask(
             queries.ExplainQuery(
-                protocol.pack_keys(chain),
+                pack_keys(chain),
                 space.id_bytes,
                 msgspec.json.encode(describe(space)),
                 space.chunk_tokens,
@@ -96,7 +96,7 @@ class ClusterClient(ABC):
     def inspect(self, chain: Sequence[bytes] = (), *, label: str = "") -> dict[str, Any]:
         """This node's metadata for each chunk of `chain`, or for the chunks with `label`: `{"node", "chunks": [{"key",
         "tier", "bytes", "age_s", "maker", "recipe", "reads", "saved_s", …}]}`."""
-        return self._ask(queries.InspectQuery(protocol.pack_keys(chain), label))
+        return self._ask(queries.InspectQuery(pack_keys(chain), label))
 
     def count_retained(self, chain: Sequence[bytes], *, timeout_s: float = 30.0) -> int:
         """How many chunks of `chain` are really pinned or retained on this node: hints hold only within `--keep-share`.

@@ -14,6 +14,7 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.handover import ROLES, Role
 from kvmesh.transport.errors import (
     AgentUnavailableError,
@@ -93,7 +94,7 @@ class EngineClient(ClusterClient):
         """
         with self._connection(space) as connection:
             report = protocol.RequestReport(
-                connection.next_id(), space.id_bytes if space else b"", [protocol.pack_keys(one) for one in chains],
+                connection.next_id(), space.id_bytes if space else b"", [pack_keys(one) for one in chains],
                 None if part is None else slice_numbers(part.slice), prompt_tokens, engine_tokens, loaded_tokens,
                 min(load_s, DEADLINE_MAX_S), cast("Reason | None", reason or None), is_warm_up, prefill_tokens_per_s,
                 is_handover,
@@ -111,14 +112,14 @@ class EngineClient(ClusterClient):
         """Which of the chunk keys `keys` the agent `node` holds (by index), as soon as they are more than `known`, or
         after `wait_s` (at most 2). Gets here then find them at once, before the cluster index has them. None if `node`
         is no live agent or does not respond."""
-        held: list[int] | None = self._ask(queries.AwaitQuery(node, protocol.pack_keys(keys), known, wait_s))["held"]
+        held: list[int] | None = self._ask(queries.AwaitQuery(node, pack_keys(keys), known, wait_s))["held"]
         return held
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",
         "held", "evicted"}`. `since`: the epoch and seq of the previous result. `evicted` is None if the agent has
         restarted or too much has changed."""
-        return self._ask(queries.ChangesQuery(protocol.pack_keys(keys), *since))
+        return self._ask(queries.ChangesQuery(pack_keys(keys), *since))
 
     # --- GPUs ------------------------------------------------------------------------------------------------------
     def pin_memory(self) -> bool:

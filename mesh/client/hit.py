@@ -26,6 +26,7 @@ from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.keys.parts import Part
 from kvmesh.limits import CLIENT_REPLY_GRACE_S
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.blobs import checksum_at
 from kvmesh.protocol.reasons import older
 from kvmesh.store.arena import Arena
 from kvmesh.transport.checksum import checksum
@@ -241,7 +242,7 @@ class Hit:
         if not self._verify_all or offset in self._verified:
             return
         value = self._started[offset]() if offset in self._started else checksum(self._stored(offset))
-        if value != protocol.checksum_at(self._checksums, index):
+        if value != checksum_at(self._checksums, index):
             self._leases.check()  # if the leases are over, these are the bytes of another chunk
             part = self.part if offset not in self._wholes else None  # None: the whole chunk is stored here
             key = self._chain[index] if part is None else part_key(self._chain[index], part.slice)

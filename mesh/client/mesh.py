@@ -46,6 +46,7 @@ from kvmesh.limits import (
 )
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import pack_checksums, pack_keys
 from kvmesh.settings import socket_default
 from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.transport.errors import (
@@ -139,8 +140,8 @@ class Mesh(EngineClient):
             request = protocol.ReserveRequest(
                 connection.next_id(),
                 space.id_bytes,
-                protocol.pack_keys(keys),
-                protocol.pack_keys(parents),
+                pack_keys(keys),
+                pack_keys(parents),
                 pin,
                 ttl_s,
             )
@@ -158,11 +159,11 @@ class Mesh(EngineClient):
                 # Commit the complete chunks, whatever happened to the next one.
                 done = [key for key, _ in new[: len(sums)]]
                 commit = protocol.CommitRequest(
-                    connection.next_id(), protocol.pack_keys(done), protocol.pack_checksums([sum_() for sum_ in sums])
+                    connection.next_id(), pack_keys(done), pack_checksums([sum_() for sum_ in sums])
                 )
                 stored = self._call(connection, commit, protocol.CountReply).chunks if done else 0
                 if left := [key for key, _ in new[len(sums) :]]:
-                    connection.send(protocol.AbandonRequest(0, protocol.pack_keys(left)))
+                    connection.send(protocol.AbandonRequest(0, pack_keys(left)))
         if paths:
             self._report_fallback()
         if label:
@@ -192,7 +193,7 @@ class Mesh(EngineClient):
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
-        blob = protocol.pack_keys(chain)
+        blob = pack_keys(chain)
         asked_s = time.monotonic()
         connection = self._pool.take()
         try:
@@ -255,7 +256,7 @@ class Mesh(EngineClient):
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
         with self._connection(space) as connection:
-            blob = protocol.pack_keys(chain)
+            blob = pack_keys(chain)
             numbers = None if part is None else slice_numbers(part.slice)
             request = protocol.LookupRequest(
                 connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, numbers, decides, each,
@@ -277,7 +278,7 @@ class Mesh(EngineClient):
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
         with self._connection(space) as connection:
-            blob = protocol.pack_keys(chain)
+            blob = pack_keys(chain)
             request = protocol.PrefetchRequest(
                 connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s
             )
@@ -355,7 +356,7 @@ class Mesh(EngineClient):
     def delete_checked(self, chain: Sequence[bytes]) -> tuple[int, list[str]]:
         """As `delete`, but also returns the paths of the disks that are away."""
         with self._connection() as connection:
-            request = protocol.DeleteRequest(connection.next_id(), protocol.pack_keys(chain))
+            request = protocol.DeleteRequest(connection.next_id(), pack_keys(chain))
             reply = self._call(connection, request, protocol.CountReply)
         return reply.chunks, reply.disks_away
 
@@ -434,7 +435,7 @@ class Mesh(EngineClient):
 
     def _count(self, make: Any, chain: Sequence[bytes]) -> int:
         with self._connection() as connection:
-            request = make(connection.next_id(), protocol.pack_keys(chain))
+            request = make(connection.next_id(), pack_keys(chain))
             return self._call(connection, request, protocol.CountReply).chunks
 
     def drain(self, *, timeout_s: float = 600.0, progress: Callable[[int, int], None] | None = None) -> dict[str, Any]:

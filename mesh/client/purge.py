@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvmesh.protocol.messages import pack_keys, unpack_keys
+from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import PURGE_FEATURE, PurgeAnswer, PurgeQuery
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX

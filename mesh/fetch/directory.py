@@ -21,7 +21,7 @@ import msgspec
 from kvmesh.discovery import Discovery, Run
 from kvmesh.disk import OWN_DISK
 from kvmesh.disk.tier import DiskTier
-from kvmesh.protocol.messages import pack_keys, unpack_keys
+from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import HANDOVER_FEATURE, Awaited, AwaitQuery, Call, LocateQuery, ask_peer
 
 ASK_TIMEOUT_S: Final = 0.5

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from kvmesh.discovery import Discovery
 from kvmesh.fetch.events import FetchRequest, Holder
-from kvmesh.protocol.messages import pack_keys
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.queries import RELAY_FEATURE, Call, Referral, RelayQuery, ask_peer
 from kvmesh.transport.limits import MIB
 

@@ -50,7 +50,7 @@ from kvmesh.node.drain import Drain
 from kvmesh.node.leaving import Leaving
 from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
-from kvmesh.protocol.messages import unpack_keys
+from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.sessions.context import AgentContext

@@ -8,8 +8,8 @@
     AbandonRequest, SuspectRequest, … →   (no reply)
 
 A frame is a little-endian uint32 length and one msgpack array: the type's tag, then its fields in order. The bytes of
-chunks are never sent: messages name an extent of the arena by its offset. Keys are sent as one blob of 32 bytes each,
-checksums as one of 8 bytes each.
+chunks are never sent: messages name an extent of the arena by its offset. Keys and checksums are sent as blobs
+(`kvmesh.protocol.blobs`).
 
 All leases and reservations of a client belong to its connection. When the connection closes, for whatever reason, the
 agent takes them back. The leases of a get also expire, unless they are renewed; any connection may renew them. An
@@ -19,7 +19,7 @@ unknown tag, an extension type, or a wrong field is a `ProtocolError`. This modu
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from numbers import Integral
 from typing import Annotated, Any, Final
 
@@ -37,7 +37,7 @@ from kvmesh.transport.errors import (
     NamespaceError,
     ProtocolError,
 )
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S, KEY_BYTES, MIB
+from kvmesh.transport.limits import DEADLINE_MAX_S, MIB
 
 AGENT_FRAME_BYTES_MAX: Final = 4 * MIB
 """The longest message on the unix socket. The bytes of chunks are not sent there: they are in the arena."""
@@ -507,40 +507,3 @@ def failure(id_: int, error: Exception) -> FailureReply:
 def to_exception(failed: FailureReply) -> KVMeshError:
     """The exception for an agent's `FailureReply`."""
     return _ERRORS.get(failed.error, KVMeshError)(failed.message)
-
-
-def pack_keys(keys: Sequence[bytes]) -> bytes:
-    """Keys as one blob. Raises `CallerError` if they are not keys, or too many."""
-    if len(keys) > CHAIN_CHUNKS_MAX:
-        raise CallerError(f"{len(keys)} chunk keys are too many: pass at most {CHAIN_CHUNKS_MAX}")
-    try:
-        blob = b"".join(keys)
-    except TypeError:
-        blob, keys = b"x", ()  # no bytes: refused below
-    if len(blob) != KEY_BYTES * len(keys) or max(map(len, keys), default=KEY_BYTES) > KEY_BYTES:
-        raise CallerError(f"a chunk key has {KEY_BYTES} bytes: pass what Namespace.chain returned")
-    return blob
-
-
-def unpack_keys(blob: bytes) -> tuple[bytes, ...]:
-    """The keys of one blob. Raises `ProtocolError`."""
-    if len(blob) % KEY_BYTES or len(blob) > CHAIN_CHUNKS_MAX * KEY_BYTES:
-        raise ProtocolError(f"expected up to {CHAIN_CHUNKS_MAX} chunk keys of {KEY_BYTES} bytes, got {len(blob)} bytes")
-    return struct.unpack(f"{KEY_BYTES}s" * (len(blob) // KEY_BYTES), blob)
-
-
-def pack_checksums(values: Sequence[int]) -> bytes:
-    """Checksums as one blob."""
-    return struct.pack(f"<{len(values)}Q", *values)
-
-
-def checksum_at(blob: bytes | bytearray, index: int) -> int:
-    """One of the checksums of a blob."""
-    return int.from_bytes(blob[8 * index : 8 * index + 8], "little")
-
-
-def unpack_checksums(blob: bytes, count: int) -> list[int]:
-    """The `count` checksums of one blob. Raises `ProtocolError`."""
-    if len(blob) != 8 * count:
-        raise ProtocolError(f"expected {count} checksums of 8 bytes, got {len(blob)} bytes")
-    return list(struct.unpack(f"<{count}Q", blob))

@@ -16,8 +16,8 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Estimate
 from kvmesh.fetch.price import fetch_s, prefill_s
-from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
@@ -41,7 +41,7 @@ class Explainer:
 
     def explain(self, query: queries.ExplainQuery, prefill_tokens_per_s: float | None) -> dict[str, Any]:
         """The document. `prefill_tokens_per_s`: the rate of the engines here, if the query has none."""
-        keys = protocol.unpack_keys(query.keys)
+        keys = unpack_keys(query.keys)
         if len(keys) > EXPLAINED_CHUNKS_MAX:
             raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
         rate = query.prefill_tokens_per_s or prefill_tokens_per_s

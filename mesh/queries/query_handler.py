@@ -24,8 +24,8 @@ from kvmesh.discovery.gossip.meta import public_key_text
 from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.directory import ASK_TIMEOUT_S
 from kvmesh.keys import descriptions
-from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.queries.explain import Explainer
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
@@ -81,7 +81,7 @@ class QueryHandler:
             case queries.MapQuery():
                 document = self.map()
             case queries.LocateQuery():
-                document = self.locate(protocol.unpack_keys(query.keys))
+                document = self.locate(unpack_keys(query.keys))
             case queries.RouteQuery():
                 return functools.partial(_document, functools.partial(self.route.answer, query))
             case queries.ExplainQuery():
@@ -89,7 +89,7 @@ class QueryHandler:
             case queries.OrderQuery():
                 document = self.order(query)
             case queries.InspectQuery():
-                document = self.inspect(protocol.unpack_keys(query.keys), query.label)
+                document = self.inspect(unpack_keys(query.keys), query.label)
             case queries.LastGetsQuery():
                 document = self.gets(query.count)
             case queries.UsageQuery():
@@ -107,13 +107,13 @@ class QueryHandler:
             case queries.StatsQuery():
                 document = self.stats()
             case queries.ChangesQuery():
-                document = self.changes(protocol.unpack_keys(query.keys), query.epoch, query.seq)
+                document = self.changes(unpack_keys(query.keys), query.epoch, query.seq)
             case queries.KeysQuery():
                 return functools.partial(_document, functools.partial(self._keys, query))
             case queries.PurgeQuery():
                 return functools.partial(_document, functools.partial(self._purge, query))
             case queries.RelayQuery():
-                keys = protocol.unpack_keys(query.keys)
+                keys = unpack_keys(query.keys)
                 return msgspec.json.encode(self._agent().relays.refer(query.node, keys, time.monotonic()))
             case queries.AdoptQuery():
                 return functools.partial(_document, functools.partial(self._agent().adopt, query))
@@ -127,7 +127,7 @@ class QueryHandler:
 
     async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
         """The answer, with the help of a controller if this agent's map is full and lacks the chain."""
-        keys, controllers = protocol.unpack_keys(query.keys), self._controllers(query)
+        keys, controllers = unpack_keys(query.keys), self._controllers(query)
         if isinstance(query, queries.ExplainQuery):
             if not controllers:
                 return self.explain(query)
@@ -144,7 +144,7 @@ class QueryHandler:
     def _controllers(self, query: ChainQuery) -> list[str]:
         if self._local is None or not self._local.directory.is_short:
             return []
-        return self._local.directory.controllers(protocol.unpack_keys(query.keys))
+        return self._local.directory.controllers(unpack_keys(query.keys))
 
     def nodes(self) -> dict[str, Any]:
         """Every member, this process first."""
@@ -243,7 +243,7 @@ class QueryHandler:
     def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
         """What a get of a chain would do now."""
         document = self._explainer.explain(query, self.load().prefill_tokens_per_s)
-        return document | {"label": self.label_of(protocol.unpack_keys(query.keys))}
+        return document | {"label": self.label_of(unpack_keys(query.keys))}
 
     def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:
         """What this agent knows of the chunks of a chain, or of a label."""
@@ -264,9 +264,7 @@ class QueryHandler:
     async def _await(self, query: queries.AwaitQuery, *, is_local: bool) -> queries.Awaited:
         local = self._agent()
         if query.node == self._discovery.identity.name:
-            return queries.Awaited(
-                await local.held.wait_for(protocol.unpack_keys(query.keys), query.known, query.wait_s)
-            )
+            return queries.Awaited(await local.held.wait_for(unpack_keys(query.keys), query.known, query.wait_s))
         return await local.directory.await_peer(query) if is_local else queries.Awaited()
 
     async def _keys(self, query: queries.KeysQuery) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from kvmesh.keys import descriptions
 from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol import queries
-from kvmesh.protocol.messages import pack_keys
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.router.connections import open_session
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.headers import LINE_BYTES_MAX

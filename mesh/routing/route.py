@@ -19,8 +19,8 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from kvmesh.discovery import ClusterMap, Discovery, Run
-from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
 from kvmesh.routing.node_selector import SENT_KEYS_MAX, Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of
@@ -152,7 +152,7 @@ class RouteQueryHandler:
 
     async def answer(self, query: queries.RouteQuery) -> dict[str, Any]:
         """The document of *route*: the selected node first, then the others by their cost."""
-        keys = protocol.unpack_keys(query.keys)
+        keys = unpack_keys(query.keys)
         prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
         loads = await self.loads(query.nodes)
         loads = {name: loads[name] for name in _decoding(loads, loads)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.provenance import Served
 from kvmesh.transport.errors import CallerError
@@ -14,7 +14,7 @@ from kvmesh.transport.limits import SLICE_RUNS_MAX
 
 def chain_of(blob: bytes) -> tuple[bytes, ...]:
     """The keys of a chain. Raises `CallerError` if a key is in it twice."""
-    keys = protocol.unpack_keys(blob)
+    keys = unpack_keys(blob)
     if len(set(keys)) != len(keys):
         raise CallerError("the chain contains a chunk twice: pass each chunk key once, in prompt order")
     return keys

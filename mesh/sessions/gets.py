@@ -24,6 +24,7 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.flights import Flight
 from kvmesh.keys.namespace import part_key
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.blobs import pack_checksums
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.misses import Miss, MissReasons
 from kvmesh.store.chunk import Chunk
@@ -74,7 +75,7 @@ def progress_message(
     return protocol.GetProgress(
         id_,
         [chunk.offset for chunk in chunks],
-        protocol.pack_checksums([chunk.checksum for chunk in chunks]),
+        pack_checksums([chunk.checksum for chunk in chunks]),
         final,
         fetched,
         moved,

@@ -27,6 +27,7 @@ from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.limits import AGENT_HELLO_TIMEOUT_S, AGENT_PROTOCOL_VERSION
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import GetRecord
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
@@ -166,7 +167,7 @@ class Session(asyncio.Protocol):
         if isinstance(request, ChainRequest) and not self._is_busy:
             held, directory = self._context.store.get, self._context.directory
             if directory.is_short:
-                missing = [key for key in protocol.unpack_keys(request.keys) if not held(key)]
+                missing = [key for key in unpack_keys(request.keys) if not held(key)]
                 if controllers := directory.controllers(missing):
                     self._spawn(self._handle_later(request, missing, controllers))
                     return
@@ -213,7 +214,7 @@ class Session(asyncio.Protocol):
             case protocol.CommitRequest():
                 return protocol.CountReply(request.id, self._commit(request))
             case protocol.AbandonRequest():
-                for key in protocol.unpack_keys(request.keys):
+                for key in unpack_keys(request.keys):
                     store.abandon(self, key)
                 return None
             case protocol.ScratchRequest():
@@ -229,13 +230,13 @@ class Session(asyncio.Protocol):
             case protocol.LookupRequest():
                 return self._lookup(request)
             case protocol.PinRequest():
-                keys = protocol.unpack_keys(request.keys)
+                keys = unpack_keys(request.keys)
                 change = functools.partial(held.retention.prolong, pinned=True) if request.pinned else held.unpin
                 return protocol.CountReply(request.id, change(keys))
             case protocol.KeepRequest():
-                return protocol.CountReply(request.id, held.keep(protocol.unpack_keys(request.keys), request))
+                return protocol.CountReply(request.id, held.keep(unpack_keys(request.keys), request))
             case protocol.DeleteRequest():
-                self._spawn_checked(self._confirm, request.id, held.delete(protocol.unpack_keys(request.keys)))
+                self._spawn_checked(self._confirm, request.id, held.delete(unpack_keys(request.keys)))
                 return None
             case protocol.LoadReport():
                 self._note_engine()
@@ -282,7 +283,7 @@ class Session(asyncio.Protocol):
 
     def _reserve(self, request: protocol.ReserveRequest) -> list[int]:
         space = self._space(request.space_id)
-        keys, parents = protocol.unpack_keys(request.keys), protocol.unpack_keys(request.parents)
+        keys, parents = unpack_keys(request.keys), unpack_keys(request.parents)
         if len(keys) != len(parents):
             raise ProtocolError(f"got {len(keys)} chunk keys but {len(parents)} parents")
         store, now = self._context.store, time.monotonic()
@@ -295,8 +296,8 @@ class Session(asyncio.Protocol):
         return [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
 
     def _commit(self, request: protocol.CommitRequest) -> int:
-        keys = protocol.unpack_keys(request.keys)
-        sums = protocol.unpack_checksums(request.checksums, len(keys))
+        keys = unpack_keys(request.keys)
+        sums = unpack_checksums(request.checksums, len(keys))
         store, made = self._context.store, (time.time(), f"process {self._engine}")
         stored = sum(store.commit(self, key, sum_, *made) is not None for key, sum_ in zip(keys, sums, strict=True))
         store.touch(keys)

@@ -10,7 +10,7 @@ import itertools
 from typing import Final
 
 from kvmesh.keys.descriptions import tag_of
-from kvmesh.protocol.messages import pack_keys, unpack_keys
+from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import PurgeAnswer, PurgeQuery
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.provenance import UNKNOWN, Origin, Provenance

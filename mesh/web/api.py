@@ -18,7 +18,7 @@ from kvmesh.discovery import Discovery
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
-from kvmesh.protocol.messages import pack_keys
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.queries import ExplainQuery, LocateQuery
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.web import metrics, openapi

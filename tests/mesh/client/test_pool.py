@@ -20,6 +20,7 @@ from kvmesh.client import pool, watch
 from kvmesh.limits import CLIENT_CONNECTIONS_MAX
 from kvmesh.node import agent
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.transport.checksum import checksum
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
@@ -39,7 +40,7 @@ def test_what_a_process_reserved_goes_back_though_a_child_of_it_lives(agents: Lo
     try:
         with mesh._connection(SPACE) as held:
             request = protocol.ReserveRequest(
-                held.next_id(), SPACE.digest[:16], protocol.pack_keys(chain_of(SPACE, 1)), bytes(32), False, None
+                held.next_id(), SPACE.digest[:16], pack_keys(chain_of(SPACE, 1)), bytes(32), False, None
             )
             mesh._call(held, request, protocol.ReserveReply)
             assert agents.do(a.store.stats).reserved_chunks == 1

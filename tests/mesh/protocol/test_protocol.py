@@ -11,6 +11,7 @@ from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX
 from kvmesh.protocol import messages as p
+from kvmesh.protocol.blobs import pack_checksums, pack_keys, unpack_checksums, unpack_keys
 from kvmesh.protocol.messages import AGENT_FRAME_BYTES_MAX
 from kvmesh.transport.errors import CallerError, ChunkTooLargeError, KVMeshError, NamespaceError, ProtocolError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -121,18 +122,18 @@ def test_errors_cross_the_socket_as_what_they_are() -> None:
 
 def test_keys_and_checksums_as_blobs() -> None:
     keys = tuple(bytes([n]) * 32 for n in range(3))
-    assert p.unpack_keys(p.pack_keys(keys)) == keys
-    assert p.unpack_checksums(p.pack_checksums([0, 2**64 - 1]), 2) == [0, 2**64 - 1]
+    assert unpack_keys(pack_keys(keys)) == keys
+    assert unpack_checksums(pack_checksums([0, 2**64 - 1]), 2) == [0, 2**64 - 1]
     for wrong in ([b"short"], [b"x" * 31, b"x" * 33]):
         with pytest.raises(CallerError, match="32 bytes"):
-            p.pack_keys(wrong)
+            pack_keys(wrong)
     with pytest.raises(CallerError, match="too many"):
-        p.pack_keys([b"k" * 32] * (CHAIN_CHUNKS_MAX + 1))
+        pack_keys([b"k" * 32] * (CHAIN_CHUNKS_MAX + 1))
     for blob in (b"x" * 33, bytes(32 * (CHAIN_CHUNKS_MAX + 1))):
         with pytest.raises(ProtocolError, match="keys of 32 bytes"):
-            p.unpack_keys(blob)
+            unpack_keys(blob)
     with pytest.raises(ProtocolError, match="checksums"):
-        p.unpack_checksums(b"x" * 8, 2)
+        unpack_checksums(b"x" * 8, 2)
 
 
 def test_a_namespace_crosses_as_json() -> None:

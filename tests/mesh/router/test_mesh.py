@@ -12,7 +12,7 @@ import pytest
 
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
-from kvmesh.protocol.messages import pack_keys
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.router import process
 from kvmesh.router.process import open_router
 from kvmesh.routing import loads
