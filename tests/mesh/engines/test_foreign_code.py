@@ -14,7 +14,7 @@ from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code
 from kvmesh.engines.sglang import identity as sglang
 from kvmesh.engines.vllm import identity as vllm
 from tests.mesh.engines.sglang.support import save_model, server_args
-from tests.mesh.engines.vllm.test_identity import config_of
+from tests.mesh.engines.vllm.configs import config_of
 
 
 def sglang_revision(folder: Path, *, trusted: bool = True, named: str | None = None) -> str:

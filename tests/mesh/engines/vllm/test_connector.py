@@ -20,7 +20,7 @@ import torch
 import kvmesh.engines.vllm
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.test_link import no_answers
-from tests.mesh.engines.vllm.test_identity import attention, cache_config_of, config_of, state
+from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until
 

@@ -7,7 +7,7 @@ import torch
 
 from kvmesh.engines.vllm import forms
 from kvmesh.engines.vllm.sharding import source_shards, space_of
-from tests.mesh.engines.vllm.test_identity import CACHE, FullAttentionSpec, attention, config_of, state, window
+from tests.mesh.engines.vllm.configs import CACHE, FullAttentionSpec, attention, config_of, state, window
 
 
 class Layer:

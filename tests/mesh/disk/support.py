@@ -1,0 +1,89 @@
+"""An agent with one disk, and prompts of which its memory holds one."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from kvmesh.client.mesh import Mesh
+from kvmesh.disk.volume import Volume
+from kvmesh.node.agent import Agent
+from tests.support.agents import LocalAgents
+from tests.support.chunks import SPACE, put
+
+MEMORY = 16 * SPACE.chunk_bytes
+PROMPT = 10
+"""Chunks. Two such prompts do not fit into memory."""
+
+
+class Node:
+    """An agent with a disk, and a client of it."""
+
+    def __init__(self, agents: LocalAgents, folder: Path, name: str = "a", **more: Any) -> None:
+        more = {"disk_write": "all", "disks": (f"{folder}:1MiB",)} | more
+        self._agents, self._name = agents, name
+        self.agent: Agent = agents.start(name, memory=MEMORY, **more)
+        self.mesh: Mesh = agents.mesh(name)
+
+    def stats(self) -> dict[str, Any]:
+        found: dict[str, Any] = self._agents.do(self.agent.stats)["disk"]
+        return found
+
+    def wait(self, seen: Callable[[dict[str, Any]], bool]) -> None:
+        end = time.monotonic() + 10
+        while not seen(self.stats()):
+            assert time.monotonic() < end, self.stats()
+            time.sleep(0.005)
+
+    def fill(self, chains: list[list[bytes]]) -> list[torch.Tensor]:
+        """Put prompts, and wait for each until it is on disk. All have the same tensors."""
+        for written, chain in enumerate(chains, 1):
+            tensors = put(self.mesh, SPACE, chain)
+            self.wait_written(written * PROMPT)
+        return tensors
+
+    def wait_loaded(self) -> None:
+        self.wait(lambda stats: all(disk["state"] == "used" for disk in stats["disks"]))
+
+    def wait_written(self, chunks: int) -> None:
+        self.wait(lambda stats: not stats["unwritten_chunks"] and stats["disks"][0]["chunks"] == chunks)
+
+    def stop(self) -> None:
+        self._agents.stop(self._name)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (tmp_path / "disk").mkdir()
+    return tmp_path / "disk"
+
+
+def prompts(count: int) -> list[list[bytes]]:
+    return [SPACE.chain([number, *range(PROMPT * SPACE.chunk_tokens - 1)]) for number in range(count)]
+
+
+def read(mesh: Mesh, chain: list[bytes], expected: list[torch.Tensor]) -> int:
+    """How many chunks of a prompt there are. All of them are right, and none came from another node."""
+    with mesh.get(SPACE, chain, deadline_s=5) as hit:
+        assert all(torch.equal(hit[index], expected[index]) for index in range(hit.count))
+        assert (hit.fetched, hit.bytes_moved) == (0, 0)
+        return hit.count
+
+
+def hold(monkeypatch: pytest.MonkeyPatch, method: str) -> tuple[threading.Event, threading.Event]:
+    """Calls of this method of `Volume` set the first event, and wait for the second."""
+    begun, goes_on, call = threading.Event(), threading.Event(), getattr(Volume, method)
+
+    def wait(*arguments: Any) -> None:
+        begun.set()
+        assert goes_on.wait(10)
+        call(*arguments)
+
+    monkeypatch.setattr(Volume, method, wait)
+    return begun, goes_on

@@ -1,0 +1,232 @@
+"""Disks that fail, hang, change bytes or cannot be used: the agent goes on, and gives out no wrong chunk."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import mmap
+import os
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvmesh
+from kvmesh.disk.disk import Disk
+from kvmesh.disk.volume import Volume
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.retention import RetentionTable
+from kvmesh.transport.checksum import checksum
+from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.interface import Outcome, Want
+from tests.mesh.disk.support import PROMPT, Node, folder, prompts, read
+from tests.support.agents import LocalAgents
+from tests.support.chunks import SPACE, chain_of, put
+
+__all__ = ["folder"]
+
+
+def test_a_changed_chunk_is_never_given_out(
+    agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = Node(agents, folder)
+    chains = prompts(3)
+    tensors = node.fill(chains)
+    [disk] = node.agent.disk.disks
+    offset = agents.do(lambda: disk.index.get(chains[0][6]).offset)
+    with (folder / "kvmesh/data").open("r+b") as data:
+        data.seek(offset + 100)
+        data.write(b"\x5a\xa5")
+    assert read(node.mesh, chains[0], tensors) == 6
+    assert node.stats()["disks"][0]["corrupt"] == 1
+    assert "dropped a corrupt chunk" in caplog.text
+
+
+def test_a_disk_that_fails_takes_nothing_for_a_while_and_is_still_read(
+    agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    node = Node(agents, folder)
+    first, second, third = prompts(3)
+    tensors = put(node.mesh, SPACE, first)
+    node.wait_written(PROMPT)
+
+    def fail(*_: object) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(Volume, "write", fail)
+    for chain in (second, third):
+        put(node.mesh, SPACE, chain)
+    node.wait(lambda stats: stats["disks"][0]["state"] == "read only")
+    assert caplog.text.count("Input/output error; writes are paused for 60 s") == 1
+    assert read(node.mesh, third, tensors) == PROMPT
+    assert read(node.mesh, first, tensors) == PROMPT
+
+
+@pytest.fixture
+def hanging(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Path, str], None]]:
+    """Call it with a folder and `read` or `write`, and no such call on this disk returns before the test ends."""
+    monkeypatch.setattr("kvmesh.disk.disk.DISK_HANG_S", 0.2)
+    monkeypatch.setattr("kvmesh.disk.disk.DISK_END_S", 0.2)
+    answers = threading.Event()
+
+    def hang(folder: Path, name: str) -> None:
+        do = getattr(Volume, name)
+
+        def wait(volume: Volume, *arguments: Any) -> Any:
+            if volume.path == folder:
+                assert answers.wait(60)
+            return do(volume, *arguments)
+
+        monkeypatch.setattr(Volume, name, wait)
+
+    yield hang
+    answers.set()
+    for thread in threading.enumerate():
+        if thread.name.startswith("kvmesh-disk"):
+            thread.join(10)
+    agents.do(lambda: None)  # what waited for these threads goes on
+    agents.entered.clear()  # nobody else has the agent any more, and with it the files of the disk
+
+
+def test_a_disk_that_never_answers_holds_up_nobody(
+    agents: LocalAgents, folder: Path, tmp_path: Path, hanging: Callable[[Path, str], None],
+    caplog: pytest.LogCaptureFixture,
+) -> None:  # fmt: skip
+    (other := tmp_path / "other").mkdir()
+    node = Node(agents, folder, disks=(f"{folder}:1MiB", f"{other}:1MiB"))
+    hanging(folder, "write")
+    chains = prompts(3)
+    for chain in chains:
+        tensors = put(node.mesh, SPACE, chain)
+        node.wait(lambda stats: stats["unwritten_chunks"] == 1)  # the one whose write hangs
+    node.wait(lambda stats: [disk["state"] for disk in stats["disks"]] == ["hangs", "used"])
+    assert sum(read(node.mesh, chain, tensors) for chain in chains) >= 3 * PROMPT - 1
+    node.stop()
+    assert "does not respond; the agent exits without it" in caplog.text
+
+
+def test_what_a_hanging_disk_has_is_not_asked_for_until_it_answers(
+    agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvmesh.disk.disk.DISK_HANG_S", 0.2)
+    node = Node(agents, folder)
+    chains = prompts(3)
+    tensors = node.fill(chains)
+    answers, read_volume = threading.Event(), Volume.read
+
+    def wait(*arguments: Any) -> None:
+        assert answers.wait(60)
+        read_volume(*arguments)
+
+    monkeypatch.setattr(Volume, "read", wait)
+    with node.mesh.get(SPACE, chains[0], deadline_s=0.1) as hit:
+        assert hit.count == 0
+    node.wait(lambda stats: stats["disks"][0]["state"] == "hangs")
+    assert node.mesh.lookup(SPACE, chains[0]).local == 0
+    answers.set()
+    node.wait_loaded()
+    assert read(node.mesh, chains[0], tensors) == PROMPT
+
+
+def test_an_agent_starts_without_a_disk_that_does_not_answer(
+    agents: LocalAgents, folder: Path, hanging: Callable[[Path, str], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    hanging(folder, "_open")
+    node = Node(agents, folder)
+    put(node.mesh, SPACE, chain_of(SPACE, 2))
+    assert node.stats()["disks"][0]["state"] == "loading"
+    node.stop()
+    assert "does not respond; the agent exits without it" in caplog.text
+
+
+def test_no_flipped_bit_gets_through(folder: Path, rng: Any) -> None:
+    """Row 7 of the fault table, on a disk."""
+    size = 5000  # its end does not fill a page
+
+    async def scene() -> None:
+        disk = Disk(folder, 1 << 20, RetentionTable())
+        await disk.load()
+        page, room = memoryview(mmap.mmap(-1, 8192))[:size], memoryview(mmap.mmap(-1, 8192))[:size]
+        page[:] = rng.randbytes(size)
+        for number in range(500):
+            key = number.to_bytes(32, "little")
+            assert await disk.write(Chunk(key, b"s" * 16, 0, size, checksum(page)), page)
+            at = disk.index.get(key).offset + rng.randrange(size)
+            flip(folder / "kvmesh/data", at, rng.randrange(8))
+            landed = asyncio.get_running_loop().create_future()
+            disk.read(Want(key, room), lambda outcome, _, landed=landed: landed.set_result(outcome))
+            assert await landed is Outcome.CORRUPT
+            assert disk.index.get(key) is None
+        assert disk.counts["corrupt"] == 500
+        await disk.close()
+
+    asyncio.run(scene())
+
+
+def flip(file: Path, at: int, bit: int) -> None:
+    with file.open("r+b", buffering=0) as data:
+        byte = os.pread(data.fileno(), 1, at)[0]
+        os.pwrite(data.fileno(), bytes([byte ^ 1 << bit]), at)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "message"),
+    [
+        (lambda folder: folder.rmdir(), "no such directory"),
+        (lambda folder: (folder / "kvmesh").write_text("mine"), "is a symlink or a file"),
+        (lambda folder: (folder / "kvmesh").symlink_to(folder.parent), "is a symlink or a file"),
+        (lambda folder: head(folder, '{"format": "kvmesh disk", "version": 2}'), "a newer kvmesh wrote it"),
+        (lambda folder: head(folder, "my notes"), "were not written by kvmesh"),
+        (lambda folder: (folder / "kvmesh/data").mkdir(parents=True), "cannot be used: Is a directory"),
+    ],
+    ids=["no folder", "a file", "a link", "newer", "not ours", "a folder as a file"],
+)
+def test_an_agent_goes_on_without_a_disk_that_it_cannot_use(
+    agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture, spoil: Callable[[Path], Any], message: str
+) -> None:
+    spoil(folder)
+    before = sorted((path, path.is_file() and path.read_bytes()) for path in folder.parent.rglob("disk/**/*"))
+    node = Node(agents, folder)
+    node.wait(lambda stats: stats["disks"][0]["state"] == "out of use")
+    assert message in caplog.text
+    assert "the agent runs without this disk" in caplog.text
+    after = sorted((path, path.is_file() and path.read_bytes()) for path in folder.parent.rglob("disk/**/*"))
+    assert [one for one in after if one[1]] == [one for one in before if one[1]]
+    put(node.mesh, SPACE, chain_of(SPACE, 2))
+
+
+def head(folder: Path, text: str) -> None:
+    (folder / "kvmesh").mkdir()
+    (folder / "kvmesh/head").write_text(text)
+
+
+def test_an_agent_waits_for_the_disk_of_another_one(
+    agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As after a restart: the first one is still saving its memory."""
+    first = Node(agents, folder)
+    tensors = put(first.mesh, SPACE, prompts(1)[0])
+    first.wait_written(PROMPT)
+    second = Node(agents, folder, "b")
+    second.wait(lambda stats: stats["disks"][0]["state"] == "waits")
+    assert caplog.text.count("another agent uses it") == 1
+    assert second.mesh.delete(prompts(1)[0][5:]) == 0, "it does not have them yet"
+    first.stop()
+    second.wait_loaded()
+    assert read(second.mesh, prompts(1)[0], tensors) == 5
+
+
+def test_a_disk_that_is_too_small_is_said(folder: Path) -> None:
+    with pytest.raises(SettingsError, match=r"not enough free space for .* GiB: use a smaller size"):
+        Volume(folder, 1 << 60).load()
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [("/mnt", "write PATH:SIZE"), ("/mnt:big", "--disk 'big' is not a size"), ("/mnt:1KiB", "too small")],
+)
+def test_a_wrong_disk_is_refused_at_once(given: str, message: str) -> None:
+    with pytest.raises(kvmesh.KVMeshError, match=message):
+        kvmesh.settings.AgentSettings(disks=(given,))

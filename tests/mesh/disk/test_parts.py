@@ -1,0 +1,102 @@
+"""The parts of the disk tier: its format, its index, and the count of requests for a key."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import mmap
+import shutil
+from pathlib import Path
+from typing import Any
+
+from kvmesh.disk.asked import AskedKeys
+from kvmesh.disk.disk import Disk
+from kvmesh.disk.record import HEAD, Record, pack, unpack_all
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.retention import RetentionTable
+from kvmesh.store.store import Store
+from kvmesh.transport.checksum import checksum
+from tests.mesh.disk.support import Node, folder
+from tests.support.agents import LocalAgents
+from tests.support.chunks import SPACE
+
+__all__ = ["folder"]
+
+
+def test_a_torn_record_counts_as_free() -> None:
+    record = Record(b"k" * 32, b"p" * 32, b"s" * 16, 8192, 4096, 7, 1.5, 0.0, 1)
+    packed = pack(record)
+    assert len(packed) == 256
+    assert list(unpack_all(bytes(256) + packed + packed[:100] + bytes(156))) == [(1, record)]
+
+
+def test_the_first_format_is_what_it_was() -> None:
+    """Later releases must open it."""
+    assert json.loads(HEAD) == {"format": "kvmesh disk", "version": 1}
+    packed = pack(Record(b"k" * 32, b"p" * 32, b"s" * 16, 8192, 4096, 7, 1.5, 0.0, 1))
+    assert packed[:80] == b"k" * 32 + b"p" * 32 + b"s" * 16
+    assert (
+        packed[80:124].hex()
+        == "0020000000000000001000000000000007000000000000" + "00000000000000f83f" + "00" * 8 + "01000000"
+    )
+
+
+def test_a_disk_of_the_first_format_opens(agents: LocalAgents, folder: Path) -> None:
+    """``tests/compat/disk-1`` is what the first release with disks has written, and is never written again."""
+    shutil.copytree(Path(__file__).parents[2] / "compat/disk-1", folder / "kvmesh")
+    node = Node(agents, folder, disks=(f"{folder}:24KiB",))
+    node.wait(lambda stats: stats["disks"][0]["loaded"] == 2)
+    chain = SPACE.chain(range(32))
+    with node.mesh.get(SPACE, chain, deadline_s=5) as hit:
+        assert [view.unique().tolist() for view in hit] == [[1.0], [2.0]]
+    assert agents.do(lambda: [chunk.pinned for chunk in node.agent.disk.disks[0].index.hottest()]) == [True, True]
+
+
+def test_keys_are_counted_to_two(rng: Any) -> None:
+    asked = AskedKeys()
+    keys = [rng.randbytes(32) for _ in range(1000)]
+    assert len(asked.add(keys)) < 10
+    assert not any(map(asked.is_wanted, keys[:10]))
+    assert len(asked.add(keys)) > 990
+    assert all(map(asked.is_wanted, keys[:10]))
+
+
+def test_a_copy_is_no_use_of_a_chunk() -> None:
+    evicted: list[bytes] = []
+    store = Store(4 * 4096, on_admit=lambda _: None, on_evict=lambda chunk: evicted.append(chunk.key))
+    store.add_owner("w")
+
+    def write(key: bytes) -> None:
+        store.reserve("w", key, b"", 4096)
+        store.commit("w", key, 0)
+
+    for key in (b"a", b"b", b"c", b"d"):
+        write(key)
+    copied = store.begin_copy(b"a")
+    assert copied is not None
+    write(b"e")
+    assert evicted == [b"b"], "what is being copied is not evicted"
+    store.end_copy(copied)
+    write(b"f")
+    assert evicted == [b"b", b"a"], "and it is as cold as before"
+
+
+def test_the_end_of_a_prompt_is_evicted_first_although_it_was_written_last(folder: Path) -> None:
+    page = memoryview(mmap.mmap(-1, 4096))
+    first, second = ([f"{name}{number}" for number in range(10)] for name in "ab")
+
+    async def scene() -> None:
+        disk = Disk(folder, 15 * 4096, RetentionTable())
+        await disk.load()
+        for chain in (first, second):
+            for parent, name in zip(["", *chain], chain, strict=False):
+                chunk = Chunk(
+                    name.ljust(32).encode(), b"s" * 16, 0, 4096, checksum(page), parent=parent.ljust(32).encode()
+                )
+                assert await disk.write(chunk, page)
+            disk.sweep()
+        held = {chunk.key.decode().strip() for chunk in disk.index.hottest()}
+        await disk.close()
+        assert held == {*first[:5], *second}
+
+    asyncio.run(scene())
