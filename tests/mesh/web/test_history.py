@@ -9,7 +9,7 @@ from kvmesh.web import history
 from kvmesh.web.history import History, quantile
 from kvmesh.web.overview import Overview
 from tests.support.chunks import SPACE
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_until, wait_until_async
 
 
 def test_points_are_differences_and_survive_restarts_and_silence():
@@ -71,8 +71,10 @@ def test_an_agent_of_a_large_cluster_records_only_after_a_visit(agents, monkeypa
     async def scene():
         if is_watched:
             await overview.document()
+        turns, agents_of = [], node.discovery.agents
+        monkeypatch.setattr(node.discovery, "agents", lambda: turns.append(0) or agents_of())
         task = asyncio.create_task(overview.record_history())
-        await asyncio.sleep(0.05)
+        await wait_until_async(lambda: overview._history._last or (not records and len(turns) > 3), 10, "it has looked")
         task.cancel()
 
     agents.run(scene())
