@@ -34,7 +34,8 @@ from dataclasses import dataclass, field
 
 import zmq
 
-SETTLE_S = 2.0
+SETTLE_S = 10.0
+"""Only a leak costs all of it. On a busy machine, unmapping a large arena takes seconds."""
 SHARED = "/dev/shm entry"
 _marked: list[str] = []
 _cancel_all_tasks = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]
@@ -97,22 +98,18 @@ def snapshot() -> frozenset[Resource]:
 
 def left_over(pick: Callable[[frozenset[Resource]], frozenset[Resource]]) -> list[Resource]:
     """What `pick` picks of a snapshot, after what was on its way out has gone."""
-    if not pick(snapshot()):
+
+    def look() -> frozenset[Resource]:
+        # /dev/shm is the whole machine's.
+        return frozenset(one for one in pick(snapshot()) if one.kind != SHARED or not _is_anothers(one.description))
+
+    if not look():
         return []
     gc.collect()
-    left = _settled(lambda: pick(snapshot()))
-    shared = frozenset(one for one in left if one.kind == SHARED)
-    unused = frozenset(one for one in shared if not _is_anothers(one.description))
-    # /dev/shm is the whole machine's. An entry of a process that has just ended gets its own time to go.
-    return sorted((left - shared) | _settled(lambda: unused & _shared_memory()), key=str)
-
-
-def _settled(look: Callable[[], frozenset[Resource]]) -> frozenset[Resource]:
-    """Nothing, as soon as `look` finds nothing; else what it finds after `SETTLE_S`."""
     ends = time.monotonic() + SETTLE_S
-    while (found := look()) and time.monotonic() < ends:
+    while (left := look()) and time.monotonic() < ends:
         time.sleep(0.005)
-    return found
+    return sorted(left, key=str)
 
 
 def end_processes(resources: list[Resource]) -> None:

@@ -228,7 +228,8 @@ def test_shared_memory_whose_process_ends_during_the_search_for_it_is_no_leak(
     removal = threading.Timer(after_s, entry.unlink)
 
     def has_ended(name: str) -> bool:
-        removal.start()
+        if removal.ident is None:
+            removal.start()
         return False
 
     with monkeypatch.context() as patch:
