@@ -96,7 +96,7 @@ def test_an_output_that_was_evicted_is_encoded_again(pair: tuple[Plane, Server, 
     plane, a, b = pair
     first, _ = ask_first(plane, a, 7)
     for name in "ab":
-        plane.nodes[name].process.stop()
+        plane.nodes[name].process.kill()  # one that is stopped hands its cache to its peer
         plane.start(name, memory="512MiB")
     plane.wait_alive()
     runs = encoded(b)
