@@ -62,7 +62,7 @@ def deployment(request, tmp_path_factory):
 
 
 @pytest.fixture
-def engines(deployment):
+def pair(deployment):
     return deployment[0]
 
 
@@ -71,8 +71,8 @@ def router(deployment):
     return deployment[1]
 
 
-def count(engines):
-    return 100 if engines.case is KINDS["llama"] else 12
+def count(pair):
+    return 100 if pair.case is KINDS["llama"] else 12
 
 
 def prefill_node(router, prompt):
@@ -99,66 +99,66 @@ def decode(server, prompt, params):
     return server.ask(prompt, 4, logprobs=1, return_tokens_as_token_ids=True, kv_transfer_params=params)
 
 
-def loadable(engines, prompt):
+def loadable(pair, prompt):
     """All but the last block."""
-    block = engines.case.chunk_tokens if engines.case.states else BLOCK
+    block = pair.case.chunk_tokens if pair.case.states else BLOCK
     return (len(prompt) - 1) // block * block
 
 
-def check(engines, prompt, answer, cached=None):
-    cached = loadable(engines, prompt) if cached is None else cached
+def check(pair, prompt, answer, cached=None):
+    cached = loadable(pair, prompt) if cached is None else cached
     assert answer.cached == cached
-    engines.check(answer, engines.right(prompt, 4))
+    pair.check(answer, pair.right(prompt, 4))
 
 
-def check_some(engines, prompts, answers):
+def check_some(pair, prompts, answers):
     step = 5 if len(prompts) > 20 else 2
     for prompt, answer in zip(prompts[::step], answers[::step], strict=True):
-        check(engines, prompt, answer)
+        check(pair, prompt, answer)
 
 
-def test_every_handover_is_found_singly_and_in_bursts(engines):
-    prompts = [text() for _ in range(count(engines))]
+def test_every_handover_is_found_singly_and_in_bursts(pair):
+    prompts = [text() for _ in range(count(pair))]
 
     def hand_over(prompt):
-        return decode(engines.b, prompt, prefill(engines.a, prompt))
+        return decode(pair.b, prompt, prefill(pair.a, prompt))
 
     with ThreadPoolExecutor(8) as pool:
         answers = [*map(hand_over, prompts[::2]), *pool.map(hand_over, prompts[1::2])]
-    assert [answer.cached for answer in answers] == [loadable(engines, one) for one in (*prompts[::2], *prompts[1::2])]
-    check_some(engines, [*prompts[::2], *prompts[1::2]], answers)
-    engines.empty(engines.a)  # vLLM refuses this while any block is held
+    assert [answer.cached for answer in answers] == [loadable(pair, one) for one in (*prompts[::2], *prompts[1::2])]
+    check_some(pair, [*prompts[::2], *prompts[1::2]], answers)
+    pair.empty(pair.a)  # vLLM refuses this while any block is held
 
 
-def test_behind_kvmesh_router(engines, router):
-    prompts = [text() for _ in range(count(engines))]
+def test_behind_kvmesh_router(pair, router):
+    prompts = [text() for _ in range(count(pair))]
     half, ask = len(prompts) // 2, functools.partial(answer_of, router, max_tokens=4)
-    with ThreadPoolExecutor(3 if engines.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
+    with ThreadPoolExecutor(3 if pair.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
         answers = [*map(ask, prompts[:half]), *pool.map(ask, prompts[half:])]
-    assert [answer.cached for answer in answers] == [loadable(engines, prompt) for prompt in prompts]
-    check_some(engines, prompts, answers)
-    engines.empty(engines.a)
+    assert [answer.cached for answer in answers] == [loadable(pair, prompt) for prompt in prompts]
+    check_some(pair, prompts, answers)
+    pair.empty(pair.a)
     assert prefill_node(router, prompts[0] + text()[:100]) == "", "a cached prompt skips the prefiller"
 
 
-def test_the_next_turn_at_the_prefiller_loads_what_the_decoder_has_computed(engines, router):
+def test_the_next_turn_at_the_prefiller_loads_what_the_decoder_has_computed(pair, router):
     prompt = text()
     turn = [*prompt, *answer_of(router, prompt, 400).tokens]
-    if engines.case.states:  # decoding rounds a state differently from a prefill, so `plain` must decode it, too
-        assert answer_of(engines.plain, prompt, 400).tokens == turn[len(prompt) :]
-    engines.empty(engines.b)
-    engines.empty(engines.a)
-    a, b = engines.plane.nodes["a"].mesh, engines.plane.nodes["b"].mesh
+    if pair.case.states:  # decoding rounds a state differently from a prefill, so `plain` must decode it, too
+        assert answer_of(pair.plain, prompt, 400).tokens == turn[len(prompt) :]
+    pair.empty(pair.b)
+    pair.empty(pair.a)
+    a, b = pair.plane.nodes["a"].mesh, pair.plane.nodes["b"].mesh
     wait_until(lambda: a.map()["entries"] == b.map()["entries"], 10, "the map has the decoder's chunks")
-    assert engines.ask(engines.a, [*turn, 1, 2], 4).cached == loadable(engines, turn)
+    assert pair.ask(pair.a, [*turn, 1, 2], 4).cached == loadable(pair, turn)
 
 
-def test_behind_vllm_router(engines, tmp_path):
-    if count(engines) < 100 or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
+def test_behind_vllm_router(pair, tmp_path):
+    if count(pair) < 100 or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
         pytest.skip("it needs vllm-router, and runs once")
     port, hits = free_port(), "vllm:external_prefix_cache_hits_total"
     command = [PYTHON, "-m", "vllm_router.launch_router", "--vllm-pd-disaggregation", "--policy", "round_robin"]
-    command += ["--prefill", engines.a.url, "--decode", engines.b.url, "--host", "127.0.0.1", "--port", str(port)]
+    command += ["--prefill", pair.a.url, "--decode", pair.b.url, "--host", "127.0.0.1", "--port", str(port)]
     command += ["--prometheus-host", "127.0.0.1", "--prometheus-port", str(free_port())]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -187,59 +187,59 @@ def test_behind_vllm_router(engines, tmp_path):
     ):
         try:
             wait_until(lambda: ask([1, 2, 3]), 60, "the router serves")
-            before, prompts = engines.b.metric(hits), [text() for _ in range(100)]
+            before, prompts = pair.b.metric(hits), [text() for _ in range(100)]
             with ThreadPoolExecutor(8) as pool:
                 answers = [*map(ask, prompts[:50]), *pool.map(ask, prompts[50:])]
         finally:
             router.kill()
-    assert engines.b.metric(hits) - before == sum(loadable(engines, prompt) for prompt in prompts)
-    assert answers[::10] == [answer_of(engines.plain, prompt, 4).tokens for prompt in prompts[::10]]
+    assert pair.b.metric(hits) - before == sum(loadable(pair, prompt) for prompt in prompts)
+    assert answers[::10] == [answer_of(pair.plain, prompt, 4).tokens for prompt in prompts[::10]]
 
 
-def test_a_decoder_of_another_tensor_parallel_size(engines):
-    if count(engines) < 100:
+def test_a_decoder_of_another_tensor_parallel_size(pair):
+    if count(pair) < 100:
         pytest.skip("it runs once; recurrent states are not shared across sizes")
-    flags = (*engines.flags, "--tensor-parallel-size", "2")
-    two = engines.start("two", engines.plane.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
+    flags = (*pair.flags, "--tensor-parallel-size", "2")
+    two = pair.start("two", pair.plane.nodes["b"].process.socket, core="0|1", flags=flags, wait=True)
     wait_until(lambda: prefill(two, text()), 60, "it has read its weights")
-    for prefiller, decoder in ((engines.a, two), (two, engines.a)):
-        check(engines, prompt := text(), decode(decoder, prompt, prefill(prefiller, prompt)))
+    for prefiller, decoder in ((pair.a, two), (two, pair.a)):
+        check(pair, prompt := text(), decode(decoder, prompt, prefill(prefiller, prompt)))
     two.stop()
 
 
-def test_forged_parameters_cost_only_a_prefill(engines):
-    params = prefill(engines.a, text())
+def test_forged_parameters_cost_only_a_prefill(pair):
+    params = prefill(pair.a, text())
     chains = params["kvmesh_handover"]["chains"]
     for forged in (chains, [[tag, "127.0.0.1:9", 9] for tag, *_ in chains], [["other", "a", 9]]):
-        answer = decode(engines.b, prompt := text(), {**params, "kvmesh_handover": {"tp": 1, "chains": forged}})
-        check(engines, prompt, answer, 0)
-    assert "other weights" in engines.b.log
+        answer = decode(pair.b, prompt := text(), {**params, "kvmesh_handover": {"tp": 1, "chains": forged}})
+        check(pair, prompt, answer, 0)
+    assert "other weights" in pair.b.log
 
 
 @pytest.mark.parametrize("fault", ["pause", "kill"])
-def test_a_prefillers_agent_that_fails_fails_no_request(engines, fault):
-    agent, prompt = engines.plane.nodes["a"].process, text()
-    params = wait_until(lambda: prefill(engines.a, prompt), 30, "it hands over")
+def test_a_prefillers_agent_that_fails_fails_no_request(pair, fault):
+    agent, prompt = pair.plane.nodes["a"].process, text()
+    params = wait_until(lambda: prefill(pair.a, prompt), 30, "it hands over")
     getattr(agent, fault)()
     try:
-        check(engines, prompt, decode(engines.b, prompt, params), 0)
-        prefill(engines.a, text())
-        wait_until(lambda: json.load(engines.a.post("/reset_prefix_cache"))["success"], 20, "no block is held")
+        check(pair, prompt, decode(pair.b, prompt, params), 0)
+        prefill(pair.a, text())
+        wait_until(lambda: json.load(pair.a.post("/reset_prefix_cache"))["success"], 20, "no block is held")
     finally:
         if fault == "pause":
             agent.resume()
 
 
 @pytest.mark.parametrize("victim", ["agent", "engine"])
-def test_a_prefiller_that_is_killed_under_load_fails_no_request(engines, router, victim):
-    if not engines.plane.nodes["a"].process.alive:
-        engines.plane.start("a", memory="512MiB")
+def test_a_prefiller_that_is_killed_under_load_fails_no_request(pair, router, victim):
+    if not pair.plane.nodes["a"].process.alive:
+        pair.plane.start("a", memory="512MiB")
     wait_until(lambda: prefill_node(router, text()) == "a", 60, "it disaggregates again")
-    prompts = [text() for _ in range(6 if engines.case.states else 24)]
+    prompts = [text() for _ in range(6 if pair.case.states else 24)]
     with ThreadPoolExecutor(24) as pool:
         answers = [pool.submit(answer_of, router, prompt, 4) for prompt in prompts]
-        wait_until(lambda: engines.a.metric("vllm:num_requests_running"), 60, "it prefills")
-        (engines.a if victim == "engine" else engines.plane.nodes["a"].process).kill()
-    assert any(answer.result().cached < loadable(engines, one) for one, answer in zip(prompts, answers, strict=True))
+        wait_until(lambda: pair.a.metric("vllm:num_requests_running"), 60, "it prefills")
+        (pair.a if victim == "engine" else pair.plane.nodes["a"].process).kill()
+    assert any(answer.result().cached < loadable(pair, one) for one, answer in zip(prompts, answers, strict=True))
     for prompt, answer in zip(prompts, answers, strict=True):
-        check(engines, prompt, answer.result(), answer.result().cached)
+        check(pair, prompt, answer.result(), answer.result().cached)
