@@ -131,11 +131,16 @@ def test_every_handover_is_found_singly_and_in_bursts(pair):
 
 
 def test_behind_kvmesh_router(pair, router):
+    def counted():
+        return [pair.plane.nodes[name].stats("gets", "requests") for name in "ab"]
+
+    at_a, at_b = counted()
     prompts = [text() for _ in range(count(pair))]
     half, ask = len(prompts) // 2, functools.partial(answer_of, router, max_tokens=4)
     with ThreadPoolExecutor(3 if pair.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
         answers = [*map(ask, prompts[:half]), *pool.map(ask, prompts[half:])]
     assert [answer.cached for answer in answers] == [loadable(pair, prompt) for prompt in prompts]
+    wait_until(lambda: counted() == [at_a + len(prompts), at_b], 10, "only the prefiller has counted the prompts")
     check_some(pair, prompts, answers)
     pair.empty(pair.a)
     assert prefill_node(router, prompts[0] + text()[:100]) == "", "a cached prompt skips the prefiller"
