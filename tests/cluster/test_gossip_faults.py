@@ -88,8 +88,7 @@ def test_a_node_stopped_for_half_a_minute_declares_nobody_failed_and_is_alive_ag
         stopped.resume()
 
         view = states(stopped)
-        # On a busy machine a peer may really be late, and so be suspect.
-        assert {state for name, state in view.items() if name != "c"} <= {"alive", "suspect"}, view
+        assert {state for name, state in view.items() if name != "c"} == {"alive"}, view
         wait_alive(agents, 10)
         assert nodes(first)["c"]["incarnation"] > incarnation
         wait_until(lambda: get(first, 1, 3, DEADLINE_S) == 3, 10, "what c holds can be read again")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -213,11 +213,9 @@ def test_a_wrong_key_is_refused_counted_and_said(kind: str, caplog: pytest.LogCa
 
 
 def test_a_process_that_was_stopped_for_a_while_holds_nobody_for_dead() -> None:
-    profile = replace(FAST, probe_interval_s=2.0, probe_timeout_s=1.0)  # a busy machine is no reason for a suspicion
-
     async def scene(here: World) -> None:
-        a = await here.start("a", profile=profile)
-        b, c = await here.start("b", a, profile=profile), await here.start("c", a, profile=profile)
+        a = await here.start("a", profile=FAST)
+        b, c = await here.start("b", a, profile=FAST), await here.start("c", a, profile=FAST)
         for node in (a, b, c):
             await node.until(lambda node=node: len(node.states()) == 3)
         exchanges = a.discovery.stats().gossip.protocol.exchanges

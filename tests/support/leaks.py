@@ -34,8 +34,7 @@ from dataclasses import dataclass, field
 
 import zmq
 
-SETTLE_S = 10.0
-"""Only a leak costs all of it. On a busy machine, unmapping a large arena takes seconds."""
+SETTLE_S = 2.0
 SHARED = "/dev/shm entry"
 _marked: list[str] = []
 _cancel_all_tasks = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]

@@ -36,7 +36,7 @@ def run(socket: Path, name: str, *arguments: str, typed: str = "") -> str:
         capture_output=True,
         text=True,
         check=False,
-        timeout=150,
+        timeout=60,
         env=environment,
     )
     assert done.returncode == 0, done.stderr
