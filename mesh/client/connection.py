@@ -22,6 +22,7 @@ from typing import NamedTuple, Protocol
 
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, CLIENT_REPLY_GRACE_S
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.frames import FrameReader
 from kvmesh.store.arena import Arena
 from kvmesh.transport.errors import AgentUnavailableError, ProtocolError, VersionMismatchError
 
@@ -105,7 +106,7 @@ class AgentSocket:
         """Connects. Raises `AgentUnavailableError` or `VersionMismatchError`."""
         self.path = path
         self._frames: list[bytes] = []
-        self._reader = protocol.FrameReader()
+        self._reader = FrameReader()
         self._sending = threading.Lock()
         self._counting = threading.RLock()  # re-entrant: a finaliser may run in the middle of anything
         self._notes: queue.SimpleQueue[bytes] = queue.SimpleQueue()

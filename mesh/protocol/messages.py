@@ -7,7 +7,7 @@
                                       ←   one reply each; to a GetRequest several GetProgress, the last one final
     AbandonRequest, SuspectRequest, … →   (no reply)
 
-A frame is a little-endian uint32 length and one msgpack array: the type's tag, then its fields in order. The bytes of
+A frame (`kvmesh.protocol.frames`) holds one msgpack array: the type's tag, then its fields in order. The bytes of
 chunks are never sent: messages name an extent of the arena by its offset. Keys and checksums are sent as blobs
 (`kvmesh.protocol.blobs`).
 
@@ -18,8 +18,6 @@ unknown tag, an extension type, or a wrong field is a `ProtocolError`. This modu
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Iterator
 from numbers import Integral
 from typing import Annotated, Any, Final
 
@@ -27,6 +25,7 @@ import msgspec
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESSION_SPACES_MAX
+from kvmesh.protocol.frames import LENGTH, framed
 from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import (
@@ -37,10 +36,7 @@ from kvmesh.transport.errors import (
     NamespaceError,
     ProtocolError,
 )
-from kvmesh.transport.limits import DEADLINE_MAX_S, MIB
-
-AGENT_FRAME_BYTES_MAX: Final = 4 * MIB
-"""The longest message on the unix socket. The bytes of chunks are not sent there: they are in the arena."""
+from kvmesh.transport.limits import DEADLINE_MAX_S
 
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
@@ -48,8 +44,6 @@ ERROR_CHARS_MAX: Final = 500
 KEEP_S_MAX: Final = 366 * 86_400.0
 SERVED_MODELS_MAX: Final = 64
 """Models and adapters that one engine reports."""
-
-LENGTH = struct.Struct("<I")
 
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -392,10 +386,7 @@ _ERRORS: dict[str, type[KVMeshError]] = {
 
 def frame(message: Message) -> bytes:
     """`message` as the bytes of one frame."""
-    body = _encoder.encode(message)
-    if len(body) > AGENT_FRAME_BYTES_MAX:
-        raise CallerError(f"a request of {len(body)} bytes is too large: request fewer chunks at once")
-    return LENGTH.pack(len(body)) + body
+    return framed(_encoder.encode(message))
 
 
 def request_frame(request: Message) -> bytes:
@@ -426,32 +417,6 @@ class OpenSpaces(dict[bytes, Namespace]):
         if space.id_bytes not in self and len(self) >= SESSION_SPACES_MAX:
             del self[next(iter(self))]
         self[space.id_bytes] = space
-
-
-class FrameReader:
-    """Splits a stream of bytes into the bodies of frames. Raises `ProtocolError` for one that is too large."""
-
-    def __init__(self) -> None:
-        self._buffer = bytearray()
-
-    def feed(self, data: bytes) -> Iterator[bytes]:
-        """The bodies that are complete with `data`."""
-        body = data[LENGTH.size :]
-        whole = not self._buffer and data[: LENGTH.size] == LENGTH.pack(len(body))
-        if whole and len(body) <= AGENT_FRAME_BYTES_MAX:
-            yield body  # exactly one frame, as nearly always: nothing to keep
-            return
-        self._buffer += data
-        while len(self._buffer) >= LENGTH.size:
-            (length,) = LENGTH.unpack_from(self._buffer)
-            if length > AGENT_FRAME_BYTES_MAX:
-                raise ProtocolError(f"a frame of {length} bytes exceeds the limit of {AGENT_FRAME_BYTES_MAX}")
-            end = LENGTH.size + length
-            if len(self._buffer) < end:
-                return
-            body = bytes(self._buffer[LENGTH.size : end])
-            del self._buffer[:end]
-            yield body
 
 
 def decode_request(body: bytes) -> Request:

@@ -28,6 +28,7 @@ from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.limits import AGENT_HELLO_TIMEOUT_S, AGENT_PROTOCOL_VERSION
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
+from kvmesh.protocol.frames import FrameReader
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.usage import GetRecord
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
@@ -71,7 +72,7 @@ class Session(asyncio.Protocol):
         self._on_gone = on_gone
         self._number = next(context.numbers)
         self._loop = asyncio.get_running_loop()
-        self._reader = protocol.FrameReader()
+        self._reader = FrameReader()
         self._transport: asyncio.Transport
         self._welcomed = False
         self._engine = 0

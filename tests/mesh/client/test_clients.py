@@ -19,6 +19,7 @@ from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.descriptions import mismatch_notes
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, CLIENT_CONNECTIONS_MAX
 from kvmesh.protocol import messages as protocol
+from kvmesh.protocol.frames import LENGTH, FrameReader
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
 
@@ -191,11 +192,11 @@ class Raw:
         self.socket.connect(str(path))
 
     def say(self, body: bytes) -> None:
-        self.socket.sendall(protocol.LENGTH.pack(len(body)) + body)
+        self.socket.sendall(LENGTH.pack(len(body)) + body)
 
     def hear(self) -> list[protocol.Reply]:
         """All that comes until the agent closes."""
-        data, reader, found = b"x", protocol.FrameReader(), []
+        data, reader, found = b"x", FrameReader(), []
         while data:
             data, fds, _, _ = socket.recv_fds(self.socket, 1 << 16, 1)
             for fd in fds:

@@ -322,7 +322,7 @@ def test_after_half_a_frame_nothing_more_is_sent(agents: LocalAgents, monkeypatc
 def test_an_answer_that_is_too_large_is_an_ordinary_error(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
-    monkeypatch.setattr(protocol, "AGENT_FRAME_BYTES_MAX", 300)
+    monkeypatch.setattr("kvmesh.protocol.frames.AGENT_FRAME_BYTES_MAX", 300)
     with pytest.raises(kvmesh.CallerError, match="too large"):
         mesh.stats()
     assert mesh.prefetch(SPACE, []) == 0

@@ -12,7 +12,7 @@ from kvmesh.keys.namespace import Namespace, TensorSpec
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX
 from kvmesh.protocol import messages as p
 from kvmesh.protocol.blobs import pack_checksums, pack_keys, unpack_checksums, unpack_keys
-from kvmesh.protocol.messages import AGENT_FRAME_BYTES_MAX
+from kvmesh.protocol.frames import AGENT_FRAME_BYTES_MAX, LENGTH, FrameReader
 from kvmesh.transport.errors import CallerError, ChunkTooLargeError, KVMeshError, NamespaceError, ProtocolError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
@@ -52,20 +52,20 @@ REPLIES: list[p.Message] = [
 
 @pytest.mark.parametrize("message", REQUESTS)
 def test_requests_arrive_as_they_were(message: p.Message) -> None:
-    (body,) = p.FrameReader().feed(p.frame(message))
+    (body,) = FrameReader().feed(p.frame(message))
     assert p.decode_request(body) == message
 
 
 @pytest.mark.parametrize("message", REPLIES)
 def test_replies_arrive_as_they_were(message: p.Message) -> None:
-    (body,) = p.FrameReader().feed(p.frame(message))
+    (body,) = FrameReader().feed(p.frame(message))
     assert p.decode_reply(body) == message
 
 
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=30))
 def test_frames_come_whole_however_the_stream_is_cut(cuts: list[int]) -> None:
     stream = b"".join(p.frame(message) for message in REQUESTS)
-    reader, bodies, at = p.FrameReader(), [], 0
+    reader, bodies, at = FrameReader(), [], 0
     for cut in [*cuts, len(stream)]:
         bodies += reader.feed(stream[at : at + cut])
         at += cut
@@ -76,7 +76,7 @@ def test_a_frame_beyond_the_bound_is_refused_before_it_is_read() -> None:
     length = AGENT_FRAME_BYTES_MAX + 1
     for body in (b"", bytes(length)):  # the second one has come whole
         with pytest.raises(ProtocolError, match="exceeds the limit"):
-            list(p.FrameReader().feed(p.LENGTH.pack(length) + body))
+            list(FrameReader().feed(LENGTH.pack(length) + body))
     with pytest.raises(CallerError, match="fewer chunks"):
         p.frame(p.OpenSpaceRequest(1, bytes(AGENT_FRAME_BYTES_MAX)))
 
@@ -162,6 +162,6 @@ def test_a_wrong_namespace_is_refused_by_the_fields_name(document: bytes, named:
 
 
 def test_one_message_renews_no_more_than_it_may() -> None:
-    (body,) = p.FrameReader().feed(p.frame(p.RenewLeasesRequest(1, [(0, 0)] * (RENEWALS_PER_MESSAGE_MAX + 1))))
+    (body,) = FrameReader().feed(p.frame(p.RenewLeasesRequest(1, [(0, 0)] * (RENEWALS_PER_MESSAGE_MAX + 1))))
     with pytest.raises(ProtocolError):
         p.decode_request(body)
