@@ -177,7 +177,7 @@ def test_what_ended_by_another_readers_deadline_is_fetched_again_together(
     assert wanted == [20, 20, 20]
     short.close()
     long.close()
-    assert agents.do(r.store.stats).leases == 0
+    agents.wait_for(lambda: r.store.stats().leases == 0)  # a release has no reply
 
 
 # --- whoever asked goes away -----------------------------------------------------------------------------------------
