@@ -31,6 +31,7 @@ unpin: unpin PROMPT --agent TWO
 evict: evict PROMPT --agent TWO
 warm: warm TEXT --engine ENGINE --keep 10m --agent ONE
 check: check MODEL TEXT --equal 0
+purge: purge --all --dry-run --agent ONE
 keys: keys list --agent SEALED
 keygen: keygen
 keygen FILE: keygen NEW
@@ -40,7 +41,7 @@ doctor: doctor --agent ONE --memory 16MiB --mesh-port 0 --gossip-port 0
 doctor: doctor --peer GOSSIP
 """
 """The document, and what prints it. Words in capitals stand for files and addresses."""
-ALONE = {"agent", "controller", "router", "demo", "bench wire"}
+ALONE = {"agent", "controller", "router", "demo", "bench wire", "drain"}
 """They have a process of their own."""
 
 
@@ -72,6 +73,7 @@ def sources(ready):
         ("inspect", "Mesh.inspect()", partial(returned, values["ONE"], "inspect")),
         ("checks.json", "kvmesh check", of_checks_file),
         ("bench wire", "kvmesh bench wire --json", of_bench_wire),
+        ("drain", "kvmesh drain --json", of_drain),
     ]
     found.append(
         ("pings in stats", "static membership", partial(returned, ready["static"]["socket"], "stats", "pings"))
@@ -110,6 +112,18 @@ def of_bench_wire():
     other = [SCRIPT, *command, "--peer", "left", "--agent", right["socket"]]
     with subprocess.Popen(other, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=CLEAN):
         return printed([*command, "--peer", "right", "--agent", left["socket"]])
+
+
+@cache
+def of_drain():
+    """On two agents of their own, since one exits."""
+    stays = begin("agent", "stays", "--memory", "16MiB")
+    goes = begin("agent", "goes", "--memory", "16MiB", "--join", stays["gossip_address"])
+    space = kvmesh.Namespace(**SPACE)
+    with kvmesh.connect(goes["socket"]) as mesh:
+        wait_until(lambda: len(mesh.nodes()["nodes"]) == 2, 30, "they know each other")
+        mesh.put(space, dict.fromkeys(space.chain(TOKENS), lambda _: None))
+    return printed(["drain", "--agent", goes["socket"]])
 
 
 def of_demo():

@@ -24,6 +24,10 @@ SETTINGS = {
     "chunk_tokens": 256,
     "deadline_s": 1.5,
     "fixed_weights": True,
+    "training_run": "run",
+    "engine_url": "http://127.0.0.1:9",
+    "tails": False,
+    "role": "prefill",
 }
 HINTS = {"keep_s": 1.5, "label": "l", "until_used": False}
 ANYTHING = mock.MagicMock()

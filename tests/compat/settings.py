@@ -45,10 +45,18 @@ REFUSED = {
     "backend": ["x", ["x"]],
     "max-wait": [-1, -1.5],
     "gateway-port": [99999],
+    "log-format": ["x"],
+    "nixl-plugin": ["x"],
+    "nixl-devices": ["a b"],
+    "nixl-rails": [-1],
+    "prefill-tokens": [-1],
+    "body-memory": ["x"],
 }
 TAKEN = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
 """Their values are used too late for this. `shell.use_settings` sees what they do."""
-SWITCHES = {"insecure": [True], "gateway-tls": [True]}
+SWITCHES = {
+    name: [True] for name in ("insecure", "gateway-tls", "http-loopback", "huge-pages", "control-all", "access-log")
+}
 """Help tells what they are in the file."""
 VALUES = {
     "profile": "lan wan local memberlist-lan",
@@ -58,6 +66,8 @@ VALUES = {
     "transports": "zmq shm,zmq nixl,zmq shm,nixl,zmq",
     "http-port": "off 0",
     "disk-write": "asked all",
+    "log-format": "text json",
+    "nixl-plugin": "ucx libfabric",
 }
 
 
@@ -82,9 +92,9 @@ def values_taken():
 
 
 def forgotten(flags):
-    """Flags with a variable that are not in the tables above."""
+    """Flags with a variable that are not in the tables above. ``--agent`` is another name of ``--socket``."""
     found = {flag for command in COMMANDS for flag, (_, variable, *_) in flags[command].items() if variable}
-    return found - {f"--{name}" for name in ("config", *REFUSED, *TAKEN, *SWITCHES)}
+    return found - {f"--{name}" for name in ("config", "agent", *REFUSED, *TAKEN, *SWITCHES)}
 
 
 def arrives(command, name, value):

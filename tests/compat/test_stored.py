@@ -1,0 +1,51 @@
+"""``disk-50b9dfe`` is a disk folder that an agent of that commit wrote. It is never written again.
+
+It has two chunks in each of the namespaces of `STORED`. An engine served the first one under the name "chat".
+"""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.mesh.conftest import agents
+from tests.mesh.tiers.support import Node, chain
+from tests.mesh.tiers.test_purge import SPACES
+
+__all__ = ["agents"]
+
+STORED = {"chat": "pinned, with the label handbook", "acme": "label: ticket 7", "acme's user": "", "own code": ""}
+CHAINS = {name: chain(0, 2, SPACES[name]) for name in STORED}
+
+
+@pytest.fixture
+def node(agents):
+    made = Node(agents, disks=(12,))
+    made.stop()
+    shutil.rmtree(made.folders[0] / "kvmesh")
+    shutil.copytree(Path(__file__).with_name("disk-50b9dfe"), made.folders[0] / "kvmesh")
+    made.start()
+    agents.wait_for(lambda: len(made.agent.journal.descriptions) == len(STORED))
+    return made
+
+
+def test_a_disk_of_50b9dfe_opens_whole(node):
+    assert (node.disk()["chunks"], node.disk()["pinned_chunks"]) == (8, 2)
+    assert [node.get(keys, SPACES[name]) for name, keys in CHAINS.items()] == [2] * 4
+
+
+@pytest.mark.parametrize(
+    ("selection", "gone"),
+    [
+        ({"label": "handbook"}, {"chat"}),
+        ({"label": "ticket 7"}, {"acme"}),
+        ({"model": "chat"}, {"chat"}),
+        ({"tenant": "acme"}, {"acme", "acme's user"}),
+        ({"salt": "u1"}, {"acme's user"}),
+    ],
+    ids=str,
+)
+def test_its_provenance_selects_what_a_purge_deletes(node, selection, gone):
+    done = node.mesh.purge(**selection)
+    assert done["complete"] == ("model" not in selection), "no engine has named the model of the other weights"
+    assert {name for name, keys in CHAINS.items() if not node.count(keys)} == gone
