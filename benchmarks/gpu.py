@@ -24,6 +24,7 @@ import torch
 from benchmarks.agents import agents
 from benchmarks.crossover import model_folder
 from benchmarks.figures import Call, Figure, Prepared, Skip, in_turns, main, rated, skipped, timed
+from kvmesh.client import cuda
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.vllm.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
 from tests.vllm.servers import PYTHON, Server, Servers
@@ -132,6 +133,8 @@ def harm(rounds: int, shape: Shape = SHAPES[0]) -> list[Figure]:
 
     with client("2GiB") as mesh:
         small = torch.zeros(1 << 16, device="cuda")
+        with mesh._connection() as connection:  # noqa: SLF001 - to time the registration alone
+            cuda.wait_until_allocated(connection.arenas)
         start = time.monotonic()
         slowest = 0.0
         registering = threading.Thread(target=in_thread, args=(lambda: mesh.start_pinning(wait=True),))

@@ -2,7 +2,8 @@
 
 A client maps the arena a third time, and registers that mapping with CUDA in steps (`registration`). Only this module
 uses it, and cuts each copy at the steps. The views that callers get are of the other two mappings, so their own copies
-never span two registrations.
+never span two registrations. While the agent still allocates its arena, chunks behind the registered part are copied
+as pageable, through those two.
 
 A `CopyPath` is one way to copy: its calls, streams and staging buffers. Before it uses the pinned mapping, it copies
 random bytes up and down across a step, in an extent that is reserved and never published. If they differ, or if a copy
@@ -40,6 +41,10 @@ STEP_BYTES = 8 * MIB
 """The size of one registration. It takes some milliseconds."""
 SELF_TEST_RETRY_S: Final = 10.0
 """When a self-test is tried again that found no room in the arena, or no agent."""
+REGISTER_AGAIN_S = 1.0
+"""When more of an arena is registered that the agent had not allocated whole."""
+ALLOCATION_STALL_S = 10.0
+"""A wait for the agent's allocation is given up after so long without progress."""
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +105,7 @@ class CopyPath:
             copy(pageable)
 
     def start(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> threading.Thread | None:
-        """Register the arena and run the self-test, once for each arena. Returns the thread that does it."""
+        """Register what is allocated of the arena, and run the self-test once. Returns the thread that does it."""
         with _lock:
             if mappings.pinned in self._tests or self.error or time.monotonic() < self._retry_at:
                 return self._tests.get(mappings.pinned)
@@ -140,34 +145,48 @@ class CopyPath:
             passed = [] if self.error else list(self._passed.items())
         for arena, pinned in passed:
             if 0 <= (offset := view.data_ptr() - arena.address) < arena.size_bytes:
-                return _pieces(pinned, offset, view.nbytes)
+                is_registered = offset + view.nbytes <= registration.registered_bytes(pinned)
+                return _pieces(pinned, offset, view.nbytes) if is_registered else None
         return None
 
     def _prepare(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> None:
+        pinned = mappings.pinned
         try:
-            error = registration.register(mappings.pinned, STEP_BYTES) or self._test(mappings, reserve)
+            error = registration.register(pinned, pinned.allocated_bytes(), STEP_BYTES)
+            if not error and mappings.writable not in self._passed:
+                error = self._test(mappings, reserve)
         except KVMeshError as why:
             log.debug("the self-test of GPU copies is postponed: %s", str(why))
-            with _lock:
-                self._retry_at = time.monotonic() + SELF_TEST_RETRY_S
-                del self._tests[mappings.pinned]
+            self._retry(pinned, SELF_TEST_RETRY_S if registration.is_registered(pinned) else REGISTER_AGAIN_S)
             return
         except Exception as why:  # noqa: BLE001 - whatever it is, pageable copies do without it
             error = f"the self-test raised {type(why).__name__}: {why}"
         if error:
             fall_back(self.device.index, error)
             on_end()
-        else:
-            with _lock:
-                self._passed[mappings.writable] = self._passed[mappings.readable] = mappings.pinned
+            return
+        with _lock:
+            self._passed[mappings.writable] = self._passed[mappings.readable] = pinned
+        if not registration.is_registered(pinned):
+            self._retry(pinned, REGISTER_AGAIN_S)
+
+    def _retry(self, pinned: Arena, after_s: float) -> None:
+        with _lock:
+            self._retry_at = time.monotonic() + after_s
+            del self._tests[pinned]
 
     def _test(self, mappings: Mappings, reserve: Reserve) -> str:
         """What is wrong with pinned copies; empty if nothing is. Each direction is checked by itself."""
         size_bytes = self._test_bytes
         spare_bytes = 0 if size_bytes > STEP_BYTES else max(0, min(STEP_BYTES, mappings.pinned.size_bytes - size_bytes))
+        registered_bytes = registration.registered_bytes(mappings.pinned)
+        if registered_bytes < min(size_bytes + spare_bytes, mappings.pinned.size_bytes):
+            raise KVMeshError("the agent has not allocated enough of its memory yet")
         pattern = np.random.default_rng().integers(0, 256, size_bytes, dtype=np.uint8)
         with reserve(mappings, size_bytes + spare_bytes) as offset, self.scratch() as on_gpu:
             offset += min(-(offset + size_bytes // 2) % STEP_BYTES, spare_bytes)  # a step begins in the middle
+            if offset + size_bytes > registered_bytes:
+                raise KVMeshError("the agent has not allocated the free part of its memory yet")
             host = _pieces(mappings.pinned, offset, size_bytes)
             memory = np.frombuffer(mappings.writable.view(offset, size_bytes), np.uint8)
             try:
@@ -203,6 +222,18 @@ def copy_to_gpu(view: torch.Tensor, device: torch.device) -> torch.Tensor:
     return flat.view(view.dtype).view(view.shape)
 
 
+def wait_until_allocated(mappings: Mappings) -> bool:
+    """Wait for the agent to allocate its whole arena. False if it has stopped before the end."""
+    arena, known, progress_at = mappings.pinned, 0, time.monotonic()
+    while (allocated := arena.allocated_bytes()) < arena.size_bytes:
+        if allocated > known:
+            known, progress_at = allocated, time.monotonic()
+        elif time.monotonic() - progress_at >= ALLOCATION_STALL_S:
+            return False
+        time.sleep(0.02)
+    return True
+
+
 def register_views(mappings: Mappings) -> bool:
     """Register the two mappings that callers get views of. Each is one registration, since callers do not cut their
     copies. Returns whether both are registered."""
@@ -214,9 +245,12 @@ def register_views(mappings: Mappings) -> bool:
     warning = "the host memory cache is not registered with CUDA, so GPU copies are slower: %s"
 
     def register(arena: Arena, flags: int) -> None:
-        if error := registration.register(arena, arena.size_bytes, flags):
+        if error := registration.register(arena, arena.size_bytes, arena.size_bytes, flags):
             log.warning(warning, error)
 
+    if torch.cuda.is_available() and not wait_until_allocated(mappings):
+        log.warning(warning, "the agent has not allocated all of it; see the agent's log")
+        return False
     for arena, flags in wanted.items():
         try:
             registration.start_thread(torch.cuda.current_device(), functools.partial(register, arena, flags)).join()

@@ -124,7 +124,8 @@ class EngineClient(ClusterClient):
     # --- GPUs ------------------------------------------------------------------------------------------------------
     def pin_memory(self) -> bool:
         """Page-lock the whole host memory cache and register it with CUDA, so that GPU copies need no bounce buffer.
-        Call it once. Returns whether it is registered for both reading and writing.
+        Call it once. It waits while the agent allocates that memory. Returns whether it is registered for both reading
+        and writing.
 
         Copies with `non_blocking=True` are then asynchronous: synchronize before the hit's `with` block ends.
         """
@@ -134,15 +135,18 @@ class EngineClient(ClusterClient):
             mappings = connection.arenas
         return cuda.register_views(mappings)
 
-    def start_pinning(self, *paths: CopyPath, wait: bool = False) -> None:
+    def start_pinning(self, *paths: CopyPath, wait: bool = False, whole: bool = False) -> None:
         """Like `pin_memory`, but in the background, with a self-test of the copy `paths` (default: that of `put`, on
-        the current GPU). Cheap to repeat. Do not call it during CUDA graph capture. `wait`: block until done."""
+        the current GPU). It registers what the agent has allocated so far, so repeat it: that is cheap. Do not call it
+        during CUDA graph capture. `wait`: block until done. `whole`: first wait while the agent allocates."""
         import torch
 
         from kvmesh.client import cuda
 
         with self._connection() as connection:
             mappings = connection.arenas
+        if whole:
+            cuda.wait_until_allocated(mappings)
         if not paths and torch.cuda.is_available():
             paths = (cuda.default_path(torch.device("cuda", torch.cuda.current_device())),)
         for path in paths:

@@ -110,7 +110,7 @@ class Pool:
                     # The agent was restarted. The views of the old arena keep its mapping themselves.
                     writable = Arena(connection.arena_fd, welcome.arena_bytes, writable=True)
                     readable = Arena(connection.arena_fd, welcome.arena_bytes, writable=False)
-                    pinned = Arena(connection.arena_fd, welcome.arena_bytes, writable=True)
+                    pinned = Arena(connection.arena_fd, welcome.arena_bytes, writable=True, tracks_allocation=True)
                     arenas = Mappings(writable, readable, pinned)
                     self._arenas = {start: arenas}
                     self.arena_bytes = welcome.arena_bytes

@@ -9,6 +9,8 @@ GPU does not end it. The rules of CUDA that matter here:
 - Registering holds up the process's other calls, and one call fails from 512 GiB on. So it is done in steps.
 - A copy must not span two registrations. `kvmesh.client.cuda` cuts its copies at the steps.
 - Registering spoils a CUDA graph that another thread captures. Engines start it after their capture.
+- Registering allocates the pages that are missing, and Linux charges them to the engine's cgroup. So only steps that
+  the agent has allocated (`kvmesh.node.prefault`) are registered, and later calls add the others.
 
 Knows nothing of chunks. Any thread may call it.
 """
@@ -22,6 +24,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import torch
@@ -34,9 +37,19 @@ READ_ONLY: Final = 8
 """cudaHostRegisterReadOnly: required for a mapping without write access."""
 EXIT_WAIT_S: Final = 5.0
 
+
+@dataclass(slots=True)
+class _Registration:
+    """The part of a mapping that is registered: its first `size_bytes`, in steps at these `addresses`."""
+
+    size_bytes: int = 0
+    addresses: list[int] = field(default_factory=list)
+    error: str = ""
+    """CUDA's. Then no part of the mapping counts as registered, and nothing is tried again."""
+
+
 _lock = threading.Lock()
-_refusals: weakref.WeakKeyDictionary[Arena, str] = weakref.WeakKeyDictionary()
-"""For each mapping that was tried: CUDA's error; empty if it is registered."""
+_registrations: weakref.WeakKeyDictionary[Arena, _Registration] = weakref.WeakKeyDictionary()
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 _exiting = threading.Event()
 
@@ -54,36 +67,46 @@ def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def register(arena: Arena, step_bytes: int, flags: int = PORTABLE) -> str:
-    """Register a mapping for as long as it lives, unless that was tried before. Returns CUDA's error; empty if it is
-    registered. Call it in a thread of `start_thread`."""
+def register(arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = PORTABLE) -> str:
+    """Register the steps of a mapping that lie in its first `allocated_bytes`, for as long as it lives. Returns CUDA's
+    error; empty if there was none. Call it in a thread of `start_thread`."""
     with _lock:
-        if arena not in _refusals:
-            _refusals[arena] = _register_steps(arena, step_bytes, flags)
-        return _refusals[arena]
+        if (done := _registrations.get(arena)) is None:
+            done = _registrations[arena] = _Registration()
+            mapped, device = arena.view(0, arena.size_bytes), torch.cuda.current_device()
+            weakref.finalize(arena, _unregister_soon, device, done.addresses, mapped, os.getpid()).atexit = False
+        end = allocated_bytes if allocated_bytes == arena.size_bytes else allocated_bytes // step_bytes * step_bytes
+        if not done.error and done.size_bytes < end:
+            done.error = _register_steps(arena.address, range(done.size_bytes, end, step_bytes), flags, done.addresses)
+            done.size_bytes = 0 if done.error else end
+        return done.error
+
+
+def registered_bytes(arena: Arena) -> int:
+    """How much of this mapping is registered, from the front."""
+    done = _registrations.get(arena)
+    return 0 if done is None else done.size_bytes
 
 
 def is_registered(arena: Arena) -> bool:
     """Whether all of this mapping is registered."""
-    return _refusals.get(arena) == ""
+    return registered_bytes(arena) == arena.size_bytes
 
 
-def _register_steps(arena: Arena, step_bytes: int, flags: int) -> str:
+def _register_steps(base: int, offsets: range, flags: int, addresses: list[int]) -> str:
+    """Adds to `addresses`. After an error, earlier calls' steps stay registered: copies may be using them."""
     cudart: Any = torch.cuda.cudart()  # type: ignore[no-untyped-call]
-    addresses: list[int] = []
-    for offset in range(0, arena.size_bytes, step_bytes):
+    added: list[int] = []
+    for offset in offsets:
         start = time.monotonic()
-        code = cudart.cudaHostRegister(arena.address + offset, min(step_bytes, arena.size_bytes - offset), flags)
+        code = cudart.cudaHostRegister(base + offset, min(offsets.step, offsets.stop - offset), flags)
         if int(code):
-            _unregister(addresses)
+            _unregister(added)
             return f"cudaHostRegister: {cudart.cudaGetErrorString(code)} ({int(code)})"
-        addresses.append(arena.address + offset)
-        if offset + step_bytes < arena.size_bytes and _exiting.wait(time.monotonic() - start):  # half of the time
+        added.append(base + offset)
+        if offset != offsets[-1] and _exiting.wait(time.monotonic() - start):  # half of the time
             return "the process is exiting"
-    mapped = arena.view(0, arena.size_bytes)
-    weakref.finalize(
-        arena, _unregister_soon, torch.cuda.current_device(), addresses, mapped, os.getpid()
-    ).atexit = False
+    addresses += added
     return ""
 
 
@@ -94,7 +117,7 @@ def _unregister_soon(device: int, addresses: list[int], mapped: memoryview, pid:
         with mapped:
             _unregister(addresses)
 
-    if os.getpid() == pid and not _exiting.is_set():  # CUDA does not work in a forked child
+    if addresses and os.getpid() == pid and not _exiting.is_set():  # CUDA does not work in a forked child
         with contextlib.suppress(RuntimeError):
             start_thread(device, unregister)
 

@@ -390,8 +390,8 @@ async def _prefault(arena: Arena) -> None:
         raise
     if code == prefault.SHORT:
         log.warning(
-            "--memory %.1fGiB is more than this host can spare: %.1f GiB are available; use a smaller --memory, or "
-            "the agent may be OOM-killed when the cache fills up",
+            "--memory %.1fGiB is more than this host or cgroup can spare: %.1f GiB are available; use a smaller "
+            "--memory or raise the memory limit, or engines may be OOM-killed when the cache fills up",
             arena.size_bytes / GIB,
             memory_now().available_bytes / GIB,
         )

@@ -10,7 +10,7 @@ Reads /proc and /sys at each call, which takes less than a millisecond. Knows no
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil  # type: ignore[import-untyped]
@@ -31,6 +31,8 @@ class Memory:
     total_bytes: int
     """The host's, or the lowest limit of a control group if that is lower."""
     available_bytes: int
+    host: Memory | None = field(default=None, compare=False)
+    """The same without the limits of control groups."""
 
 
 def memory_now(cgroups: Path = CGROUPS, own_groups: Path = OWN_GROUPS) -> Memory:
@@ -41,7 +43,7 @@ def memory_now(cgroups: Path = CGROUPS, own_groups: Path = OWN_GROUPS) -> Memory
         for limit, used in _limits(folder):
             total = min(total, limit)
             available = min(available, max(0, limit - used))
-    return Memory(total, available)
+    return Memory(total, available, Memory(int(host.total), int(host.available)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,5 +106,5 @@ def _limits(folder: Path) -> Iterator[tuple[int, int]]:
                 continue
             used = read_text(folder / used_name)
             stat = dict(line.split(" ", 1) for line in read_text(folder / "memory.stat").splitlines() if " " in line)
-            cached = sum(int(stat.get(prefix + field, 0)) for field in CACHE_FIELDS)
+            cached = sum(int(stat.get(prefix + one, 0)) for one in CACHE_FIELDS)
             yield int(limit), max(0, int(used) - cached) if used.isdigit() else 0

@@ -16,7 +16,7 @@ import os
 import sys
 from typing import Final
 
-from kvmesh.node.memory import memory_now
+from kvmesh.node.memory import Memory, memory_now
 from kvmesh.transport.limits import MIB
 from kvmesh.transport.syscalls import MADV_POPULATE_READ
 
@@ -24,6 +24,8 @@ PREFAULT_STEP_BYTES: Final = 16 * MIB
 """Some milliseconds of work."""
 PREFAULT_SPARED_SHARE: Final = 32
 """One part in so many of the memory is left to other processes: the kernel kills processes when there is none."""
+CGROUP_SPARED_BYTES_MAX: Final = 1024 * MIB
+"""The most that is left of a cgroup's limit, which the host's other processes do not count against."""
 SHORT: Final = 3
 """The exit code if the memory ran short."""
 
@@ -33,18 +35,28 @@ def prefault(arena: int, size_bytes: int, agent: int) -> bool:
     for offset in range(0, size_bytes, PREFAULT_STEP_BYTES):
         if os.getppid() != agent:
             break
-        memory = memory_now()
-        if memory.available_bytes < PREFAULT_STEP_BYTES + memory.total_bytes // PREFAULT_SPARED_SHARE:
+        if _spare_bytes(memory_now()) < PREFAULT_STEP_BYTES:
             return False
         step_bytes = min(PREFAULT_STEP_BYTES, size_bytes - offset)
         try:
             os.posix_fallocate(arena, offset, step_bytes)
         except OSError:
             return False
-        # The kernel zeroes a page at its first use. After that it can map many with one fault (`Arena.map_pages`).
-        with contextlib.suppress(OSError), mmap.mmap(arena, step_bytes, offset=offset) as step:  # from Linux 5.14 on
-            step.madvise(MADV_POPULATE_READ)
+        # The kernel zeroes a page at its first use. After that it can map many with one fault (`Arena.map_pages`), and
+        # engines see the page as allocated (`Arena.allocated_bytes`).
+        with contextlib.suppress(OSError), mmap.mmap(arena, step_bytes, offset=offset) as step:
+            try:
+                step.madvise(MADV_POPULATE_READ)
+            except OSError:  # before Linux 5.14
+                step[:: mmap.PAGESIZE]
     return True
+
+
+def _spare_bytes(memory: Memory) -> int:
+    """How much may still be allocated."""
+    spare = memory.available_bytes - min(memory.total_bytes // PREFAULT_SPARED_SHARE, CGROUP_SPARED_BYTES_MAX)
+    host = memory.host
+    return spare if host is None else min(spare, host.available_bytes - host.total_bytes // PREFAULT_SPARED_SHARE)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -30,12 +31,16 @@ FAULT_AROUND_BYTES: Final = 64 * 1024
 class Arena:
     """`size_bytes` bytes of shared memory, mapped into this process."""
 
-    def __init__(self, fd: int, size_bytes: int, *, writable: bool) -> None:
-        """Maps `fd`. The caller closes it."""
+    def __init__(self, fd: int, size_bytes: int, *, writable: bool, tracks_allocation: bool = False) -> None:
+        """Maps `fd`. The caller closes it. `tracks_allocation`: keep a copy of it, for `allocated_bytes`."""
         self.size_bytes = size_bytes
-        self._fd = -1
+        self._fd = self._tracked_fd = -1
+        self._allocated_bytes = 0
         try:
             self._map = syscalls.map_arena(fd, size_bytes, writable=writable)
+            if tracks_allocation:
+                self._tracked_fd = os.dup(fd)
+                weakref.finalize(self, os.close, self._tracked_fd).atexit = False
         except OSError as error:
             raise SettingsError(_no_room(size_bytes, error)) from error
         self.address = int(np.frombuffer(self._map, np.uint8).ctypes.data)
@@ -69,6 +74,19 @@ class Arena:
         """The memfd, to pass it to a client. Only an arena that this process created has one."""
         assert self._fd >= 0
         return self._fd
+
+    def allocated_bytes(self) -> int:
+        """How many bytes, from the front, have their pages. Whoever touches a page behind them is charged for it.
+
+        The kernel is asked, not the agent, so this works with agents of every release. Huge pages have no holes.
+        """
+        assert self._tracked_fd >= 0
+        if self._allocated_bytes < self.size_bytes:
+            try:
+                self._allocated_bytes = os.lseek(self._tracked_fd, self._allocated_bytes, os.SEEK_HOLE)
+            except OSError:  # a sandbox that does not tell
+                self._allocated_bytes = self.size_bytes
+        return self._allocated_bytes
 
     def view(self, offset: int, size_bytes: int) -> memoryview:
         """The bytes of one extent, without a copy."""

@@ -4,6 +4,7 @@ memory."""
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -15,6 +16,7 @@ from kvmesh.client.mesh import Mesh, connect
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
 from kvmesh.node.agent import Agent, open_agent
 from kvmesh.node.controller import open_controller
+from kvmesh.node.prefault import prefault
 from kvmesh.node.process import MeshProcess, OpenTransport
 from kvmesh.settings import AgentSettings, ControllerSettings
 from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
@@ -63,9 +65,11 @@ class LocalAgents:
         memory: int = 16 * MIB,
         join: tuple[str, ...] = (),
         map_entries: int = MAP_ENTRIES_MAX,
+        allocated: bool = False,
         **more: Any,
     ) -> Agent:
-        """A running agent that knows the agents named in `join`. `more`: fields of its settings."""
+        """A running agent that knows the agents named in `join`. `allocated`: its arena is, as soon after the start of
+        ``kvmesh agent``. `more`: fields of its settings."""
         settings = AgentSettings(
             name=name,
             mesh_port=0,
@@ -76,7 +80,9 @@ class LocalAgents:
             map_entries=map_entries,
             **{"http_port": "off", "state_dir": self.directory, **more},
         )
-        return self._enter(name, open_agent(settings, self._opens(name)))
+        agent = self._enter(name, open_agent(settings, self._opens(name)))
+        assert not allocated or prefault(agent.arena.fileno(), agent.arena.size_bytes, os.getppid())
+        return agent
 
     def start_controller(self, name: str, *, join: tuple[str, ...]) -> MeshProcess:
         """A running controller that knows the agents named in `join`."""

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import mmap
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -47,6 +49,8 @@ class Runtime:
         """Those on which copies have the faults; None: all."""
         self.has_read_only = True
         self.pinned_copies = 0
+        self.allocated_bytes = 0
+        """Pages that did not exist before they were registered."""
         self.is_capturing = False
         """The main thread captures a graph, in the global mode."""
         self.violations: list[str] = []
@@ -85,6 +89,9 @@ class Runtime:
         code = self.call(unsafe=True) or self._refusal(address, size_bytes, flags)
         if not code:
             self.registered[address] = size_bytes, flags
+            # The driver pins the pages, which faults them in (Linux, core-api/pin_user_pages). A page is charged to the
+            # cgroup of the process that allocates it (Linux, admin-guide/cgroup-v2, "Memory Ownership").
+            self.allocated_bytes += _absent_bytes(address, size_bytes)
         return self._result(code)
 
     def _refusal(self, address: int, size_bytes: int, flags: int) -> int:
@@ -153,6 +160,13 @@ class Runtime:
         if f"pinned {'uploads' if is_up else 'downloads'} flip a byte" in faults:
             return lambda target, source: target.copy_(source)[-1:].bitwise_not_()
         return None
+
+
+def _absent_bytes(address: int, size_bytes: int) -> int:
+    first = address - address % mmap.PAGESIZE
+    present = (ctypes.c_ubyte * -((first - address - size_bytes) // mmap.PAGESIZE))()
+    assert not ctypes.CDLL(None).mincore(ctypes.c_void_p(first), ctypes.c_size_t(len(present) * mmap.PAGESIZE), present)
+    return bytes(present).count(0) * mmap.PAGESIZE
 
 
 def _access(address: int) -> str:

@@ -65,7 +65,7 @@ class BareWorker:
         layers = self.memory.permute([order.index(one) for one in "LBHNC"]).unbind()
         cache = PagedCache(layers, sizes["B"], chunk_blocks=CHUNK_BLOCKS)
         assert cache.gpu is not None
-        mesh.start_pinning(cache.gpu, wait=True)
+        mesh.start_pinning(cache.gpu, wait=True, whole=True)
         pages = TensorSpec("uint8", (shape.heads, shape.layers, CHUNK_BLOCKS, cache.head_bytes))
         self._space = Namespace(
             model="gpu check", revision=uuid.uuid4().hex, dtype="uint8", layers=shape.layers, kv_heads=shape.heads,

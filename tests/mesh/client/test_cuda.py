@@ -4,6 +4,7 @@ registration, the self-test, and the fallback."""
 from __future__ import annotations
 
 import gc
+import os
 import threading
 import time
 from types import SimpleNamespace
@@ -19,6 +20,7 @@ from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import TensorSpec
+from kvmesh.node.prefault import prefault
 from kvmesh.web.metrics import exposition_text
 from tests.support import late_gpu
 from tests.support.cuda_runtime import FAULTS
@@ -44,7 +46,7 @@ def runtime(monkeypatch):
 def mesh(agents, monkeypatch):
     """Of an agent whose arena has 32 registrations."""
     monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
-    agents.start("a", memory=2 * MIB)
+    agents.start("a", memory=2 * MIB, allocated=True)
     return agents.mesh("a")
 
 
@@ -89,7 +91,7 @@ def test_the_simulated_gpu_refuses_a_copy_that_spans_two_registrations(runtime):
 @pytest.mark.slow  # chunks of their real sizes
 @pytest.mark.parametrize(("layers", "heads"), [(32, 8), (80, 1)], ids=["8B", "70B at TP 8"])
 def test_chunks_larger_than_a_registration_are_copied_pinned(agents, runtime, layers, heads):
-    agents.start("a", memory=64 * MIB)
+    agents.start("a", memory=64 * MIB, allocated=True)
     mesh = agents.mesh("a")
     whole, cache = cache_of(layers, heads, blocks=33)
     before = whole.clone()
@@ -156,9 +158,57 @@ def test_copies_are_pageable_until_the_arena_is_registered(mesh, runtime):
     wait_until(cache.gpu.has_passed, 10, "the self-test has passed")
 
 
+def test_only_what_the_agent_has_allocated_is_registered_and_all_is_copied_meanwhile(agents, runtime, monkeypatch):
+    monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
+    monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
+    arena, mesh = agents.start("a", memory=4 * MIB).arena, agents.mesh("a")
+    mesh.start_pinning(wait=True)
+    assert not runtime.registered
+    assert prefault(arena.fileno(), 20 * STEP + 4096, os.getppid())
+    mesh.start_pinning(wait=True)
+    assert len(runtime.registered) == 20
+    gpu, space = torch.device("cuda", 3), space_of(3 * STEP)
+    contents, were_pinned = {key: random_bytes(3 * STEP) for key in space.chain(range(8))}, []
+    mesh.put(space, {key: GpuTensor(content, 3) for key, content in contents.items()})
+    with mesh.get(space, list(contents)) as hit:
+        for view, content in zip(hit, contents.values(), strict=True):
+            runtime.pinned_copies = 0
+            assert torch.equal(cuda.copy_to_gpu(view, gpu).cpu(), content)
+            were_pinned.append(runtime.pinned_copies > 0)
+        del view
+    assert were_pinned == [True] * 6 + [False] * 2, "the seventh begins in the last registration, and ends behind it"
+    assert prefault(arena.fileno(), arena.size_bytes, os.getppid())
+    mesh.start_pinning(wait=True)
+    assert (len(runtime.registered), runtime.allocated_bytes, cuda.fallback_error()) == (64, 0, "")
+
+
+def test_a_refusal_of_later_steps_falls_back_and_all_is_unregistered_with_the_arena(agents, runtime, monkeypatch):
+    monkeypatch.setattr(cuda, "STEP_BYTES", STEP)
+    monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
+    arena, mesh = agents.start("a", memory=4 * MIB).arena, agents.mesh("a")
+    assert prefault(arena.fileno(), 2 * MIB, os.getppid())
+    round_trip(mesh)
+    runtime.faults.add("registering is refused")
+    assert prefault(arena.fileno(), 4 * MIB, os.getppid())
+    round_trip(mesh, 1)
+    assert "out of memory" in cuda.fallback_error()
+    mesh.close()
+    wait_until(lambda: gc.collect() >= 0 and not runtime.registered, 10, "the arena is unregistered")
+
+
+def test_pin_memory_does_not_allocate_what_the_agent_has_left(agents, runtime, monkeypatch, caplog):
+    monkeypatch.setattr(cuda, "ALLOCATION_STALL_S", 0.0)
+    arena, mesh = agents.start("a", memory=MIB).arena, agents.mesh("a")
+    assert not mesh.pin_memory()
+    assert "the agent has not allocated all of it" in caplog.text
+    assert prefault(arena.fileno(), MIB, os.getppid())
+    assert mesh.pin_memory()
+    assert runtime.allocated_bytes == 0
+
+
 def test_a_worker_registers_after_graph_capture_and_unregisters_on_its_own_gpu(agents, runtime, monkeypatch):
     monkeypatch.setattr("kvmesh.client.watch.WATCH_INTERVAL_S", 0.01)
-    agents.start("a")
+    agents.start("a", allocated=True)
     _, cache = cache_of(2, 1, blocks=4)
     runtime.is_capturing = True
     worker = MeshConnectorWorker(AgentLink(connect_to(agents.directory / "a.sock")), {0: cache}, 0)
@@ -178,7 +228,7 @@ def test_a_worker_registers_after_graph_capture_and_unregisters_on_its_own_gpu(a
 def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
     round_trip(mesh)
     agents.stop("a")
-    agents.start("a", memory=2 * MIB)
+    agents.start("a", memory=2 * MIB, allocated=True)
     runtime.faults.add("pinned downloads flip a byte")
     round_trip(mesh)
     assert "after a copy from the GPU" in cuda.fallback_error()

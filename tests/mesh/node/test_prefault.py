@@ -44,6 +44,26 @@ def test_what_others_need_is_left(arena: Arena, monkeypatch: pytest.MonkeyPatch)
     assert taken_bytes(arena) == 32 * MIB
 
 
+@pytest.mark.parametrize(("host_gib", "is_whole"), [(2048, True), (1040, False)])
+def test_of_a_cgroup_little_is_left_and_of_the_host_its_share(monkeypatch, host_gib, is_whole):
+    """An arena of 1 TiB, in a cgroup that has 4 GiB more."""
+    limit, host, taken = 1028 << 30, host_gib << 30, [256 * MIB]
+    monkeypatch.setattr(prefault, "PREFAULT_STEP_BYTES", 512 * MIB)
+    monkeypatch.setattr(prefault, "memory_now", lambda: Memory(limit, limit - taken[0], Memory(host, host - taken[0])))
+    monkeypatch.setattr(os, "posix_fallocate", lambda _fd, _offset, size: taken.append(taken.pop() + size))
+    assert prefault.prefault(-2, 1 << 40, os.getppid()) == is_whole
+
+
+@pytest.mark.parametrize("advice", [prefault.MADV_POPULATE_READ, 9999], ids=["Linux 5.14", "older"])
+def test_engines_see_how_far_it_has_come(arena: Arena, monkeypatch, advice):
+    monkeypatch.setattr(prefault, "MADV_POPULATE_READ", advice)
+    mapped = Arena(arena.fileno(), arena.size_bytes, writable=True, tracks_allocation=True)
+    arena.view(20 * MIB, 3)[:] = b"abc"
+    for size_bytes in (0, 16 * MIB, 40 * MIB):
+        assert prefault.prefault(arena.fileno(), size_bytes, os.getppid())
+        assert mapped.allocated_bytes() == size_bytes
+
+
 def test_a_put_takes_few_page_faults(agents):
     agent = agents.start("a")
     assert prefault.prefault(agent.arena.fileno(), agent.arena.size_bytes, os.getppid())

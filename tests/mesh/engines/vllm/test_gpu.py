@@ -370,7 +370,7 @@ def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
     monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
     gpu.runtime.faults.add(fault)
-    agents.start("a", memory=256 << 10)
+    agents.start("a", memory=256 << 10, allocated=True)
     wrong, loaded = run_engines(1, drafter=True, asynchronous=True, connect=lambda: agents.mesh("a"))
     assert not wrong
     assert loaded >= 100
@@ -387,5 +387,5 @@ def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
     monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr(cuda.CopyPath, "_test", lambda *_: "")
     gpu.runtime.faults.add("pinned uploads flip a byte")
-    agents.start("a", memory=256 << 10)
+    agents.start("a", memory=256 << 10, allocated=True)
     assert run_engines(1, drafter=False, asynchronous=False, connect=lambda: agents.mesh("a"))[0]
