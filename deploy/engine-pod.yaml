@@ -6,6 +6,7 @@ metadata:
 spec:
   securityContext:
     supplementalGroups: [7950] # may use the agent's socket
+    # seLinuxOptions: {type: spc_t} # where SELinux is enforcing
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   containers:
     - name: vllm
@@ -29,6 +30,6 @@ spec:
         - {name: shm, mountPath: /dev/shm}
   volumes:
     - name: socket # mount the directory, not the socket: a restarted agent creates a new one
-      hostPath: {path: /run/kvmesh, type: Directory}
+      hostPath: {path: /run/kvmesh, type: DirectoryOrCreate} # the engine may start before the agent
     - name: shm # for the engine's own processes
       emptyDir: {medium: Memory, sizeLimit: 8Gi}

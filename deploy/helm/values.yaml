@@ -9,7 +9,7 @@ logFormat: text # or json
 
 agent:
   enabled: true
-  memoryGiB: 64 # the host memory cache; the pod gets 4 GiB more
+  memoryGiB: 64 # the host memory cache; the pod gets 4 GiB more, and 1 for each 128
   hugePages: false # take it from the node's hugepages-2Mi
   # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
   disks: []
@@ -21,6 +21,7 @@ agent:
     count: 1
     devices: "" # --nixl-devices
   hostNetwork: false # for RoCE without a secondary network
+  seLinuxOptions: {} # {type: spc_t} where SELinux is enforcing: a hostPath is not relabelled. Engines need it, too
   cpu: "2"
   nodeSelector: {nvidia.com/gpu.present: "true"} # a label of NVIDIA's GPU operator; set it to null for another one
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]

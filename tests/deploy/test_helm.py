@@ -11,6 +11,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kvmesh.engines.vllm import identity
+from kvmesh.node import prefault
+from kvmesh.node.memory import Memory
 from tests.deploy.support import DEPLOY
 from tests.deploy.test_kubernetes import settings
 from tests.support.ports import free_port
@@ -25,6 +27,7 @@ EVERYTHING = {
         "memoryGiB": 1024, "hugePages": True, "hostNetwork": True, "priorityClassName": "system-node-critical",
         "disks": [{"path": "/mnt/a/kvmesh", "sizeGiB": 800}, {"path": "/mnt/b/kvmesh", "sizeGiB": 2000000}],
         "rdma": {"enabled": True, "devices": "mlx5_0:1,mlx5_1:1"}, "extraArgs": ["--disk-write=all"],
+        "seLinuxOptions": {"type": "spc_t"},
     },
     "router": {"enabled": True, "accessLog": True, "extraArgs": ["--max-wait=5"]},
     "monitoring": {"serviceMonitor": True, "dashboard": True, "labels": {"release": "ours"}},
@@ -74,11 +77,22 @@ def test_all_values_reach_the_processes(monkeypatch):
     assert 1024 * 1024 / 500 < agent.shutdown_s < pods["kvmesh-agent"]["terminationGracePeriodSeconds"] - 30
     limits = pods["kvmesh-agent"]["containers"][0]["resources"]["limits"]
     assert limits == {"memory": "4Gi", "hugepages-2Mi": "1024Gi", "rdma/hca": 1}
+    assert [one["securityContext"].get("seLinuxOptions") for one in pods.values()] == [{"type": "spc_t"}, None, None]
+    assert pods["kvmesh-agent"]["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
     assert found["PrometheusRule", "kvmesh"]["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
     assert found["ConfigMap", "kvmesh-dashboard"]["data"]["kvmesh.json"] == (DEPLOY / "dashboard.json").read_text()
     wanted = found["ServiceMonitor", "kvmesh"]["spec"]["selector"]["matchLabels"]
     scraped = [one["spec"]["selector"] for one in found.values() if one["metadata"].get("labels") == wanted]
     assert sorted(one["app"] for one in scraped) == ["kvmesh", "kvmesh-router"]
+
+
+@pytest.mark.parametrize("arena_gib", [64, 128, 1024])
+def test_the_memory_limit_lets_the_whole_arena_be_allocated(arena_gib):
+    pod = rendered({"agent": {"memoryGiB": arena_gib}})["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]
+    limit, arena = int(pod["containers"][0]["resources"]["limits"]["memory"].removesuffix("Gi")) << 30, arena_gib << 30
+    # The kernel's index takes 576 bytes for 64 pages, and the agent's page tables 8 bytes for each.
+    used = arena + arena // 4096 * (9 + 8) + (1 << 30)
+    assert prefault._spare_bytes(Memory(limit, limit - used)) > 0
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -92,3 +93,8 @@ def test_engines_reach_the_agent_of_their_node(monkeypatch: pytest.MonkeyPatch) 
         folders.add(volume["hostPath"]["path"])
         assert {"name": "socket", "mountPath": str(agent.socket.parent)} in one["containers"][0]["volumeMounts"]
     assert len(folders) == 1
+
+
+def test_an_engine_can_start_before_the_agent_has_made_the_socket_folder():
+    for path in (DEPLOY / "engine-pod.yaml", DEPLOY / "helm/templates/NOTES.txt"):
+        assert re.findall(r"hostPath: .*type: (\w+)", path.read_text()) == ["DirectoryOrCreate"]

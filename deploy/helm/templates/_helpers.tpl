@@ -5,6 +5,9 @@ securityContext:
   runAsGroup: 7950
   fsGroup: 7950 # to read the cluster key
   seccompProfile: {type: RuntimeDefault}
+  {{- with .seLinuxOptions }}
+  seLinuxOptions: {{ toJson . }}
+  {{- end }}
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
@@ -41,7 +44,7 @@ readinessProbe: # a rollout continues once the new pod has synced the cluster in
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]{{ if . }}, add: [IPC_LOCK]{{ end }}}
+  capabilities: {drop: [ALL]}
 {{- end }}
 
 {{- define "kvmesh.mounts" -}}

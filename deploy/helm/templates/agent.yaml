@@ -1,7 +1,8 @@
 {{- $agent := .Values.agent }}
 {{- if $agent.enabled }}
 {{- $memory := int $agent.memoryGiB }}
-{{- $podMemory := ternary 4 (add $memory 4) $agent.hugePages }}
+{{- /* The kernel's index of the cache's pages, and the page tables of those who map it, take up to 1/128 of it. */}}
+{{- $podMemory := ternary 4 (add $memory 4 (div $memory 128)) $agent.hugePages }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -29,7 +30,7 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- include "kvmesh.podSecurity" . | nindent 6 }}
+      {{- include "kvmesh.podSecurity" (merge (dict "seLinuxOptions" $agent.seLinuxOptions) .) | nindent 6 }}
       initContainers:
         - name: socket-folder # Kubernetes creates host directories owned by root
           image: {{ .Values.image | quote }}
@@ -79,7 +80,7 @@ spec:
               {{- if $agent.rdma.enabled }}
               {{ quote $agent.rdma.resource }}: {{ int $agent.rdma.count }}
               {{- end }}
-          {{- include "kvmesh.containerSecurity" $agent.rdma.enabled | nindent 10 }}
+          {{- include "kvmesh.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
             {{- include "kvmesh.mounts" . | nindent 12 }}

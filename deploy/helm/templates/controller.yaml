@@ -29,7 +29,7 @@ spec:
           {{- include "kvmesh.probes" . | nindent 10 }}
           resources:
             {{- toYaml .Values.controller.resources | nindent 12 }}
-          {{- include "kvmesh.containerSecurity" false | nindent 10 }}
+          {{- include "kvmesh.containerSecurity" . | nindent 10 }}
           volumeMounts:
             {{- include "kvmesh.mounts" . | nindent 12 }}
       volumes:

@@ -39,7 +39,7 @@ spec:
           {{- include "kvmesh.probes" . | nindent 10 }}
           resources:
             {{- toYaml .Values.router.resources | nindent 12 }}
-          {{- include "kvmesh.containerSecurity" false | nindent 10 }}
+          {{- include "kvmesh.containerSecurity" . | nindent 10 }}
           volumeMounts:
             {{- include "kvmesh.mounts" . | nindent 12 }}
       volumes:

@@ -424,7 +424,7 @@ def check_nixl(missing: str | None, cards: dict[str, str]) -> Finding:
     usable = [name for name, fault in cards.items() if not fault]
     faults = "".join(f"; {name}: {fault}" for name, fault in cards.items() if fault)
     if not usable:
-        advice = "check ibv_devinfo; a container needs /dev/infiniband and the capability IPC_LOCK"
+        advice = "check ibv_devinfo; a container needs /dev/infiniband and no limit on locked memory"
         return Finding("nixl", "warning", f"no usable RDMA NIC, so transfers use TCP{faults}", advice)
     if missing:
         return Finding("nixl", "warning", f"this host has RDMA, but {missing}", f"install it: {NIXL_INSTALL}")
