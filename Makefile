@@ -15,12 +15,15 @@ include setup.mk
 
 # The engines' own classes, in their environments, which find the files of kvmesh by their links.
 LINKS = $(shell cat .venv/lib/python3*/site-packages/__editable__.kvmesh-*.pth)
+SOURCE_TESTS := tests/mesh/engines/test_engine_names.py tests/mesh/engines/vllm/test_request_inputs.py
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
-	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py)
-SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py
+	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
+	test_workers.py) $(SOURCE_TESTS)
+SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
+	tests/mesh/engines/test_engine_names.py
 
 .PHONY: help setup demo demo-conda hosts test coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
-	test-newest test-newest-transformers test-newest-vllm test-newest-sglang \
+	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
 	test-helm test-kubernetes test-ray manifests nightly check docs sim fuzz soak bench \
 	bench-serving clean distclean
 help: ## this list
@@ -85,7 +88,10 @@ test-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend in real SGLan
 
 # What a release renames is seen here first. Of vLLM and SGLang only the Python code is installed: what they need, and what
 # is compiled for a GPU, is that of the releases above, or not used.
-test-newest: test-newest-transformers test-newest-vllm test-newest-sglang ## the next three
+test-newest: test-newest-transformers test-newest-vllm test-newest-sglang test-releases ## the next four
+
+test-releases: $(MADE)/dev $(MADE)/package $(MADE)/releases ## what we read of vLLM and SGLang, in each supported release
+	@KVMESH_RELEASES="$(RELEASE_FOLDERS)" $(BIN)/python -m pytest -q $(SOURCE_TESTS) $(ARGS)
 
 test-newest-transformers: ## the engine's tests on the newest transformers
 	@$(MAKE) --no-print-directory test-transformers TRANSFORMERS_NEWEST=transformers

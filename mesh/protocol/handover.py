@@ -41,6 +41,8 @@ class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
     """In place of `chains`, if the prefill has not ended: where all of them are expected."""
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=PREFILL_WAIT_S_MAX)] = 0.0
     """How long that prefill may go without a new chunk."""
+    has_media: bool = False
+    """The prompt has images, audio or video, which its chunk keys cover."""
 
     def params(self) -> dict[str, Any]:
         """For a decode engine."""
@@ -50,6 +52,14 @@ class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
 def handover_in(params: Any) -> Handover | None:
     """The handover in ``kv_transfer_params``, if they have a valid one."""
     try:
-        return msgspec.convert(params[FIELD], Handover) if isinstance(params, dict) and FIELD in params else None
+        return parse_handover(params)
     except msgspec.ValidationError:
         return None
+
+
+def parse_handover(params: Any) -> Handover | None:
+    """The handover in ``kv_transfer_params``, if they have one. Raises `msgspec.ValidationError`."""
+    if not isinstance(params, dict) or FIELD not in params:
+        return None
+    # Not strict: a proxy that carries the parameters in a protobuf Struct turns every number into a float.
+    return msgspec.convert(params[FIELD], Handover, strict=False)

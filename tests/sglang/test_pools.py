@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 import torch
 
+from kvmesh.engines.sglang import identity
 from kvmesh.engines.sglang.memory import HostPages, copy_page
 from kvmesh.transport.errors import UnsupportedModelError
-from tests.mesh.engines.sglang.support import HEADS, LAYERS, PAGE, PAGES, host_pool, memory_to_spare
+from tests.mesh.engines.sglang.support import HEADS, LAYERS, PAGE, PAGES, host_pool, memory_to_spare, storage_config
 
 if True:  # after the support module, which makes SGLang importable
     from sglang.srt.mem_cache import device_pool_info
@@ -151,3 +152,17 @@ def test_a_layout_that_no_storage_can_read_is_refused(make: Callable[[str], Any]
         pool = make(layout)
     with pytest.raises(UnsupportedModelError, match="--hicache-mem-layout page_first"):
         HostPages(pool)
+
+
+@pytest.mark.parametrize(("dtype", "layouts"), [(torch.uint8, 3), (torch.bfloat16, 1)], ids=["fp8", "bfloat16"])
+def test_fp8_pages_of_nvidia_and_of_each_amd_format_have_their_own_layout(monkeypatch, dtype, layouts):
+    from sglang.kernels.ops.quantization import fp8_kernel
+
+    pages, found = HostPages(host_pool("page_first")), []
+    pages.pool.dtype = dtype
+    for hip, fp8 in ((None, torch.float8_e4m3fn), ("7.0", torch.float8_e4m3fn), ("7.0", torch.float8_e4m3fnuz)):
+        monkeypatch.setattr(torch.version, "hip", hip)
+        monkeypatch.setattr(fp8_kernel, "fp8_dtype", fp8)
+        found.append(identity._layout(storage_config({}), "1.0.1", pages, identity.KV))
+    assert len(set(found)) == layouts
+    assert "rocm" not in found[0]

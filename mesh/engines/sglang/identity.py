@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.sglang.memory import HostPages
@@ -48,7 +50,7 @@ _SGLANG_SETTINGS = frozenset(
 """What SGLang itself writes there, or reads."""
 _COMPUTE_FIELDS = ("quantization", "kv_cache_dtype", "rl_quant_profile", "json_model_override_args")
 """The arguments that change how keys and values are computed."""
-_RARE_FIELDS = ("torchao_config", "modelopt_quant", "enable_precise_embedding_interpolation")
+_RARE_FIELDS = ("modelopt_quant", "enable_precise_embedding_interpolation")
 """Further ones, which most engines do not have."""
 _FROM_ELSEWHERE = ("modelopt_checkpoint_restore_path", "kt_weight_path", "forward_hooks")
 """The arguments by which weights or code come from elsewhere than the model's files."""
@@ -118,6 +120,8 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
             raise FileNotFoundError(f"with --{field.replace('_', '-')}, the model's files do not identify it")
     how: dict[str, Any] = {field: getattr(args, field, None) for field in _COMPUTE_FIELDS}
     how |= {field: chosen for field in _RARE_FIELDS if (chosen := getattr(args, field, None))}
+    if (implementation := str(getattr(args, "model_impl", "auto")).lower()) not in ("auto", "sglang"):
+        how["implementation"] = implementation  # nothing promises that it computes what SGLang's own does
     how["config"] = config
     how["computed in"] = args.dtype if args.dtype != "auto" else config.get("dtype", config.get("torch_dtype"))
     if args.quantization_param_path:
@@ -164,12 +168,21 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
     if (states := getattr(pool, "temporal_dtype", None)) is not None:
         text += f" states {states}"
     if "float8" in (cached := str(getattr(getattr(pool, "device_pool", None), "dtype", ""))):
-        text += f" {cached}"  # one --kv-cache-dtype is another format on MI300
+        text += f" {cached}"  # only the pools of indexers know it
+    if torch.version.hip and pool.dtype.itemsize == 1:
+        text += f" rocm {_rocm_fp8_dtype()}"
     if config.pp_size > 1:
         text += f" stage {config.pp_rank}/{config.pp_size}"
     if config.attn_cp_size > 1:
         text += f" context {config.attn_cp_rank}/{config.attn_cp_size}"
     return text
+
+
+def _rocm_fp8_dtype() -> str:
+    """A host pool has fp8 as uint8. On ROCm each ``--kv-cache-dtype fp8_…`` is this format: e4m3, and fnuz on MI300."""
+    from sglang.kernels.ops.quantization import fp8_kernel
+
+    return str(fp8_kernel.fp8_dtype)
 
 
 def _config(args: Any) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from sglang.srt.mem_cache import hicache_storage as interface
 from sglang.version import __version__
 
 from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.sglang import identity, steps
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.memory import HostPages
@@ -70,6 +71,8 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if call_after_updates(self._spaces.weights_changed) and "revision" not in self._settings:
             self._spaces.weights_changed()  # they were replaced before, so the files have others
         is_first = storage_config.tp_rank == storage_config.pp_rank == storage_config.attn_cp_rank == 0
+        if is_first:
+            warn_if_untested("SGLang", __version__, log)
         serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size > 1)
         self._reporter = Reporter(
             self._link, lambda: {} if self._is_off else dict(self._pools), serving if is_first else None

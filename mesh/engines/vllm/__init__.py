@@ -13,6 +13,7 @@ not import vLLM, and are tested without it:
                 lookups.py      asks the agent, in threads of its own
                 refresher.py    asks again for requests that wait
                 reports.py      tells the agent of the load, of each request, and of what to keep
+                sharing_rules.py    which requests bypass the mesh
                 spaces.py       the namespaces, by tenant and adapter
                 identity.py     what a cache's bytes depend on
                 kinds.py        the kinds of layers, and what each needs of a prompt

@@ -27,13 +27,16 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
 from kvmesh.engines.vllm.events import BlockEvents
+from kvmesh.engines.vllm.handover import log_unusable_handover
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata, MeshWorkerMetadata
 from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
 from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler
+from kvmesh.engines.vllm.sharing_rules import isolate_if_unshareable
 from kvmesh.engines.vllm.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
@@ -104,6 +107,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
         if role is base.KVConnectorRole.SCHEDULER:
+            warn_if_untested("vLLM", vllm.__version__, log)
             # By default vLLM fails a request whose load failed. The scheduler reads this setting right after it has
             # made its connector, so we change it here. A MultiConnector passes us a copy. The setting that counts is
             # then its caller's, so we change that one, too.
@@ -126,7 +130,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             hybrid_config.retain_chunk_ends(config, cache_config, self._chunk_tokens(), vllm.__version_tuple__)
 
     def _chunk_tokens(self) -> int:
-        return identity.chunk_tokens(kinds.alignment(self._kv_cache_config), self._settings.get("chunk_tokens"))
+        alignment = kinds.alignment(self._vllm_config, self._kv_cache_config)
+        return identity.chunk_tokens(alignment, self._settings.get("chunk_tokens"))
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -240,6 +245,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     def _refuse(self, reason: str) -> None:
         self._is_refused = True
+        scheduler, self._connector_scheduler = self._connector_scheduler, None
+        if scheduler is not None:
+            scheduler.close()
         self._early.clear()
         log.warning("kvmesh does not share this engine's KV cache: %s", reason)
 
@@ -260,7 +268,6 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             self._early.clear()
         except Exception as error:
             log.exception("kvmesh failed to start")
-            self._connector_scheduler = None
             self._refuse(identity.unknown_release(vllm.__version__, error))
 
     def _make_scheduler(self, specs: Iterable[WorkerCacheSpec]) -> None:
@@ -288,7 +295,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             list(caches.values()),
             chunk_tokens=chunk_tokens,
             num_blocks=self._kv_cache_config.num_blocks,
-            tail_tokens=kinds.alignment(self._kv_cache_config),
+            tail_tokens=kinds.alignment(config, self._kv_cache_config),
             tails=settings.get("tails", True),
             has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
             ahead=identity.lookahead_tokens(config),
@@ -324,6 +331,16 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def on_new_request(self, request: Any) -> None:
         """Ask the mesh early."""
         self._weights.check_cache()
+        if self._is_refused:
+            return
+        if missing := [name for name in REQUEST_FIELDS if not hasattr(request, name)]:
+            error = AttributeError(f"a request has no {', '.join(missing)}")
+            self._refuse(identity.unknown_release(vllm.__version__, error))
+            return
+        if self._is_alone:
+            log_unusable_handover(request)
+        if isolate_if_unshareable(request):
+            return
         if self._waits_for_caches:
             self._early[request.request_id] = request
         else:
@@ -331,15 +348,6 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     def _track(self, request: Any) -> None:
         if self._connector_scheduler is None:
-            return
-        if missing := [name for name in REQUEST_FIELDS if not hasattr(request, name)]:
-            self._connector_scheduler.close()
-            self._connector_scheduler = None
-            error = AttributeError(f"a request has no {', '.join(missing)}")
-            self._refuse(identity.unknown_release(vllm.__version__, error))
-            return
-        # The tokens of a session may be taken back, and embeddings have no tokens.
-        if request.resumable or request.prompt_embeds is not None:
             return
         # vLLM may still have the encoder's outputs of older weights.
         change = self._weights.own_name if request.mm_features else None

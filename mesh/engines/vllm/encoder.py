@@ -19,6 +19,7 @@ import vllm
 from vllm.distributed.ec_transfer.ec_connector import base, metrics
 
 from kvmesh.engines.link import AgentLink, connect_to
+from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.connector import safe
@@ -104,6 +105,8 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._lookups: OutputLookups | None = None
         self._savers: ThreadPoolExecutor | None = None
         self._saving = 0
+        if role is not base.ECConnectorRole.WORKER:
+            warn_if_untested("vLLM", vllm.__version__, log)
         if role is base.ECConnectorRole.WORKER:
             self._savers = ThreadPoolExecutor(1, "kvmesh-encoder")
         elif reason := _unsupported_reason(vllm_config):

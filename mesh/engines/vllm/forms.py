@@ -4,8 +4,9 @@ One KV cache group may hold layers of several forms, such as MLA beside the keys
 draft model with other heads. Each form has its own `PagedCache` and namespace. All forms of a group use its block ids,
 and a prefix counts only where all of them have it.
 
-A namespace describes the shape of a form, and two forms may look alike. So it also names the layers, wherever a kind
-has several forms or two kinds look alike. Other namespaces stay without: their chunks are on users' disks.
+A namespace describes the shape of a form, which does not always say which layers a chunk has, and in which order. Then
+it also names the layers: if a kind has several forms, if two kinds look alike, and in the cases of `_order_may_vary`.
+Other namespaces stay without: their chunks are on users' disks.
 
 This module reads vLLM's objects and never imports them, so that tests can replace them.
 """
@@ -13,7 +14,8 @@ This module reads vLLM's objects and never imports them, so that tests can repla
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -51,7 +53,7 @@ def worker_caches(
     for number, kind, layers, is_alone in _forms(config, cache_config, tensors):
         cache = PagedCache(
             [tensors[name] for name in layers], cache_config.num_blocks, list(layers.values()),
-            chunk_blocks=chunk_tokens // kind.spec.block_size,
+            chunk_blocks=chunk_tokens // kinds.block_tokens(config, kind.spec),
         )  # fmt: skip
         spec = identity.worker_cache_spec(
             config, kind, cache, vllm_version, identity.attention_backend(config, next(iter(layers))), number=number,
@@ -63,7 +65,7 @@ def worker_caches(
             # Chunks that were stored without `hybrid_config.pin_block_size` may be wrong.
             spec = replace(spec, layout=f"{spec.layout} aligned")
         space = space_of(spec, "model", "", "", chunk_tokens).digest
-        if not is_alone or space in spaces:
+        if not is_alone or space in spaces or _order_may_vary(cache_config, list(layers), spec.stage):
             names = hashlib.blake2b(" ".join(layers).encode(), digest_size=8).hexdigest()
             spec = replace(spec, layout=f"{spec.layout} layers {names}")
         spaces.add(space)
@@ -71,6 +73,20 @@ def worker_caches(
     if not found:
         raise UnsupportedModelError("a worker has no KV cache to share")
     return found
+
+
+def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, int]) -> bool:
+    """Whether another engine of this model may have as many layers in such a chunk, but others or in another order."""
+    if 0 < stage[0] < stage[1] - 1:
+        return True  # VLLM_PP_LAYER_PARTITION says where a middle stage begins
+    if len(cache_config.kv_cache_groups) == 1:
+        return False
+    # vLLM deals the layers of a kind out to several groups, and orders them by group. If the kinds differ in their
+    # heads, it groups them by other rules for some values of VLLM_KV_CACHE_LAYOUT (``_get_packed_kv_cache_groups``).
+    specs = [kind.spec for kind in kinds.kinds_of(cache_config)]
+    heads = {tuple(getattr(spec, name, None) for name in ("num_kv_heads", "head_size", "dtype")) for spec in specs}
+    numbered = [re.sub(r"\d+", lambda number: number[0].zfill(8), name) for name in layers]
+    return len(heads) > 1 or numbered != sorted(numbered)
 
 
 def _forms(config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor]) -> Iterator[_Form]:

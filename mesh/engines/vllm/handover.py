@@ -16,15 +16,19 @@ keys of the request's own prompt. Waits and held blocks are bounded.
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import logging
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol.handover import Chain, Handover, handover_in
+from kvmesh.protocol.handover import FIELD, Chain, Handover, handover_in, parse_handover
 
 HANDOVER_WAIT_S: Final = 1.75
 """How long a decode engine waits for the next chunk. With the time for an answer, a silent node costs 2 s."""
@@ -34,6 +38,8 @@ HANDOVER_HOLD_S: Final = 10.0
 """How long a prefill engine holds the blocks of a finished request at most."""
 HANDOVER_HOLD_SHARE: Final = 2
 """At most this fraction (1/n) of its blocks are held. Further requests are saved as any other."""
+
+log = logging.getLogger("vllm.kvmesh")
 
 
 def tag_of(space: Namespace) -> str:
@@ -50,6 +56,32 @@ def is_for_decoder(request: Any) -> bool:
 def handover_of(request: Any) -> Handover | None:
     """None unless another engine prefills this request."""
     return handover_in(getattr(request, "kv_transfer_params", None))
+
+
+def log_unusable_handover(request: Any) -> None:
+    """Log why a new request cannot use the handover that it has."""
+    try:
+        handover = parse_handover(getattr(request, "kv_transfer_params", None))
+    except msgspec.ValidationError:
+        warn_of_recompute(f"its {FIELD} is invalid; the proxy must pass on the prefill engine's kv_transfer_params")
+        return
+    if handover is not None and handover.has_media and not request.mm_features:
+        log.error(
+            "request %r was prefilled with images, audio or video, and has reached this decode engine without them. "
+            "Its placeholders are computed as text, so its response is wrong: the proxy must send the media to both "
+            "engines",
+            request.request_id,
+        )
+
+
+def warn_of_recompute(why: str) -> None:
+    """Log why a handed-over prompt is computed again, once a minute for each reason."""
+    _warn_once(why, int(time.monotonic() / 60))
+
+
+@functools.lru_cache(8)
+def _warn_once(why: str, _minute: int) -> None:
+    log.warning("kvmesh cannot load all that a prefill engine has handed over, so it is computed here: %s", why)
 
 
 def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int) -> list[Chain]:

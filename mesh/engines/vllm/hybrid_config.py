@@ -19,7 +19,8 @@ def retain_chunk_ends(config: Any, cache_config: Any, chunk_tokens: int, vllm_ve
     slides = any(kind.reach is not None and not kind.restarts for kind in kinds.kinds_of(cache_config))
     if slides and cache_config.prefix_cache_retention_interval == 0:  # vLLM keeps all of chunked attention
         # For several MTP modules a window has extra tokens, which vLLM keeps only if it keeps all blocks.
-        interval: int | None = kinds.alignment(cache_config) if identity.lookahead_tokens(config) > 1 else chunk_tokens
+        keeps_all = identity.lookahead_tokens(config) > 1
+        interval: int | None = kinds.alignment(config, cache_config) if keeps_all else chunk_tokens
         if kinds.has_states(cache_config) and vllm_version[:2] >= (0, 36):
             interval = None  # all states: this release does not start with an interval for them
         cache_config.prefix_cache_retention_interval = interval

@@ -21,6 +21,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code, package_code
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
@@ -83,12 +85,8 @@ def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
         )
     if not config.model_config.is_prefix_caching_supported:
         return "vLLM does not support prefix caching for this model or pooling type"
-    parallel = config.parallel_config
-    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
-        if getattr(parallel, name, 1) > 1:
-            return f"{name} is {getattr(parallel, name)}: context parallelism splits a block across workers"
-    if getattr(config.cache_config, "calculate_kv_scales", False):
-        return "calculate_kv_scales is on: the KV cache scales depend on the first request"
+    if (size := getattr(config.parallel_config, "prefill_context_parallel_size", 1)) > 1:
+        return f"prefill_context_parallel_size is {size}: kvmesh supports only decode context parallelism"
     return kinds.unsupported_reason(cache_config)
 
 
@@ -122,7 +120,10 @@ def worker_cache_spec(
     `fp8_dtype`: what fp8 is on this platform. `is_alone`: the kind has no other form. Raises `UnsupportedModelError`.
     """
     parallel, spec = config.parallel_config, kind.spec
-    replicas = max(replicas, _replicas(config, kind, is_alone=is_alone))
+    # With DCP, ranks that have the same heads have other tokens. So each stores its own chunks, for its like alone.
+    has_all_tokens = kinds.dcp_size(config) == 1
+    replicas = max(replicas, _replicas(config, kind, is_alone=is_alone)) if has_all_tokens else 1
+    has_heads = cache.heads == getattr(spec, "num_kv_heads", None)  # a recurrent state has none
     stage, tensor_rank = divmod(parallel.rank, parallel.tensor_parallel_size)
     dtype = str(getattr(spec, "dtype", "")).removeprefix("torch.")
     if spec.block_size <= 0 or cache.heads * cache.head_bytes > getattr(spec, "page_size_bytes", 1 << 62):
@@ -135,17 +136,24 @@ def worker_cache_spec(
         heads=cache.heads,
         head_dim=getattr(spec, "head_size", 1),
         head_bytes=cache.head_bytes,
-        block_tokens=spec.block_size,
+        block_tokens=kinds.block_tokens(config, spec),
         dtype=dtype if dtype in DTYPE_BYTES else "uint8",
         layout=_layout(config, kind, cache, vllm_version, backend, fp8_dtype),
-        sliceable=cache.heads == getattr(spec, "num_kv_heads", None),  # a recurrent state has no heads
+        sliceable=has_all_tokens and has_heads and not _has_slots_like_heads(spec),
         kind=number,
         groups=kind.groups,
         reach=kind.reach,
         is_state=kind.is_state,
         restarts=kind.restarts,
-        shards_max=getattr(spec, "max_tp_shards", None),
+        shards_max=getattr(spec, "max_tp_shards", None) if has_all_tokens else None,
     )
+
+
+def _has_slots_like_heads(spec: Any) -> bool:
+    """Whether a block has as many slots of the backend's own as KV heads. AITER's shuffled layout has one for K and one
+    for V, which have the shape of two heads."""
+    slots = getattr(spec, "num_head_slots", None)
+    return slots is not None and slots == spec.num_kv_heads
 
 
 def _replicas(config: Any, kind: LayerKind, *, is_alone: bool) -> int:
@@ -203,8 +211,17 @@ def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, 
     cache_dtype, spec = config.cache_config.cache_dtype, kind.spec
     layout = f"vllm {release} {backend} {machine} {type(spec).__name__} block {spec.block_size} cache {cache_dtype}"
     is_fp8 = "fp8" in cache_dtype or "float8" in str(getattr(spec, "dtype", ""))
-    if is_fp8 and machine == "cuda" and not kind.is_state:
-        layout += f" {fp8_dtype}"  # torch calls ROCm "cuda", too, and MI300 has another fp8
+    if machine == "cuda" and torch.version.hip:
+        # torch calls ROCm "cuda", too. Its backends have NVIDIA's names and other formats, also in caches that are
+        # declared as uint8, and MI300 has another fp8.
+        layout += f" rocm {fp8_dtype}"
+    elif machine == "cuda" and is_fp8 and not kind.is_state:
+        layout += f" {fp8_dtype}"
+    if _has_slots_like_heads(spec):
+        layout += f" slots {spec.num_head_slots}"
+    if (size := kinds.dcp_size(config)) > 1:
+        # In a worker: with NixlConnector beside us, vLLM changes the interleave size after the configuration was made.
+        layout += f" dcp {size} interleave {config.parallel_config.cp_kv_cache_interleave_size}"
     if kind.reach is not None:
         layout += f" {'restart' if kind.restarts else 'reach'} {kind.reach + kind.restarts}"
     if hasattr(spec, "shapes"):  # of the tensors that a recurrent state has
@@ -242,6 +259,8 @@ def model_revision(config: Any, revision: str | None = None) -> str:
         chosen = getattr(getattr(config, section, None), name, None)
         if chosen and chosen != "auto":
             how[name] = str(chosen)
+    if model.using_transformers_backend():  # nothing promises that it computes what vLLM's own implementation does
+        how["implementation"] = model.architecture
     if '"longrope"' in json.dumps(how["config"], default=str):
         how["max_model_len"] = model.max_model_len  # it decides between the short and the long factors
     if revision is None and (load_format := getattr(load, "load_format", "auto")) not in _FROM_FILES:

@@ -90,9 +90,21 @@ def has_states(cache_config: Any) -> bool:
     return any(kind.is_state for kind in kinds_of(cache_config))
 
 
-def alignment(cache_config: Any) -> int:
+def alignment(config: Any, cache_config: Any) -> int:
     """The smallest number of tokens that is whole blocks of every group. vLLM's own hits end at its multiples, too."""
-    return math.lcm(*(_specs(group)[0].block_size for group in cache_config.kv_cache_groups))
+    return math.lcm(*(block_tokens(config, _specs(group)[0]) for group in _model_groups(cache_config)))
+
+
+def dcp_size(config: Any) -> int:
+    """Over how many ranks decode context parallelism (DCP) spreads the tokens of a request."""
+    return int(getattr(config.parallel_config, "decode_context_parallel_size", 1))
+
+
+def block_tokens(config: Any, spec: Any) -> int:
+    """The tokens that one block id stands for. With DCP each rank has a block of that id, with its share of them
+    (``resolve_dcp_kv_block_size`` in vLLM's ``kv_cache_utils.py``)."""
+    size = dcp_size(config)
+    return int(spec.block_size) * (size if size > 1 and spec.dcp_sharded else 1)
 
 
 def replay_tokens(cache_config: Any) -> int:
@@ -127,8 +139,14 @@ def unsupported_reason(cache_config: Any) -> str | None:
     return None
 
 
+def _model_groups(cache_config: Any) -> Sequence[Any]:
+    """The groups of the whole model. From vLLM 0.36 on, those of a pipeline stage know only its own layers."""
+    groups: Sequence[Any] = getattr(cache_config, "global_kv_cache_groups", ()) or cache_config.kv_cache_groups
+    return groups
+
+
 def _shared_groups(cache_config: Any) -> Iterator[tuple[int, Any]]:
-    groups = enumerate(cache_config.kv_cache_groups)
+    groups = enumerate(_model_groups(cache_config))
     return ((number, group) for number, group in groups if _about(group, "prefix_cacheable", default=True))
 
 

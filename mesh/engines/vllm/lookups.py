@@ -8,7 +8,6 @@ longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
 
 from __future__ import annotations
 
-import functools
 import itertools
 import logging
 import math
@@ -23,7 +22,7 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media, chain_of, tail_of
-from kvmesh.engines.vllm.handover import Patience, await_chain, chains_of
+from kvmesh.engines.vllm.handover import Patience, await_chain, chains_of, warn_of_recompute
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading
@@ -168,7 +167,7 @@ class LookupClient:
             if chains := chains_of(handover, [source for _, source, _ in sources], CHAIN_CHUNKS_MAX):
                 break
         else:
-            _warn(
+            warn_of_recompute(
                 "it has other weights, settings or cache layout, or a tensor-parallel size whose cache this engine "
                 "cannot read"
             )
@@ -177,7 +176,7 @@ class LookupClient:
             tail = tail_slice(lookup, cache, source, len(source.keys)) if lookup.tail_tokens else None
             prefetches = cache.reach is None and source.byte_range is None and node in ("", mesh.node)
             if not await_chain(mesh, chain, source, tail, patience, prefetches=prefetches):
-                _warn("its agent is not alive, or did not get the chunks in time")
+                warn_of_recompute("its agent is not alive, or did not get the chunks in time")
                 lookup.rate = PrefillRate(deadline_s=ENGINE_DEADLINE_MIN_S)  # the map may still show that agent
                 return tp_size
             patience.prefill_s = 0.0  # all workers and layers compute a prompt in the same steps
@@ -290,15 +289,6 @@ class LookupClient:
 def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
     """The tail of a lookup's tokens behind the first `chunks` chunks of `whole`."""
     return tail_of(whole, cache, lookup.tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)
-
-
-def _warn(why: str) -> None:
-    _warn_once(why, int(time.monotonic() / 60))
-
-
-@functools.lru_cache(8)
-def _warn_once(why: str, _minute: int) -> None:
-    log.warning("kvmesh cannot load all that a prefill engine has handed over, so it is computed here: %s", why)
 
 
 def _costs_s(

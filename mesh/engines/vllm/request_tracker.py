@@ -11,7 +11,7 @@ from kvmesh.engines.vllm.messages import CacheId
 
 REQUEST_FIELDS: Final = (
     "request_id", "all_token_ids", "num_tokens", "num_computed_tokens", "num_in_flight_tokens", "num_preemptions",
-    "resumable", "prompt_embeds", "cache_salt", "lora_request", "mm_features",
+    "resumable", "prompt_embeds", "cache_salt", "lora_request", "mm_features", "sampling_params",
 )  # fmt: skip
 """The fields of vLLM's requests that we read. The connector checks that this release has them."""
 

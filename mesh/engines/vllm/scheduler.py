@@ -380,7 +380,7 @@ class MeshConnectorScheduler:
             )
             for one in savers
         ]  # fmt: skip
-        params = Handover(max(cache.shard[1] for cache in savers), chains).params()
+        params = Handover(max(cache.shard[1] for cache in savers), chains, has_media=bool(tracker.media)).params()
         blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
         is_held = self._held.hold(tracker.request.request_id, blocks, lambda: bool(self._saves.saving_upto(tracker)))
         return is_held, params

@@ -24,6 +24,7 @@ def model_of(folder: Path, **changes: Any) -> identity.ServedModel:
 def test_equal_models_are_equal_wherever_they_lie(tmp_path: Path) -> None:
     one, other = (save_model(tmp_path / name) for name in "ab")
     assert model_of(one) == model_of(other) == model_of(one, dtype="bfloat16")
+    assert model_of(one) == model_of(one, model_impl="auto") == model_of(one, model_impl="sglang")
     assert model_of(one).name == "llama 3x64"
 
 
@@ -39,8 +40,8 @@ CHANGES: dict[str, Callable[[Path, str], identity.ServedModel]] = {
     "an override of it": lambda folder, _: model_of(folder / "a", json_model_override_args='{"rope_theta": 1e6}'),
     "the dtype": lambda folder, _: model_of(folder / "a", dtype="float16"),
     "the quantisation": lambda folder, _: model_of(folder / "a", quantization="fp8"),
-    "another quantiser": lambda folder, _: model_of(folder / "a", torchao_config="int4wo-128"),
-    "its kind": lambda folder, _: model_of(folder / "a", modelopt_quant="int4_awq"),
+    "the implementation": lambda folder, _: model_of(folder / "a", model_impl="transformers"),
+    "another quantiser": lambda folder, _: model_of(folder / "a", modelopt_quant="int4_awq"),
     "how images are placed": lambda folder, _: model_of(folder / "a", enable_precise_embedding_interpolation=True),
     "the cache's dtype": lambda folder, _: model_of(folder / "a", kv_cache_dtype="fp8_e4m3"),
     "the cache's scales": lambda folder, scales: model_of(folder / "a", quantization_param_path=scales),

@@ -40,6 +40,7 @@ def config_of(folder: Path, **changes: Any) -> Any:
             revision=None,
             code_revision=None,
             trust_remote_code=False,
+            using_transformers_backend=lambda: False,
             architecture="LlamaForCausalLM",
             registry=Fields(models={"LlamaForCausalLM": Fields(module_name="vllm.model_executor.models.llama")}),
             dtype=torch.float32,
@@ -50,7 +51,7 @@ def config_of(folder: Path, **changes: Any) -> Any:
         ),
         load_config=Fields(load_format="auto", download_dir=None),
         parallel_config=Fields(rank=0, tensor_parallel_size=1, pipeline_parallel_size=1),
-        cache_config=Fields(cache_dtype="auto", calculate_kv_scales=False, enable_prefix_caching=True),
+        cache_config=Fields(cache_dtype="auto", enable_prefix_caching=True),
         speculative_config=None,
     )
     for name, value in changes.items():

@@ -6,6 +6,7 @@ on the tokens that it reads ahead. Rejected drafts leave other bytes. Before eac
 read is compared. Recurrent states move between blocks as in ``vllm/v1/worker/mamba_utils.py``.
 """
 
+import copy
 import dataclasses
 import hashlib
 import itertools
@@ -23,6 +24,7 @@ vllm.platforms._current_platform = CpuPlatform()
 if True:  # after the platform is set
     from vllm.config import KVTransferConfig, VllmConfig
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+    from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
     from vllm.engine.arg_utils import EngineArgs
     from vllm.sampling_params import SamplingParams
@@ -70,12 +72,15 @@ class Sequence:
 
 
 class Engine:
-    """One engine with one worker, at a `Shelf`."""
+    """One engine at a `Shelf`."""
 
     def __init__(
-        self, folder, shelf, family, rng, *, ahead=0, asynchronous=False, budget=64, blocks=400, **settings
+        self, folder, shelf, family, rng, *, ahead=0, asynchronous=False, budget=64, blocks=400, partition=(), dcp=1,
+        interleave=1, **settings,
     ):  # fmt: skip
-        """`ahead`: there is a draft model, which reads so many tokens ahead."""
+        """`ahead`: there is a draft model, which reads so many tokens ahead. `partition`: the layers of each pipeline
+        stage. `dcp`: the size of tensor and of decode context parallelism. Several workers need vLLM 0.36."""
+        self.dcp, self.interleave = dcp, interleave
         self.rng, self.ahead, self.asynchronous = rng, ahead, asynchronous
         family = family.with_draft(ahead) if ahead else family
         self.layers = {f"model.layers.{number}.attn": layer for number, layer in enumerate(family.layers)}
@@ -91,15 +96,23 @@ class Engine:
             mock.patch.object(VllmConfig, "num_prefill_lookahead_tokens", ahead),
             mock.patch("kvmesh.engines.vllm.connector.AgentLink", side_effect=link),
         ):
-            groups = planning.get_kv_cache_groups(config, self.layers)
-            cache = planning.get_kv_cache_config_from_groups(config, groups, blocks)
+            cache, worker_caches = self._plan(config, partition or [len(self.layers)], blocks)
+            groups = cache.kv_cache_groups
             config.cache_config.num_gpu_blocks = blocks
             config.cache_config.block_size = min(group.block_size for group in groups if group.prefix_cacheable)
-            views = allocate_kv_cache(cache, torch.device("cpu"), KVCacheLayout[family.layout])
-            self.cache = {name: view.view(torch.uint8).numpy() for name, view in views.items()}
             self.group_of = {name: index for index, group in enumerate(groups) for name in group.layer_names}
-            self.worker = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
-            self.worker.register_kv_caches(views)
+            self.workers, self.cache = [], {name: [] for name in self.layers}
+            """By layer, its bytes on each rank of its stage."""
+            for rank, own in enumerate(worker_caches):
+                views = allocate_kv_cache(own, torch.device("cpu"), KVCacheLayout[family.layout])
+                for name, view in views.items():
+                    self.cache[name].append(view.view(torch.uint8).numpy())
+                its_config = copy.copy(config)
+                its_config.parallel_config = copy.copy(config.parallel_config)
+                its_config.parallel_config.rank = rank
+                self.workers.append(KVConnectorFactory.create_connector(its_config, KVConnectorRole.WORKER, own))
+                self.workers[-1].register_kv_caches(views)
+            self._aggregator = KVOutputAggregator(len(self.workers))
             block, hash_block = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
             self.scheduler = (AsyncScheduler if asynchronous else Scheduler)(
                 config, cache, StructuredOutputManager(config), block, hash_block_size=hash_block
@@ -111,6 +124,21 @@ class Engine:
             self.weights, self.responses = 0, {}
             self.loaded_tokens = self.rejected = self.short_loads = 0
             self.run()  # the workers report their caches
+
+    def _plan(self, config, partition, blocks):
+        """The cache as the scheduler knows it, and that of each worker."""
+        if len(partition) == self.dcp == 1:
+            groups = planning.get_kv_cache_groups(config, self.layers)
+            return (cache := planning.get_kv_cache_config_from_groups(config, groups, blocks)), [cache]
+        parallel, layers = config.parallel_config, iter(self.layers.items())
+        parallel.tensor_parallel_size = parallel.decode_context_parallel_size = self.dcp
+        parallel.pipeline_parallel_size, parallel.cp_kv_cache_interleave_size = len(partition), self.interleave
+        stages = [dict(itertools.islice(layers, count)) for count in partition]
+        by_worker = [stage for stage in stages for _ in range(self.dcp)]
+        config.cache_config.num_gpu_blocks_override = blocks
+        groups = planning.get_global_kv_cache_groups(config, by_worker)
+        with mock.patch.object(planning, "_fit_and_check_kv_cache_memory"):  # tests choose small caches
+            return planning.plan_kv_cache(config, by_worker, [1 << 30] * len(by_worker), groups)
 
     def _config(self, folder, budget, settings):
         (folder / "config.json").write_text(json.dumps(CONFIG))
@@ -173,7 +201,8 @@ class Engine:
 
     def close(self):
         self.scheduler.connector.shutdown()
-        self.worker.shutdown()
+        for worker in self.workers:
+            worker.shutdown()
 
     # --- the engine --------------------------------------------------------------------------------------------------
     def step(self):
@@ -188,12 +217,13 @@ class Engine:
                 self.scheduler.update_draft_token_ids(DraftTokenIds(names, [[1] * DRAFTS for _ in names]))
 
     def _execute(self, plan):
-        worker, scheduled = self.worker, plan.num_scheduled_tokens
+        scheduled = plan.num_scheduled_tokens
         for source, target in plan.kv_cache_block_copies or ():
-            for layer in self.cache.values():
+            for layer in itertools.chain(*self.cache.values()):
                 layer[target] = layer[source]
-        worker.handle_preemptions(plan.kv_connector_metadata)
-        worker.bind_connector_metadata(plan.kv_connector_metadata)
+        for worker in self.workers:
+            worker.handle_preemptions(plan.kv_connector_metadata)
+            worker.bind_connector_metadata(plan.kv_connector_metadata)
         self.loaded_tokens += sum(
             self.scheduler.requests[load.request_id].num_computed_tokens
             for load in plan.kv_connector_metadata.plan.loads
@@ -202,6 +232,16 @@ class Engine:
         sampled = [self._forward(self.sequences[name], tokens, drafts[name]) for name, tokens in scheduled.items()]
         if not scheduled:
             time.sleep(0.0005)
+        outputs = [
+            ModelRunnerOutput(list(scheduled), sampled_token_ids=sampled, kv_connector_output=self._report(one, plan))
+            for one in self.workers
+        ]
+        output = outputs[0] if len(outputs) == 1 else self._aggregator.aggregate(outputs)
+        connector = output.kv_connector_output
+        self.short_loads += bool(connector.failed_recving or connector.invalid_block_ids)
+        return plan, output
+
+    def _report(self, worker, plan):
         moved = worker.get_transfer_results(plan.finished_req_ids)
         connector = KVConnectorOutput(
             finished_sending=moved.finished_sending or None,
@@ -211,8 +251,7 @@ class Engine:
             kv_connector_worker_meta=worker.build_connector_worker_meta(),
         )
         worker.clear_connector_metadata()
-        self.short_loads += bool(connector.failed_recving or connector.invalid_block_ids)
-        return plan, ModelRunnerOutput(list(scheduled), sampled_token_ids=sampled, kv_connector_output=connector)
+        return connector
 
     def _forward(self, sequence, tokens, drafts):
         """Check what a step of a request reads, and write what it computes. Returns the tokens that it samples."""
@@ -233,7 +272,8 @@ class Engine:
         for name, layer in self.layers.items():
             row = np.array(rows[self.group_of[name]])
             if not layer.manager_cls.prefix_cacheable(layer.manager_config):
-                self.cache[name][row[row > 0]] = 0xEE  # nothing of it is reused
+                for cache in self.cache[name]:
+                    cache[row[row > 0]] = 0xEE  # nothing of it is reused
             elif layer.manager_cls is managers.MambaManager:
                 self._recur(name, row, sequence, start, tokens, drafts, is_new=is_new)
             elif layer.is_draft:
@@ -246,9 +286,10 @@ class Engine:
 
     def _attend(self, name, row, hashes, start, good, end):
         """The step begins at `start`, writes `good` and, up to `end`, what a later step overwrites."""
-        layer, cache = self.layers[name], self.cache[name]
+        layer, caches = self.layers[name], self.cache[name]
         ratio, first, extra = layer.spec.tokens_per_state, 0, 0
-        size = cache.shape[2] * ratio  # the planner may have enlarged the blocks
+        ranks = self.dcp if layer.spec.dcp_sharded else 1
+        size = caches[0].shape[2] * ratio * ranks  # the planner may have enlarged the blocks
         if layer.manager_cls is managers.SlidingWindowManager:
             first = max(0, start - layer.manager_cls.sliding_window_reach(layer.manager_config))
             extra = layer.manager_config.params.extra_retained_tokens
@@ -257,29 +298,40 @@ class Engine:
         read, written = (np.arange(*ends) for ends in ((first, good.start), (good.start, end)))
         read, written = (tokens[(tokens + 1) % ratio == 0] for tokens in (read, written))
         read = read[(read >= first + extra) | (row[read // size] > 0)]  # vLLM's own hits may lack the extra tokens
-        self._check(name, cache[row[read // size], :, read % size // ratio], hashes[read], read)
         assert row[written // size].all()
-        values = np.where(written < good.stop, hashes[written], REJECTED)
-        cache[row[written // size], :, written % size // ratio] = self._content(name, values)
+
+        def cells(tokens, rank):
+            """The tokens of a rank, and where it has them (vLLM 0.36, ``v1/worker/gpu/block_table.py:404``)."""
+            tokens = tokens[tokens % size // ratio // self.interleave % ranks == rank % ranks]
+            rounds, rest = np.divmod(tokens % size // ratio, self.interleave * ranks)
+            return tokens, (row[tokens // size], slice(None), rounds * self.interleave + rest % self.interleave)
+
+        for rank, cache in enumerate(caches):
+            tokens, where = cells(read, rank)
+            self._check(name, cache[where], hashes[tokens], tokens)
+            tokens, where = cells(written, rank)
+            cache[where] = self._content(name, np.where(tokens < good.stop, hashes[tokens], REJECTED))
 
     def _recur(self, name, row, sequence, start, tokens, drafts, *, is_new):
         """The state after each draft goes into a block of its own. One at a block's end is copied to that block."""
-        cache, size, hashes = self.cache[name], self.layers[name].spec.block_size, sequence.hashes
-        if start:
-            source = row[(start - 1) // size] if is_new else sequence.state_blocks[name]
-            self._check(name, cache[[source], :, 0], hashes[[start - 1]], [start - 1])
+        size = self.layers[name].spec.block_size
         running, index = start + tokens - drafts, (start + tokens - 1) // size
-        for draft in range(drafts + 1):
-            value = hashes[running + draft - 1] if running + draft <= sequence.computed else REJECTED
-            assert row[index + draft]
-            cache[row[index + draft], :, 0] = self._content(name, np.array([value]))[0]
+        for rank, cache in enumerate(self.cache[name]):
+            hashes = sequence.hashes + rank  # each rank has other heads
+            if start:
+                source = row[(start - 1) // size] if is_new else sequence.state_blocks[name]
+                self._check(name, cache[[source], :, 0], hashes[[start - 1]], [start - 1])
+            for draft in range(drafts + 1):
+                value = hashes[running + draft - 1] if running + draft <= sequence.computed else REJECTED
+                assert row[index + draft]
+                cache[row[index + draft], :, 0] = self._content(name, np.array([value]))[0]
+            if (boundary := sequence.computed // size * size) >= running:
+                cache[row[boundary // size - 1]] = cache[row[index + boundary - running]]
         sequence.state_blocks[name] = row[index + sequence.computed - running]
-        if (boundary := sequence.computed // size * size) >= running:
-            cache[row[boundary // size - 1]] = cache[row[index + boundary - running]]
 
     def _content(self, name, hashes):
         """``[tokens, heads, bytes]``."""
-        _, heads, _, size = self.cache[name].shape
+        _, heads, _, size = self.cache[name][0].shape
         cells = np.arange(heads * size).reshape(heads, size) + 4096 * list(self.layers).index(name) + 1
         return (hashes[:, None, None] * (cells * 2654435761 % 65521 + 1) % 1_000_003).astype(np.uint8)
 

@@ -38,8 +38,7 @@ from tests.mesh.engines.vllm.configs import (
         ({}, [attention(), state(mamba_cache_mode="all")], "--mamba-cache-mode align"),
         ({"cache_config__enable_prefix_caching": False}, [attention()], "prefix caching is off"),
         ({"model_config__is_prefix_caching_supported": False}, [attention()], "for this model or pooling type"),
-        ({"cache_config__calculate_kv_scales": True}, [attention()], "first request"),
-        ({"parallel_config__decode_context_parallel_size": 2}, [attention()], "splits a block across workers"),
+        ({"parallel_config__prefill_context_parallel_size": 2}, [attention()], "only decode context parallelism"),
     ],
 )
 def test_caches_that_are_refused(tmp_path: Path, changes: dict[str, Any], specs: list[Any], reason: str) -> None:
@@ -52,7 +51,7 @@ def test_layers_of_one_kind_are_stored_together() -> None:
     assert [(kind.groups, kind.reach, kind.is_state) for kind in kinds] == [
         ((2,), None, False), ((0, 1), 63, False), ((3,), 1, True), ((4,), 127, False)
     ]  # fmt: skip
-    assert alignment(config) == 48
+    assert alignment(config_of(Path()), config) == 48
 
 
 @pytest.mark.parametrize(
@@ -175,17 +174,21 @@ def test_ranks_are_replicas_only_if_that_holds_for_every_layer(
     assert spec_of(tmp_path, 8, 5, spec, **model).shard == shard
 
 
-@pytest.mark.parametrize(("cache_dtype", "layouts"), [("fp8", 2), ("fp8_e4m3", 2), ("auto", 1)])
-def test_fp8_of_nvidia_and_of_amd_are_two_layouts(tmp_path: Path, cache_dtype: str, layouts: int) -> None:
+@pytest.mark.parametrize(
+    ("cache_dtype", "dtype", "on_nvidia"),
+    [("fp8", torch.uint8, "fp8 torch.float8_e4m3fn"), ("auto", torch.bfloat16, "auto"), ("auto", torch.uint8, "auto")],
+    ids=["fp8", "bfloat16", "an indexer's"],
+)
+def test_nvidia_and_each_amd_format_have_their_own_layout(tmp_path, monkeypatch, cache_dtype, dtype, on_nvidia):
     config = config_of(tmp_path, cache_config__cache_dtype=cache_dtype)
-    [kind] = kinds_of(cache_config_of(attention()))
+    [kind] = kinds_of(cache_config_of(attention(dtype=dtype)))
     pages = Fields(device=torch.device("cuda", 0), layers=2, heads=4, head_bytes=1024)
-    found = {
-        identity.worker_cache_spec(config, kind, pages, VERSION, "TRITON_ATTN", number=0, fp8_dtype=fp8).layout
-        for fp8 in ("torch.float8_e4m3fn", "torch.float8_e4m3fnuz")
-    }
-    assert len(found) == layouts
-    assert layouts == 2 or found == {"vllm 0.35 TRITON_ATTN cuda FullAttentionSpec block 16 cache auto"}
+    found = []
+    for hip, fp8 in ((None, "torch.float8_e4m3fn"), ("7.0", "torch.float8_e4m3fn"), ("7.0", "torch.float8_e4m3fnuz")):
+        monkeypatch.setattr(torch.version, "hip", hip)
+        found.append(identity.worker_cache_spec(config, kind, pages, VERSION, "ANY", number=0, fp8_dtype=fp8).layout)
+    assert len(set(found)) == 3
+    assert found[0] == f"vllm 0.35 ANY cuda FullAttentionSpec block 16 cache {on_nvidia}"
 
 
 # --- chunks ----------------------------------------------------------------------------------------------------------

@@ -172,6 +172,7 @@ def request_of(name: str) -> Any:
     return Fields(
         request_id=name, all_token_ids=tokens, num_tokens=100, num_computed_tokens=0, num_in_flight_tokens=0,
         num_preemptions=0, resumable=False, prompt_embeds=None, cache_salt=None, lora_request=None, mm_features=None,
+        sampling_params=None,
     )  # fmt: skip
 
 

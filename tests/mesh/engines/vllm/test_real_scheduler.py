@@ -14,12 +14,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 import torch
 
+from kvmesh.engines.releases import warn_if_untested
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.kv_events.gpu_cache import EngineCache
 from tests.mesh.conftest import agents
@@ -472,3 +474,34 @@ print(ProcessorInputs.get_mm_hashes.__code__.co_filename)
 """
     ran = subprocess.run([sys.executable, "-c", inside], capture_output=True, text=True, timeout=100)
     assert ran.stdout.endswith("engines/vllm/media.py\n"), ran.stderr[-2000:]
+
+
+def test_the_transformers_backend_has_its_own_revision(tmp_path: Path) -> None:
+    from vllm.config import LoadConfig, ModelConfig
+
+    (tmp_path / "config.json").write_text(json.dumps(CONFIG))
+    models = (
+        ModelConfig(str(tmp_path), skip_tokenizer_init=True, model_impl=one) for one in ("auto", "vllm", "transformers")
+    )
+    default, native, other = (
+        identity.model_revision(SimpleNamespace(model_config=model, load_config=LoadConfig()), "r") for model in models
+    )
+    assert default == native != other
+
+
+@pytest.mark.parametrize("extra", [{"kv_transfer_params": {"mrope_position_delta": 7}}, {"diffusion_read_only": True}])
+def test_a_request_with_other_bytes_for_its_tokens_shares_no_block_hash(start: Start, extra: dict[str, Any]) -> None:
+    engine = start()
+    parameters = SamplingParams(max_tokens=2, extra_args=extra)
+    engine.scheduler.add_request(other := Request("other", [*range(70)], parameters, None, block_hasher=engine._hasher))
+    plain = engine.ask("plain", [*range(70)])
+    assert len({*other.block_hashes, *plain.block_hashes}) == 8
+
+
+def test_a_newer_release_is_logged_once(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings: list[Any] = []
+    monkeypatch.setattr(vllm, "__version__", "9.1.0")
+    monkeypatch.setattr("kvmesh.engines.vllm.connector.log.warning", lambda *words: warnings.append(words))
+    warn_if_untested.cache_clear()
+    start(), start()
+    assert [words[1:3] for words in warnings] == [("vLLM", "9.1.0")]

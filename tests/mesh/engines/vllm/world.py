@@ -55,6 +55,7 @@ class Request:
     num_in_flight_tokens: int = 0
     num_preemptions: int = 0
     kv_transfer_params: dict[str, Any] | None = None
+    sampling_params: Any = None
     rows: list[list[int]] = field(default_factory=list)
     """Its blocks, for each group of layers."""
     state: str = "waiting"

@@ -1,0 +1,43 @@
+"""Decides which of vLLM's requests may use the mesh.
+
+A chunk's key covers the tokens, the media, the LoRA adapter and the salt. A request whose KV cache depends on anything
+else bypasses the mesh. That is not enough if vLLM's own block hashes lack the same thing: the next plain request would
+hit those blocks in vLLM's prefix cache, and we would save them under its keys. So such a request gets a salt, too.
+
+``tests/mesh/engines/vllm/request_inputs.py`` classifies all that a request carries.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any, Final
+
+POSITION_DELTA: Final = "mrope_position_delta"
+"""In ``kv_transfer_params``. From vLLM 0.35 on it shifts all positions of an M-RoPE model's request without media."""
+READ_ONLY: Final = "diffusion_read_only"
+"""In ``extra_args``. A diffusion model ends such a request without the causal pass over its output."""
+
+_PRIVATE_SALT: Final = secrets.token_hex(16)
+"""No client can choose it as its `cache_salt`."""
+
+
+def isolate_if_unshareable(request: Any) -> bool:
+    """Whether a new request must bypass the mesh. Call it before vLLM looks the request up in its prefix cache."""
+    if difference := _difference_from_plain(request):
+        # As vLLM's own ``PrefixLMScheduler._salt_by_kind``.
+        request.cache_salt = f"{_PRIVATE_SALT} {difference} {request.cache_salt or ''}"
+        request.block_hashes.clear()
+        request.update_block_hashes()
+        return True
+    # The tokens of a session may be taken back, and embeddings have no tokens.
+    return bool(request.resumable or request.prompt_embeds is not None)
+
+
+def _difference_from_plain(request: Any) -> str:
+    """What makes the KV cache differ from a plain request's with the same block hashes; empty if nothing does."""
+    extra = (request.sampling_params and request.sampling_params.extra_args) or {}
+    if extra.get(READ_ONLY):
+        return f"canvas {request.request_id}"
+    params = getattr(request, "kv_transfer_params", None)
+    delta = params.get(POSITION_DELTA) if isinstance(params, dict) else None
+    return str(delta) if isinstance(delta, (int, float)) and delta and not request.mm_features else ""

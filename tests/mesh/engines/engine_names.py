@@ -1,0 +1,87 @@
+"""Every attribute that the connectors read from an engine's objects with a default.
+
+A default hides a rename: the setting then drops out of the chunk keys, and nothing fails. So `test_engine_names` checks
+that this table is complete, and that each release has its names.
+"""
+
+from typing import NamedTuple
+
+
+class Read(NamedTuple):
+    owners: str
+    """Classes, of which one has each name."""
+    names: str
+    since: tuple = ()
+    before: tuple = (999,)
+    """Outside these releases the name does not exist, and the default is right or another name is read."""
+
+
+READ = {
+    "vllm": [
+        Read("VllmConfig", "num_prefill_lookahead_tokens kv_events_config speculative_config lora_config"),
+        Read("VllmConfig", "attention_config model_config cache_config"),
+        Read("VllmConfig", "num_hash_lookahead_tokens", since=(0, 33)),
+        Read("ModelConfig", "quantization quantization_config model_class_overrides hf_text_config served_model_name"),
+        Read("ModelConfig", "multimodal_config revision"),
+        Read("CacheConfig", "kv_cache_dtype_skip_layers"),
+        Read("AttentionConfig", "use_non_causal indexer_kv_dtype"),
+        Read("LoRAConfig", "target_modules enable_tower_connector_lora"),
+        Read("LoadConfig", "load_format download_dir"),
+        Read("ParallelConfig", "decode_context_parallel_size prefill_context_parallel_size"),
+        Read("SpeculativeConfig", "draft_model_config"),
+        Read("MultiModalConfig", "mm_processor_kwargs media_io_kwargs video_pruning_rate video_pruning_method"),
+        Read("MultiModalConfig", "mm_encoder_attn_dtype mm_encoder_fp8_scale_path"),
+        Read("_LazyRegisteredModel", "module_name"),
+        Read("KVCacheConfig", "kv_tp_replicas"),
+        Read("KVCacheConfig", "global_kv_cache_groups", since=(0, 36)),
+        Read("KVCacheGroup KVCacheGroupSpec", "host_resident enable_kv_transfer"),
+        Read("KVCacheGroupSpec", "kv_cache_spec", before=(0, 35)),
+        Read("KVCacheGroup", "manager_config sliding_window_reach", since=(0, 35)),
+        Read("KVCacheGroup", "unprojected_specs", since=(0, 35), before=(0, 36)),
+        Read("ManagerConfig", "params", since=(0, 35)),
+        Read("KVCacheGroup UniformTypeKVCacheSpecs", "prefix_cacheable prefix_replay_tokens kv_cache_specs"),
+        Read("AttentionSpec FullAttentionSpec", "dtype page_size_bytes head_size head_size_v num_kv_heads"),
+        Read("AttentionSpec", "max_tp_shards num_head_slots"),
+        Read("MambaSpec", "shapes"),
+        Read("MambaSpec", "mamba_cache_mode", before=(0, 35)),
+        Read("MambaManager.Params", "enable_prefix_caching", since=(0, 35)),
+        Read("Request", "kv_transfer_params shared_prefix_boundary"),
+        Read("SchedulerOutput", "kv_connector_block_state"),
+        Read("ProcessorInputs", "mm_uuid_items"),
+        Read("EngineCore", "set_weight_version"),
+    ],
+    "sglang": [
+        # SGLang makes `ServerArgs` from groups of fields.
+        Read(
+            "ServerArgs Model ExecKernel ExecMoe Observability Serving",
+            "quantization kv_cache_dtype rl_quant_profile json_model_override_args modelopt_quant model_impl "
+            "enable_precise_embedding_interpolation modelopt_checkpoint_restore_path kt_weight_path forward_hooks "
+            "served_model_name",
+        ),
+        Read("LoRARef", "lora_path"),
+        Read("HiCacheStorageConfig", "dcp_size"),
+        Read("HiCacheStorageConfig", "unified_suffixes unified_pool_plans is_rank_replicated", since=(1,)),
+        Read("HiCacheStorageExtraInfo", "prefix_keys"),
+        Read("MHATokenToKVPoolHost", "storage_format_tag target_layer_num head_num head_dim layer_num"),
+        Read("MHATokenToKVPoolHost", "start_layer end_layer"),
+        Read("MLATokenToKVPoolHost", "kv_cache_dim"),
+        Read("MHATokenToKOnlyPoolHost DSAIndexerPoolHost", "device_pool"),
+        Read("KVCache", "dtype"),
+        Read("DSAIndexerPoolHost HostKVCache", "storage_pages_per_key", since=(1,)),
+        Read("MambaPoolHost", "temporal_dtype"),
+        Read("UnifiedRadixCache", "tree_core"),
+        Read("EndWeightUpdateReqOutput", "message"),
+    ],
+}
+
+NOT_OF_A_CLASS = {
+    "vllm": {
+        "isa": "the CPU backend sets it on a layer from outside",
+        **dict.fromkeys(("f_back", "f_locals", "__wrapped__"), "Python's"),
+        **dict.fromkeys(
+            ("num_hidden_layers", "hidden_size", "model_type", "vision_config", "deepstack_visual_indexes"),
+            "a model's config.json has it or not",
+        ),
+    },
+    "sglang": {},
+}

@@ -1,0 +1,72 @@
+"""Reads the source of vLLM and SGLang without importing it, so that any release can be checked on any machine."""
+
+import ast
+import functools
+import importlib.util
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+
+class Release:
+    """The folder of an engine's package."""
+
+    def __init__(self, folder):
+        self.folder, self.engine = folder, folder.name
+        numbers = re.search(r"version = ['\"](\d+)\.(\d+)\.(\d+)", (folder / "_version.py").read_text())
+        self.version = tuple(map(int, numbers.groups()))
+
+    def __str__(self):
+        return f"{self.engine} {'.'.join(map(str, self.version))}"
+
+    @functools.cached_property
+    def texts(self):
+        return {path.relative_to(self.folder): path.read_text(errors="replace") for path in self.folder.rglob("*.py")}
+
+    @functools.cached_property
+    def _files_by_class(self):
+        found = {}
+        for path, text in self.texts.items():
+            for name in re.findall(r"^class (\w+)", text, re.MULTILINE):
+                found.setdefault(name, []).append(path)
+        return found
+
+    @functools.cache  # noqa: B019 - a release lives as long as the tests
+    def members(self, name, seen=()):
+        """The fields, methods and attributes of the classes of this name, and of their bases. `name`: A or A.Inner."""
+        found = set()
+        for path in self._files_by_class.get(name.partition(".")[0], ()) if name not in seen else ():
+            nodes = [ast.parse(self.texts[path])]
+            for part in name.split("."):
+                nodes = [one for node in nodes for one in node.body if getattr(one, "name", None) == part]
+            for node in nodes:
+                found |= {one.name for one in node.body if isinstance(one, ast.FunctionDef)} | fields_of(node)
+                found = found.union(*(self.members(ast.unparse(base), (*seen, name)) for base in node.bases))
+        return found
+
+
+def fields_of(node):
+    """The names that a class assigns in its body, or to ``self``."""
+    assigned = [one for statement in node.body for one in getattr(statement, "targets", ())]
+    assigned += [statement.target for statement in node.body if isinstance(statement, ast.AnnAssign)]
+    stores = (one for one in ast.walk(node) if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store))
+    return {one.id for one in assigned if isinstance(one, ast.Name)} | {
+        one.attr for one in stores if ast.unparse(one.value) == "self"
+    }
+
+
+@functools.cache
+def releases():
+    """Those in ``KVMESH_RELEASES`` (``make test-releases``); without it, the installed ones."""
+    if folders := os.environ.get("KVMESH_RELEASES", "").split():
+        return [Release(Path(folder)) for folder in folders]
+    specs = filter(None, map(importlib.util.find_spec, ("vllm", "sglang")))
+    return [Release(Path(spec.origin).parent) for spec in specs]
+
+
+def every_release(*engines):
+    chosen = [one for one in releases() if one.engine in engines]
+    missing = pytest.param(None, marks=pytest.mark.skip(f"{' or '.join(engines)} is not installed: make test-releases"))
+    return pytest.mark.parametrize("release", chosen or [missing], ids=str)

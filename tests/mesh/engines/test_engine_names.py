@@ -1,0 +1,95 @@
+"""The table of `engine_names` has all that we read with a default, and the engines have all of the table."""
+
+import ast
+import logging
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from kvmesh.engines.releases import NEWEST_TESTED, warn_if_untested
+from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
+from tests.mesh.engines.engine_names import NOT_OF_A_CLASS, READ
+from tests.mesh.engines.engine_source import every_release
+
+ROOT = Path(__file__).parents[3]
+READERS = {"getattr": 3, "hasattr": 2, "_about": 2}
+"""Functions that read an attribute which may be missing, if they have at least so many positional arguments."""
+
+
+def strings_in(node, tree):
+    """The strings of an expression, through the loops and assignments of a module that give its names their values."""
+    if isinstance(node, ast.Constant):
+        return {node.value}
+    if isinstance(node, ast.Tuple):
+        return set().union(*(strings_in(one, tree) for one in node.elts))
+    sources = []
+    for scope in scopes_of(node, tree):
+        for one in ast.walk(scope) if scope is not tree else tree.body:
+            if isinstance(one, (ast.For, ast.comprehension)) and node.id in re.findall(r"\w+", ast.unparse(one.target)):
+                sources.append(one.iter.body if isinstance(one.iter, ast.IfExp) else one.iter)
+            elif isinstance(one, ast.Assign) and ast.unparse(one.targets[0]) == node.id:
+                sources.append(one.value)
+        if sources := [one for one in sources if isinstance(one, (ast.Name, ast.Tuple))]:
+            return set().union(*(strings_in(one, tree) for one in sources))
+    return {f"<{node.id}>"}
+
+
+def scopes_of(node, tree):
+    """The loops and functions around a node, the innermost first, and the module."""
+    kinds = (ast.For, ast.FunctionDef, ast.ListComp, ast.DictComp, ast.GeneratorExp, ast.Module)
+    return [one for one in ast.walk(tree) if isinstance(one, kinds) and node in ast.walk(one)][::-1]
+
+
+def read_with_default(engine):
+    found = set()
+    for path in (ROOT / "mesh/engines" / engine).glob("*.py"):
+        tree = ast.parse(path.read_text())
+        for call in (one for one in ast.walk(tree) if isinstance(one, ast.Call)):
+            if len(call.args) >= READERS.get(ast.unparse(call.func), 99):
+                found |= strings_in(call.args[1], tree)
+    return found
+
+
+@pytest.mark.slow  # it parses the connectors
+@pytest.mark.parametrize("engine", READ)
+def test_the_table_has_exactly_what_is_read_with_a_default(engine):
+    listed = {name for read in READ[engine] for name in read.names.split()} | NOT_OF_A_CLASS[engine].keys()
+    # "<name>": the parameter of `kinds._about`, and `REQUEST_FIELDS`, whose absence the connector reports.
+    assert read_with_default(engine) - {"<name>", "<REQUEST_FIELDS>"} == listed
+
+
+@pytest.mark.slow  # it reads an engine's source
+@every_release("vllm", "sglang")
+def test_a_release_has_every_name_of_the_table(release):
+    reads = READ[release.engine]
+    wrong = [
+        f"{read.owners.split()[0]}.{name} is {'missing' if expected else 'there'}"
+        for read in reads
+        for name in read.names.split()
+        if any(name in release.members(owner) for owner in read.owners.split())
+        != (expected := read.since <= release.version < read.before)
+    ]
+    assert not wrong
+    assert release.engine != "vllm" or set(REQUEST_FIELDS) <= release.members("Request")
+
+
+@pytest.mark.parametrize(
+    ("engine", "version", "warnings"),
+    [("vLLM", "0.32.0+cpu", 0), ("vLLM", "0.36.0", 0), ("vLLM", "0.37.0rc1.dev5+g1", 1), ("vLLM", "1.0", 1),
+     ("vLLM", "dev", 0), ("SGLang", "0.5.23.post1", 0), ("SGLang", "1.0.1", 0), ("SGLang", "1.0.2", 1)],
+)  # fmt: skip
+def test_a_release_newer_than_the_tested_ones_gets_one_warning(caplog, engine, version, warnings):
+    warn_if_untested.cache_clear()
+    for _ in range(2):
+        warn_if_untested(engine, version, logging.getLogger("engine"))
+    assert caplog.text.count(f"{engine} {version} is newer than") == warnings
+
+
+@pytest.mark.parametrize("engine", NEWEST_TESTED)
+def test_the_extra_and_the_checked_releases_include_the_newest_tested_one(engine):
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    major, minor, patch = NEWEST_TESTED[engine]
+    assert extras[engine.lower()][0].endswith(f",<{major}.{minor + 1}")
+    assert f"{engine.lower()}=={major}.{minor}.{patch}" in (ROOT / "setup.mk").read_text()
