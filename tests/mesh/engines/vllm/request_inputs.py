@@ -9,7 +9,8 @@ TRANSFER_PARAMS_THAT_CHANGE = {
     "prompt_features": "they become the media, which the keys cover",
 }
 TRANSFER_PARAMS_THAT_DO_NOT = """
-do_remote_decode do_remote_prefill remote_prefill_cached_tokens max_offload_tokens kv_checksums
+do_remote_decode do_remote_prefill remote_prefill_cached_tokens max_offload_tokens kv_checksums transfer_id
+remote_num_tokens
 """
 
 EXTRA_ARGS_THAT_CHANGE = {
