@@ -102,7 +102,7 @@ def dcp_size(config: Any) -> int:
 
 def block_tokens(config: Any, spec: Any) -> int:
     """The tokens that one block id stands for. With DCP each rank has a block of that id, with its share of them
-    (``resolve_dcp_kv_block_size`` in vLLM's ``kv_cache_utils.py``)."""
+    (vLLM's ``resolve_dcp_kv_block_size``)."""
     size = dcp_size(config)
     return int(spec.block_size) * (size if size > 1 and spec.dcp_sharded else 1)
 
