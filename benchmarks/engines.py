@@ -6,8 +6,11 @@ machine with a GPU has cores to spare. ``make test-vllm`` installs vLLM; ``KVMES
 
 from __future__ import annotations
 
+import json
+import os
 import random
 import statistics
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import kvmesh
 from benchmarks.agents import Agent, agents
 from benchmarks.cores import READING
 from benchmarks.crossover import model_folder
@@ -34,6 +38,7 @@ FILLING = 6
 PROMPTS, SHORT_TOKENS = 32, 300
 ROUNDS_MAX = 5
 """A round takes half a minute."""
+DECODING, STEP_SHARE_MAX = 256, 0.08
 TITLE = "engines: vLLM with the connector"
 
 
@@ -53,6 +58,22 @@ def windows(rounds: int) -> list[Figure]:
     computed, loaded, _ = _shared(rounds, LONG_TOKENS, LONG_CACHE, lambda: gemma(PYTHON))
     name = f"TTFT, {LONG_TOKENS}-token prompt, Gemma 3, remote cache hit"
     return [Figure(name, loaded, "s", "full prefill", computed, goal_ratio=5)]
+
+
+def steps(_rounds: int) -> list[Figure]:
+    """What the connector adds to a decode step: see `benchmarks.step_cost`."""
+    if not PYTHON:
+        raise Skip("vLLM is not installed: make test-vllm-classes")
+    environment = os.environ | {"PYTHONPATH": f"{Path(kvmesh.__path__[0]).parent}:{Path(__file__).parents[1]}"}
+    command = [PYTHON, "-m", "benchmarks.step_cost", str(DECODING)]
+    spent_us = json.loads(subprocess.check_output(command, env=environment, text=True).splitlines()[-1])
+    return [
+        Figure(
+            f"CPU time of the connector's {side} side in a step of {DECODING} decoding requests", spent_us[side], "µs",
+            "vLLM's scheduler", spent_us["vllm"], goal_ratio=1 / STEP_SHARE_MAX,
+        )
+        for side in ("scheduler", "worker")
+    ]  # fmt: skip
 
 
 def _shared(
@@ -139,4 +160,4 @@ def _prompt(tokens: int) -> list[int]:
 
 
 if __name__ == "__main__":
-    main({"sharing": sharing, "windows": windows, "overhead": overhead}, TITLE)
+    main({"steps": steps, "sharing": sharing, "windows": windows, "overhead": overhead}, TITLE)

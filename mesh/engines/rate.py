@@ -14,6 +14,8 @@ from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
 
 ENGINE_FIRST_DEADLINE_S: Final = 5.0
 """The deadline of a load before the first prefill was measured."""
+WAITING_WEIGHT_MAX: Final = 4
+"""With a queue, a load may take up to this many times the prefill: see `PrefillRate.load_weight`."""
 _PROBE_TOKENS = 32
 """The length of the forward pass that gives the first estimate."""
 _RATE_SAMPLE_TOKENS_MIN = 64
@@ -35,6 +37,8 @@ class PrefillRate:
         self._deadline_s = deadline_s
         self._tokens_longest = 0
         self._is_assumed = False
+        self.waiting_requests = 0
+        """Those whose prefill has not begun. An engine that loads beside its prefills sets it."""
 
     @property
     def measured_tokens_per_s(self) -> float | None:
@@ -64,6 +68,16 @@ class PrefillRate:
         if self.tokens_per_s is None:
             return ENGINE_FIRST_DEADLINE_S
         return min(max(tokens / self.tokens_per_s, ENGINE_DEADLINE_MIN_S), ENGINE_DEADLINE_MAX_S)
+
+    @property
+    def load_weight(self) -> int:
+        """How many times as long as its prefill a load may take. A prefill would hold up every request that waits,
+        while these are prefilled during a load."""
+        return 1 if self._deadline_s is not None else min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
+
+    def load_deadline_s(self, tokens: int) -> float:
+        """`deadline_s` at the current `load_weight`."""
+        return self.deadline_s(tokens * self.load_weight)
 
     @property
     def break_even_tokens_per_s(self) -> float | None:

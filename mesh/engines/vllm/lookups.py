@@ -1,9 +1,8 @@
 """Asks the agent which chunks of a prompt the mesh has, in threads beside the scheduler.
 
 vLLM's scheduler runs between two steps of the model, so all requests wait for what it waits for. Therefore threads of
-our own compute the keys and ask the agent. Between two steps the scheduler waits for results about a millisecond in
-all (`scheduler`); an agent answers from memory in a fifth of that. It looks again at the next step. If a result takes
-longer than `ENGINE_LOOKUP_TIMEOUT_S`, the prompt is computed.
+our own compute the keys and ask the agent, which answers from memory in a fifth of a millisecond. Between two steps the
+scheduler waits for results only briefly (`lookup_wait`), and looks again at the next step.
 """
 
 from __future__ import annotations
@@ -201,7 +200,7 @@ class LookupClient:
         sources = self._sources(lookup, tp_size)
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
         chunks = local = len(sources[0][1].keys) if sources else 0
-        deadline_s, rate = lookup.rate.deadline_s(chunks * chunk_tokens), lookup.rate.break_even_tokens_per_s
+        deadline_s, (rate, told_rate) = lookup.rate.load_deadline_s(chunks * chunk_tokens), _rates(lookup.rate)
         times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
         offered: list[int] = []
         for cache, source, node in sources:
@@ -211,7 +210,7 @@ class LookupClient:
                 source.keys[:chunks],
                 deadline_s=deadline_s,
                 part=source.part,
-                prefill_tokens_per_s=rate,
+                prefill_tokens_per_s=told_rate,
                 each=True,
                 node=node,
             )
@@ -233,7 +232,7 @@ class LookupClient:
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """How much of the tail behind the loadable chunks there is for every worker."""
-        size, rate = lookup.tail_tokens, lookup.rate.break_even_tokens_per_s
+        size, (rate, told) = lookup.tail_tokens, _rates(lookup.rate)
         times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
         chunks, first, deadline_s = CHAIN_CHUNKS_MAX, 0, 0.0
         for cache, whole, node in self._sources(lookup, lookup.writer_tp_size):
@@ -241,9 +240,9 @@ class LookupClient:
             if not (keys := tail.keys[:chunks]):
                 return
             first = lookup.loadable_chunks * whole.space.chunk_tokens // size
-            deadline_s = lookup.rate.deadline_s((first + len(keys)) * size)
+            deadline_s = lookup.rate.load_deadline_s((first + len(keys)) * size)
             found = mesh.lookup(
-                tail.space, keys, deadline_s=deadline_s, part=tail.part, prefill_tokens_per_s=rate, each=True, node=node
+                tail.space, keys, deadline_s=deadline_s, part=tail.part, prefill_tokens_per_s=told, each=True, node=node
             )
             lookup.is_tail_local = lookup.is_tail_local if times else found.local > 0
             times.append((cache, found.fetch_s))
@@ -289,6 +288,13 @@ class LookupClient:
 def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
     """The tail of a lookup's tokens behind the first `chunks` chunks of `whole`."""
     return tail_of(whole, cache, lookup.tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)
+
+
+def _rates(rate: PrefillRate) -> tuple[float | None, float | None]:
+    """The prefill rate that a load has to beat, and the one that the agent is told. The agent passes that on to routers
+    as the engine's, so it gets none that is weighted."""
+    own, weight = rate.break_even_tokens_per_s, rate.load_weight
+    return (own, own) if own is None or weight == 1 else (own / weight, None)
 
 
 def _costs_s(

@@ -65,6 +65,8 @@ class RequestTracker:
     """How many chunks, from the front, need no save any more."""
     has_saved_hit_end: bool = False
     """The tail where its cache hit ended needs no save any more."""
+    has_passed_prompt: bool = False
+    """The tail at the end of its prompt needs no save any more."""
     tail_keys: list[list[bytes]] = field(default_factory=list)
     """The chains of the tails that it has saved."""
     pending_saves: list[int] = field(default_factory=list)

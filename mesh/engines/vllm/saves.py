@@ -18,7 +18,8 @@ These rules keep wrong bytes out of the mesh:
   before we hear of it. A state counts only if vLLM's prefix cache still has its block.
 
 A tail (`chains`) is saved where another request is likely to continue: at the end of a request, at the end of a prompt
-that is handed over, and where a cache hit has ended, since a shared prefix ends there.
+that is handed over, and where a cache hit has ended, since a shared prefix ends there. While requests wait, vLLM may
+reuse the blocks of one that finishes before they are saved. Then the end of each prompt is saved after its prefill.
 
 Runs in the scheduler's thread, and never waits.
 """
@@ -238,6 +239,27 @@ class SavePlanner:
             self._start(job_id, save)
         if not tracker.has_saved_hit_end and not tracker.hands_over:
             self._save_hit_end(tracker, final, block_ids_of)
+        prompt_tokens: int = tracker.request.num_tokens - tracker.request.num_output_tokens
+        if not tracker.has_passed_prompt and final >= prompt_tokens:
+            tracker.has_passed_prompt = True
+            if self._rate.waiting_requests and not tracker.hands_over and prompt_tokens >= self._chunk_tokens:
+                self._save_tail(tracker, prompt_tokens, block_ids_of())
+
+    def next_save_at(self, tracker: RequestTracker, *, saves: bool) -> int:
+        """How many tokens a decoding request must have computed before `save` or `add_pending_saves` can have work
+        again; 0 if that may be in any step. `saves`: this engine saves at all."""
+        lookup, size = tracker.lookup, self._chunk_tokens
+        chunks: int = tracker.request.num_computed_tokens // size
+        if lookup is None:
+            return 0 if tracker.pending_saves else (chunks + 1) * size
+        if tracker.newer is not None or not lookup.done.is_set() or not lookup.by_cache or tracker.pending_saves:
+            return 0
+        if not saves:
+            return (chunks + 1) * size
+        if tracker.hands_over or not tracker.has_passed_prompt or not self._final_tokens(tracker):
+            return 0
+        end = (min(tracker.saved_chunks, chunks) + 1) * size
+        return end if tracker.has_saved_hit_end else min(end, tracker.cached_tokens + size - lookup.tail_tokens)
 
     def _final_tokens(self, tracker: RequestTracker) -> int:
         """How many tokens of a request, from the front, may be saved."""

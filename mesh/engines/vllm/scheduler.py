@@ -17,7 +17,7 @@ These rules keep answers right; those for saves are in `saves`:
   layers, vLLM can continue only at the planned position, so it discards the whole load. Then the chunks that did arrive
   are offered once more.
 
-Runs in the scheduler's thread, and waits only for lookups: see `ENGINE_LOOKUP_WAIT_S`.
+Runs in the scheduler's thread, and waits only for lookups: see `lookup_wait`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from kvmesh.engines.vllm.chains import Media
 from kvmesh.engines.vllm.handover import HANDOVER_LATE_S, HeldBlocks, Patience, handover_of, is_for_decoder, tag_of
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
+from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LookupRefresher
@@ -45,17 +46,6 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import Chain, Handover, Role
 from kvmesh.protocol.reasons import Reason
 
-ENGINE_LOOKUP_WAIT_S: Final = 0.001
-"""How long the scheduler may wait for the agent between two steps, for all requests together."""
-ENGINE_STEP_SHARE: Final = 0.02
-ENGINE_LOOKUP_WAIT_S_MAX: Final = 0.02
-"""After a long step it may wait for this share of the step's time, up to this bound: a lookup that misses the wait
-costs its request a whole step, or its hit."""
-ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
-"""If the agent has not answered by then, the prompt is computed. `ENGINE_LOOKUP_SHARE` may allow more time."""
-ENGINE_LOOKUP_SHARE: Final = 0.1
-"""A lookup may take this share of the time that computing the prompt takes, if that is longer than
-`ENGINE_LOOKUP_TIMEOUT_S`."""
 ENGINE_ASK_AGAIN_S: Final = 1.0
 """When a lookup that found no namespace is repeated, so that at least the request's chunks are saved."""
 ENGINE_LOAD_INTERVAL_S: Final = 0.5
@@ -125,6 +115,8 @@ class MeshConnectorScheduler:
         self._requests: dict[str, RequestTracker] = {}
         self._waiting: dict[str, RequestTracker] = {}
         """Those that have neither run nor loaded yet, the oldest first."""
+        self._quiet_tokens: dict[str, int] = {}
+        """By running request: steps that compute fewer tokens of it, together, leave nothing to save."""
         self._loads: dict[str, LoadJob] = {}
         """By request, until all workers have ended the load."""
         self._new_loads: list[LoadJob] = []
@@ -133,11 +125,8 @@ class MeshConnectorScheduler:
         self._step = 0
         self._is_idle = True
         """The last step computed nothing."""
-        self._planned_at, self._waited_s = time.monotonic(), 0.0
-        """When the last step was planned, and how long lookups were waited for since."""
+        self._lookup_wait = LookupWait(clock)
         self._report_load_at = 0.0
-        self._late: PrefixLookup | None = None
-        """A lookup that took too long. Until it is done, no other request waits for the agent."""
         serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
         self._reporter = Reporter(lookups.link, self._rate, serves, url, role, serves_all=serves_all)
 
@@ -149,10 +138,12 @@ class MeshConnectorScheduler:
         tracker.is_kept = tracker.hands_over or ((hint := hint_of(request)) is not None and bool(hint.keep_s))
         if self._wants_loads:
             self._waiting[request.request_id] = tracker
+            self._rate.waiting_requests = len(self._waiting)
         self._look_up(tracker)
 
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> int | None:
         """How many tokens can be loaded after the first `computed`, which vLLM has. None: not known yet."""
+        self._quiet_tokens.pop(request.request_id, None)  # it may have been preempted
         if (tracker := self._requests.get(request.request_id)) is not None:
             self._saves.stop_at_handover(tracker, computed)
         if tracker is None or tracker.bypass or not self._wants_loads:
@@ -174,11 +165,8 @@ class MeshConnectorScheduler:
             self.counts["late_lookups"] += 1
             return 0
         if not lookup.done.is_set() and not self._wait_for(lookup):
-            timeout_s = max(ENGINE_LOOKUP_TIMEOUT_S, ENGINE_LOOKUP_SHARE * self._rate.deadline_s(len(lookup.tokens)))
-            hangs = self._late is not None and not self._late.done.is_set()
-            if not hangs and self._clock() - lookup.asked_at < timeout_s:
+            if not self._lookup_wait.gives_up(lookup):
                 return None
-            self._late = self._late if hangs else lookup
             tracker.bypass, tracker.load_reason = True, Reason.LATE
             self.counts["late_lookups"] += 1
             return 0
@@ -217,7 +205,9 @@ class MeshConnectorScheduler:
         hit = range(first, max(chunks * size, tail.stop * short))
         parts = load_parts(self._caches, range(chunks), size, hit, block_ids)
         tails = load_parts(self._caches, tail, short, hit, block_ids) if tail else {}
-        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, lookup.rate.deadline_s(tokens), tails)
+        load = LoadJob(
+            request.request_id, parts, self._reports_invalid_blocks, lookup.rate.load_deadline_s(tokens), tails
+        )
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
         self._new_loads.append(load)
@@ -261,12 +251,7 @@ class MeshConnectorScheduler:
         self._lookups.submit(tracker.lookup)
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
-        """Wait for a lookup, as long as there is time between two steps. Returns whether it is done."""
-        start = time.monotonic()
-        share_s = min(ENGINE_STEP_SHARE * (start - self._planned_at), ENGINE_LOOKUP_WAIT_S_MAX)
-        is_done = lookup.done.wait(max(0.0, max(ENGINE_LOOKUP_WAIT_S, share_s) - self._waited_s))
-        self._waited_s += time.monotonic() - start
-        return is_done
+        return self._lookup_wait.wait_for(lookup, running=len(self._requests) - len(self._waiting))
 
     def _is_being_loaded(self, tracker: RequestTracker, computed: int) -> bool:
         """Whether another request waits for the same chunk. Once it is there, vLLM's prefix cache has it for both."""
@@ -299,18 +284,19 @@ class MeshConnectorScheduler:
     ) -> StepPlan:
         """Plan the next step. `scheduled`: the tokens that it computes of each request. `states`: those that it
         leaves."""
-        decoded = 0
+        decoded, quiet = 0, self._quiet_tokens
+        quiet.update((request_id, 0) for request_id, left in states.items() if left and request_id in quiet)
+        # This loop runs for every request in every step, and adds to the inter-token latency. Most requests decode and
+        # complete no chunk: for them it reads no object.
         for request_id, computes in scheduled.items():
-            tracker = self._requests.get(request_id)
-            if tracker is None:
+            if (tokens_left := quiet.get(request_id, 0) - computes) > 0:
+                quiet[request_id] = tokens_left
+                decoded += computes
+            elif (tracker := self._requests.get(request_id)) is None:
                 decoded += computes == 1
             else:
-                # Beyond its known tokens a request computes drafts.
-                left = tracker.request.num_tokens - tracker.request.num_computed_tokens
-                decoded += computes if left <= 1 else max(0, computes - left)
-                if tracker.preemptions_at_start != tracker.request.num_preemptions:
-                    self._begin_running(tracker)
-                self._save(tracker, functools.partial(block_ids_of, request_id), computes, states.get(request_id, ()))
+                decoded += self._plan_request(tracker, computes, block_ids_of, states.get(request_id, ()))
+        self._rate.waiting_requests = len(self._waiting)
         self._refresher.refresh_head(self._waiting.values(), self._clock())
         if self._clock() >= self._report_load_at:
             self._report_load()
@@ -323,8 +309,21 @@ class MeshConnectorScheduler:
             self._step, tokens, self._new_loads, *self._saves.take_new(), released=self._held.take_released()
         )
         self._new_loads = []
-        self._planned_at, self._waited_s = time.monotonic(), 0.0
+        self._lookup_wait.step_planned()
         return plan
+
+    def _plan_request(
+        self, tracker: RequestTracker, computes: int, block_ids_of: Callable[[str], BlockIds], states: BoundaryStates
+    ) -> int:
+        """Plan the saves of a request in a step. Returns how many of the tokens that it `computes` are decoded."""
+        request = tracker.request
+        if tracker.preemptions_at_start != request.num_preemptions:
+            self._begin_running(tracker)
+        self._save(tracker, functools.partial(block_ids_of, request.request_id), computes, states)
+        left: int = request.num_tokens - request.num_computed_tokens  # beyond its known tokens it computes drafts
+        save_at = self._saves.next_save_at(tracker, saves=self._wants_saves) if left <= 1 else 0
+        self._quiet_tokens[request.request_id] = save_at - request.num_computed_tokens - computes
+        return computes if left <= 1 else max(0, computes - left)
 
     def _begin_running(self, tracker: RequestTracker) -> None:
         """The request is computed from this step on: for the first time, or after a preemption."""
@@ -356,6 +355,7 @@ class MeshConnectorScheduler:
         Returns whether it holds them until a `StepPlan` releases them, and the parameters for a decode engine.
         """
         self._waiting.pop(request.request_id, None)
+        self._quiet_tokens.pop(request.request_id, None)
         tracker = self._requests.pop(request.request_id, None)
         if tracker is not None:
             if tracker.lookup is not None and tracker.lookup.patience is not None:

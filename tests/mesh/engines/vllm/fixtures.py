@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm import lookup_wait
 from tests.mesh.engines.vllm.shelf import Shelf
 from tests.mesh.engines.vllm.world import Engine
 
@@ -23,7 +23,7 @@ def shelf(rng: random.Random) -> Shelf:
 @pytest.fixture
 def start(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Starts engines that share the shelf, and are patient with a slow machine."""
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     engines: list[Engine] = []
 
     def new(**how: Any) -> Engine:

@@ -2,15 +2,15 @@
 
 import pytest
 
-from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm import lookup_wait
 from tests.mesh.engines.vllm.world import Engine
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_WAIT_S", 5.0)
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 5.0)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
 
 

@@ -18,7 +18,7 @@ import torch
 
 from kvmesh.client import cuda, registration
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm import lookup_wait
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
@@ -367,7 +367,7 @@ def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
     fault: str, agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(cuda, "STEP_BYTES", 768)  # chunks have 1,024 bytes
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr("kvmesh.engines.rate.ENGINE_DEADLINE_MIN_S", 10.0)
     gpu.runtime.faults.add(fault)
     agents.start("a", memory=256 << 10, allocated=True)
@@ -384,7 +384,7 @@ def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
 def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 10.0)
     monkeypatch.setattr(cuda.CopyPath, "_test", lambda *_: "")
     gpu.runtime.faults.add("pinned uploads flip a byte")
     agents.start("a", memory=256 << 10, allocated=True)

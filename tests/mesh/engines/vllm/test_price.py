@@ -52,12 +52,14 @@ class Hosts:
                 lambda keys=keys, runs=runs: (node, len(keys)) in [(r.node, r.run_chunks) for r in runs(keys)]
             )
 
-    def offered(self, caches=CACHES, tokens_per_s=20_000):
+    def offered(self, caches=CACHES, tokens_per_s=20_000, waiting=0):
         link = AgentLink(connect_to(self.agents.directory / "a.sock"))
         client = LookupClient(link, caches)
         client.nodes |= self.nodes
         spaces = {which: space_of(cache, "m", "r", "", 256) for which, cache in caches.items()}
-        lookup = PrefixLookup(TOKENS, (), lambda: spaces, PrefillRate(tokens_per_s), True, 0.0)
+        rate = PrefillRate(tokens_per_s)
+        rate.waiting_requests = waiting
+        lookup = PrefixLookup(TOKENS, (), lambda: spaces, rate, True, 0.0)
         client.submit(lookup)
         assert lookup.done.wait(10)
         client.close()
@@ -76,6 +78,29 @@ def test_the_shards_of_all_workers_are_priced_together(hosts, gbit_per_s, chunks
     hosts.gbit_per_s = gbit_per_s
     hosts.put("b", range(TP))
     assert hosts.offered() == chunks
+
+
+@pytest.mark.parametrize(
+    ("gbit_per_s", "waiting", "chunks"), [(40, 1, 0), (40, 2, CHUNKS), (20, 2, 0), (20, 4, CHUNKS), (15, 99, 0)]
+)
+def test_a_slow_load_is_worth_it_while_other_requests_wait_for_their_prefill(hosts, gbit_per_s, waiting, chunks):
+    hosts.gbit_per_s = gbit_per_s
+    hosts.put("b", range(TP))
+    assert hosts.offered(waiting=waiting) == chunks
+
+
+def test_the_deadline_of_a_load_grows_with_the_queue_unless_it_is_set(start):
+    engine = start(budget=0)
+    engine.planner._rate.tokens_per_s = 1000
+    requests = [engine.ask(text(20, seed)) for seed in range(3)]
+    assert engine.planner._rate.load_deadline_s(1000) == 3
+    for request in requests:
+        engine.abort(request)
+    engine.step()
+    assert engine.planner._rate.load_deadline_s(1000) == 1
+    fixed = PrefillRate(1000, deadline_s=0.5)
+    fixed.waiting_requests = 3
+    assert fixed.load_deadline_s(1000) == 0.5
 
 
 def test_shards_that_are_here_cost_nothing(hosts):

@@ -6,8 +6,7 @@ import itertools
 import pytest
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm import refresher
-from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm import lookup_wait, refresher
 from kvmesh.engines.vllm.reports import EngineLoad
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.web.metrics import exposition_text
@@ -51,7 +50,7 @@ def test_a_repeated_lookup_that_hangs_costs_no_request_its_turn(start, shelf, mo
     request = b.ask(text(50))
     b.wait_lookups()
     later(b)
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_WAIT_S", 0.001)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_WAIT_S", 0.001)
     shelf.answers.clear()
     try:
         assert b.planner.get_num_new_matched_tokens(request, 0) == 48

@@ -112,8 +112,8 @@ class Engine:
     def __init__(self, folder: Path, transfer: dict[str, Any], *, windows: bool = False, **arguments: Any) -> None:
         """`windows`: half of the layers are sliding windows; they have the same memory as the others."""
         config = EngineArgs(
-            model=str(folder), skip_tokenizer_init=True, dtype="float32", block_size=BLOCK, max_model_len=512,
-            enforce_eager=True, kv_transfer_config=KVTransferConfig(**transfer), **arguments,
+            model=str(folder), skip_tokenizer_init=True, dtype="float32", block_size=BLOCK, enforce_eager=True,
+            kv_transfer_config=KVTransferConfig(**transfer), **{"max_model_len": 512} | arguments,
         ).create_engine_config()  # fmt: skip
         self.config = config
         config.cache_config.num_gpu_blocks = BLOCKS
@@ -142,6 +142,10 @@ class Engine:
     def ask(self, name: str, tokens: list[int], params: Any = None) -> Any:
         """A new request for one token."""
         parameters = SamplingParams(max_tokens=2, ignore_eos=True, extra_args={"kv_transfer_params": params})
+        return self.add(name, tokens, parameters)
+
+    def add(self, name: str, tokens: list[int], parameters: Any) -> Any:
+        """A new request."""
         self.requests[name] = Request(name, tokens, parameters, None, block_hasher=self._hasher)
         self.scheduler.add_request(self.requests[name])
         return self.requests[name]

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import settings
 
 from kvmesh.engines import hints
-from kvmesh.engines.vllm import scheduler as planning
+from kvmesh.engines.vllm import lookup_wait
 from kvmesh.engines.vllm.reports import EngineLoad
 from tests.mesh.engines.vllm import fixtures
 from tests.mesh.engines.vllm.fixtures import Start, text
@@ -236,8 +236,8 @@ def test_a_scheduler_does_not_wait_for_an_agent_that_hangs(
     """Others go on, and in the end the request is computed."""
     a, b = start(), start()
     right = a.answer(text(50)).all_token_ids
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
-    monkeypatch.setattr(planning, "ENGINE_LOOKUP_SHARE", 0.0)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_SHARE", 0.0)
     shelf.answers.clear()
     try:
         request = b.ask(text(50))

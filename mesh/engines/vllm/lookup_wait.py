@@ -1,0 +1,66 @@
+"""How long vLLM's scheduler waits for lookups: between two steps, and for one request in all.
+
+All requests wait for what the scheduler waits for. But a lookup that misses the wait costs its request a whole step, or
+its hit. Runs in the scheduler's thread.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from kvmesh.engines.vllm.lookups import PrefixLookup
+
+ENGINE_LOOKUP_WAIT_S: Final = 0.001
+"""How long the scheduler may wait for the agent between two steps, for all requests together."""
+ENGINE_STEP_SHARE: Final = 0.02
+ENGINE_LOOKUP_WAIT_S_MAX: Final = 0.02
+"""After a long step it may wait for this share of the step's time, up to this bound."""
+ENGINE_NEW_LOOKUP_SHARE: Final = 0.5
+"""For a lookup that was just asked it may wait longer, within that bound: while all running requests together lose no
+more than this share of a step."""
+ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
+"""If the agent has not answered by then, the prompt is computed. `ENGINE_LOOKUP_SHARE` may allow more time."""
+ENGINE_LOOKUP_SHARE: Final = 0.1
+"""A lookup may take this share of the time that computing the prompt takes, if that is longer than
+`ENGINE_LOOKUP_TIMEOUT_S`."""
+
+
+class LookupWait:
+    """`clock` is that of `PrefixLookup.asked_at`."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._late: PrefixLookup | None = None
+        """A lookup that took too long. Until it is done, no other request waits for the agent."""
+        self.step_planned()
+
+    def step_planned(self) -> None:
+        """The time for waiting begins anew."""
+        self._planned_at, self._waited_s = time.monotonic(), 0.0
+
+    def wait_for(self, lookup: PrefixLookup, running: int) -> bool:
+        """Wait as long as there is time before the next step of `running` requests. Returns whether it is done."""
+        start, share = time.monotonic(), ENGINE_STEP_SHARE
+        is_new = self._clock() - lookup.asked_at < ENGINE_LOOKUP_WAIT_S_MAX
+        if is_new and lookup.handover is None and not self._is_agent_hung:
+            share = max(share, ENGINE_NEW_LOOKUP_SHARE / max(running, 1))
+        share_s = min(share * (start - self._planned_at - self._waited_s), ENGINE_LOOKUP_WAIT_S_MAX)
+        is_done = lookup.done.wait(max(0.0, max(ENGINE_LOOKUP_WAIT_S, share_s) - self._waited_s))
+        self._waited_s += time.monotonic() - start
+        return is_done
+
+    def gives_up(self, lookup: PrefixLookup) -> bool:
+        """Whether the prompt of a lookup that is not done is computed without it."""
+        if self._is_agent_hung:
+            return True
+        timeout_s = max(ENGINE_LOOKUP_TIMEOUT_S, ENGINE_LOOKUP_SHARE * lookup.rate.deadline_s(len(lookup.tokens)))
+        if self._clock() - lookup.asked_at < timeout_s:
+            return False
+        self._late = lookup
+        return True
+
+    @property
+    def _is_agent_hung(self) -> bool:
+        return self._late is not None and not self._late.done.is_set()

@@ -1,0 +1,86 @@
+"""What the connector adds to a step of vLLM's scheduler: work for decoding requests, and waits for lookups."""
+
+import types
+
+import pytest
+
+from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm import lookup_wait
+from kvmesh.engines.vllm.lookups import PrefixLookup
+from kvmesh.engines.vllm.saves import SavePlanner
+from tests.mesh.engines.vllm.fixtures import shelf, start, text
+from tests.mesh.engines.vllm.pool import MODELS
+from tests.mesh.engines.vllm.world import CHUNK
+
+__all__ = ["shelf", "start"]
+
+
+def test_a_decoding_request_is_looked_at_only_around_the_end_of_a_chunk(start, monkeypatch):
+    engine, planned = start(), []
+    plan = engine.planner._plan_request
+    monkeypatch.setattr(engine.planner, "_plan_request", lambda *more: planned.append(1) or plan(*more))
+    engine.ask(text(CHUNK + 1), 10 * CHUNK)
+    engine.wait_lookups()
+    engine.run()
+    assert 10 <= len(planned) <= 3 * 10
+
+
+@pytest.mark.parametrize("how", [{}, {"asynchronous": True}, {"ahead": 1}, {"tails": True}], ids=str)
+@pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
+def test_the_same_chunks_are_saved_as_with_a_look_in_every_step(start, shelf, monkeypatch, kinds, how):
+    def saved():
+        shelf.chunks.clear()
+        engine = start(kinds=kinds, budget=16, blocks=400, **how)
+        engine.answer(text(21), 1)
+        for tokens in (21, 29):
+            engine.ask(text(tokens), 4 * CHUNK + 3)
+        engine.wait_lookups()
+        engine.run()
+        return set(shelf.chunks)
+
+    skipping = saved()
+    monkeypatch.setattr(SavePlanner, "next_save_at", lambda *_, **__: 0)
+    assert skipping == saved() != set()
+
+
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_the_tail_of_a_prompt_is_saved_after_its_prefill_if_requests_wait(start, waiting):
+    a, b = start(tails=True, blocks=12), start(tails=True)
+    request = a.ask(text(2 * CHUNK + 5), 20)
+    for _ in range(waiting):
+        a.ask(text(40, 2), 1)  # there is no room for it
+    a.wait_lookups()
+    while request.num_output_tokens < 2:
+        a.step()
+    a.budget = 0
+    while a.planner.has_active_saves:
+        a.step()
+    assert b.answer(text(2 * CHUNK + 5)).loaded_tokens == 2 * CHUNK + 4 * waiting
+
+
+@pytest.mark.parametrize(
+    ("step_s", "age_s", "running", "wait_s"),
+    [
+        (0.02, 0.0, 1, 0.01),
+        (0.02, 0.0, 5, 0.002),
+        (0.02, 0.0, 256, 0.001),
+        (0.02, 0.1, 1, 0.001),
+        (0.5, 0.1, 1, 0.01),
+        (9.0, 0.0, 1, 0.02),
+    ],
+)
+def test_the_wait_for_a_new_lookup_is_longer_if_few_requests_pay_for_it(monkeypatch, step_s, age_s, running, wait_s):
+    now, waits = [100.0], []
+    monkeypatch.setattr(lookup_wait, "time", types.SimpleNamespace(monotonic=lambda: now[0]))
+
+    def wait(seconds):
+        waits.append(seconds)
+        now[0] += seconds
+
+    waiter = lookup_wait.LookupWait(lambda: now[0])
+    now[0] += step_s
+    lookup = PrefixLookup([], (), dict, PrefillRate(), True, now[0] - age_s)
+    monkeypatch.setattr(lookup.done, "wait", wait)
+    for _ in range(3):
+        waiter.wait_for(lookup, running)
+    assert waits == pytest.approx([wait_s, 0, 0], abs=1e-9), "the bound is for all requests of a step together"
