@@ -14,6 +14,10 @@ The average is kept in seconds per byte, because a plan needs times. So a read a
 as much as it costs. After `RATE_STALE_S` a rate counts as unknown. A peer that was avoided is then tried again, and its
 next sample counts alone.
 
+A path that looks slow is avoided, so no sample corrects a wrong rate. And a connection's set-up or a stall of either
+process makes one sample far too slow. So the average is *unconfirmed* until a sample agrees with it. After
+`RATE_LAPSE_S` without one, the faster of the two that disagreed counts, and a single sample does not count at all.
+
 A lapse says little about the bandwidth. Most often the peer was stopped or away, and is soon back. So it does not
 change the average. The path counts as slow for `RATE_LAPSE_S`, and for twice as long if another lapse follows. As soon
 as bytes land without delay, it counts as before.
@@ -37,6 +41,8 @@ RATE_NEW_SHARE: Final = 0.3
 RATE_SAMPLE_BYTES_MIN: Final = 1 * MIB
 RATE_SAMPLE_S_MIN: Final = 0.002
 """A window of fewer bytes or less time measures the scheduling of this process rather than the path."""
+RATE_AGREES_FACTOR: Final = 2.0
+"""A sample within this factor of the average confirms it."""
 RATE_STALE_S: Final = 30.0
 """After so long without a sample a rate is unknown again, and a peer that was slow is tried once more."""
 RATE_LAPSE_S: Final = 1.0
@@ -64,6 +70,7 @@ class _PathState:
 
     __slots__ = (
         "active",
+        "best_s_per_byte",
         "bytes",
         "first",
         "lapse_s_per_byte",
@@ -78,6 +85,8 @@ class _PathState:
 
     def __init__(self) -> None:
         self.s_per_byte: float | None = None
+        self.best_s_per_byte: float | None = None
+        """What counts if no sample follows soon: the average itself, if it is confirmed."""
         self.sampled_at = 0.0
         self.rtt_s: float | None = None
         self.active = 0
@@ -93,7 +102,8 @@ class _PathState:
 
     def pace(self, now: float) -> float | None:
         """Seconds per byte; None if it is unknown, or too old."""
-        known = None if now - self.sampled_at > RATE_STALE_S else self.s_per_byte
+        age_s = now - self.sampled_at
+        known = None if age_s > RATE_STALE_S else self.s_per_byte if age_s <= RATE_LAPSE_S else self.best_s_per_byte
         if now >= self.lapse_until:
             return known
         return self.lapse_s_per_byte if known is None else max(known, self.lapse_s_per_byte)
@@ -202,10 +212,12 @@ class Rates:
 
     def _sample(self, state: _PathState, size_bytes: int, now: float) -> None:
         s_per_byte = (now - state.window_at) / size_bytes
-        if state.s_per_byte is None or now - state.sampled_at > RATE_STALE_S:
-            state.s_per_byte = s_per_byte
+        if (old := state.s_per_byte) is None or now - state.sampled_at > RATE_STALE_S:
+            state.s_per_byte, state.best_s_per_byte = s_per_byte, None
         else:
-            state.s_per_byte += RATE_NEW_SHARE * (s_per_byte - state.s_per_byte)
+            state.s_per_byte = old + RATE_NEW_SHARE * (s_per_byte - old)
+            fast, slow = sorted((old, s_per_byte))
+            state.best_s_per_byte = state.s_per_byte if slow <= RATE_AGREES_FACTOR * fast else fast
         state.sampled_at = now
         state.window_at = now
         state.bytes = 0

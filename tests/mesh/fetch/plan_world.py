@@ -87,6 +87,8 @@ class World:
         self.lost: dict[int, Reason] = {}
         self.failures: Counter[int] = Counter()
         """Reads that failed a chunk."""
+        self.stopped: Counter[int] = Counter()
+        """Those of them that the plan stopped, for example because their holder was slow."""
         self.finished_at = -1.0
         self.on_start: Callable[[StartRead], None] = lambda _start: None
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
@@ -129,7 +131,8 @@ class World:
             case StopRead(read):
                 self.cancels.append((self.now, action))
                 holder, owed = self._reads.pop(read)
-                self.failures.update(chunk for chunk in owed if chunk not in self.commits)
+                for counter in (self.failures, self.stopped):
+                    counter.update(chunk for chunk in owed if chunk not in self.commits)
                 self._at(self.now + self.holders[holder].rtt_s / 2, lambda: self._stop(holder, read))
             case FailChunks(chunks, fate):
                 assert chunks

@@ -54,7 +54,7 @@ def test_whatever_holders_do(chunks: int, holders: list[SimHolder], deadline: fl
     assert len(hedged) <= max(1, PLAN_HEDGE_BYTES_MAX // size)
     for chunk, times in asked.items():
         assert times <= 1 + (chunk in hedged) + world.failures[chunk]
-        assert times <= 1 + (chunk in hedged) + FETCH_FAILED_HOLDERS_MAX
+        assert times <= 1 + (chunk in hedged) + FETCH_FAILED_HOLDERS_MAX + world.stopped[chunk]
     for _, start in world.starts:
         spans = holders[start.holder].spans
         assert spans is None or all(any(chunk in span for span in spans) for chunk in start.chunks)

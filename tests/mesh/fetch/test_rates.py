@@ -109,11 +109,26 @@ def test_a_path_whose_small_reads_stay_slow_is_tried_less_and_less() -> None:
 def test_a_slow_path_with_small_chunks_is_known_early_and_gets_its_rate() -> None:
     rates, size_bytes = Rates(), 16 << 10
     rates.began(A, 1.0)
-    for chunk in range(1, 101):
+    for chunk in range(1, 131):
         rates.answered(A, size_bytes, now := 1.0 + chunk * size_bytes / 1e5)
         assert rates.bytes_per_s(A, now) == pytest.approx(1e5)
     rates.ended(A, now)
     assert rates.bytes_per_s(A, now + 20) == pytest.approx(1e5)
+
+
+@pytest.mark.parametrize(
+    ("samples", "later"),
+    [([1e7], None), ([1e7, 2e8], 2e8), ([2e8, 2e8, 5e6], 2e8), ([1e7, 1e7], 1e7), ([2e8, *[1e7] * 20], 1e7)],
+    ids=["alone", "a connection's set-up", "a stall", "confirmed", "a path that became slow"],
+)
+def test_an_unconfirmed_slow_rate_keeps_readers_off_a_path_only_briefly(samples, later) -> None:
+    rates, now = Rates(), 1.0
+    rates.began(A, now)
+    for bytes_per_s in samples:
+        rates.answered(A, MIB, now := now + MIB / bytes_per_s)
+    rates.ended(A, now)
+    assert rates.bytes_per_s(A, now) < 2e7
+    assert rates.bytes_per_s(A, now + RATE_LAPSE_S + 0.1) == (later and pytest.approx(later, rel=0.01))
 
 
 def test_a_peer_that_does_not_deliver_counts_as_slow() -> None:
