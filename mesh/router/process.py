@@ -140,6 +140,7 @@ async def open_router(
             engines, routes, tasks.prefetch, new_connections, *limits, body_bytes_max=settings.body_memory_bytes,
             controls_all=settings.control_all, logs_access=settings.access_log,
         )  # fmt: skip
+        stack.push_async_callback(proxy.close)
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:
             addresses["gateway_address"] = await gateway.serve(stack, settings, gateway.EndpointPicker(proxy))

@@ -2,11 +2,13 @@
 
 Only an engine knows its chat templates, so the tokens come from one. vLLM renders a whole request (``PATH/render``) if
 it runs with ``--enable-scale-out``, and always tokenizes texts and messages (``/tokenize``). If an engine does neither,
-the tokens stay unknown, and the log says so once a minute.
+the tokens stay unknown, and the log says so once a minute. A prompt that mostly repeats an earlier one is routed by
+that one's tokens (`token_cache`), and its own are asked for afterwards, for the next turn.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 import time
@@ -20,6 +22,7 @@ from kvmesh.router.engines import UNREACHABLE, Engine, is_own_fault
 from kvmesh.router.model_name import model_outside_json
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
+from kvmesh.router.token_cache import TEXT_BYTES_MIN, TokenCache
 from kvmesh.routing.body import CHARS_OF_TOKEN, Body, first_prompt, to_tokenize, tokens_left_out
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
@@ -36,6 +39,12 @@ ANSWER_TIMEOUT_S: Final = 1.0
 """For the tokens of a short prompt. An engine that takes longer is busy, and the request waits."""
 ASSUMED_TOKENS_MAX: Final = 8192
 """If its tokens are unknown, a prompt counts by its bytes, which may be those of an image."""
+LEARN_TOKENS_MIN: Final = 256
+"""A known prefix is not extended by less than a chunk."""
+LEARN_DELAY_S: Final = 0.1
+"""The engine tokenizes the request itself first."""
+LEARNING_BYTES_MAX: Final = 16 << 20
+"""Of requests that wait to be tokenized after they were routed."""
 WARNING_INTERVAL_S: Final = 60.0
 _ABSENT: Final = msgspec.Raw()
 _SEVERAL: Final = re.compile(rb'\[\s*["\[]')
@@ -90,13 +99,28 @@ class PromptReader:
     def __init__(self, session: aiohttp.ClientSession) -> None:
         self._client = TokenizerClient(session, ANSWER_TIMEOUT_S)
         self._warned_at: dict[str, float] = {}
+        self._cache = TokenCache()
+        self._learning: dict[asyncio.Task[None], int] = {}
+        """With the size of each one's request."""
+
+    async def close(self) -> None:
+        """End the requests for tokens that no client waits for."""
+        for task in self._learning:
+            task.cancel()
+        await asyncio.gather(*self._learning, return_exceptions=True)
 
     async def read(
-        self, target: str, body: bytes, find: Callable[[str], Engine | None], headers: Mapping[str, str] | None = None
+        self,
+        target: str,
+        body: bytes,
+        find: Callable[[str], Engine | None],
+        headers: Mapping[str, str] | None = None,
+        *,
+        is_exact: bool = False,
     ) -> InferenceRequest:
         """Read the request `body` to `target`, a path with its query. `find` returns an engine that has a model.
         `headers`: those that engines require, such as an API key. An invalid request raises nothing: the engine that
-        gets it gives the error."""
+        gets it gives the error. `is_exact`: a known prefix does not do."""
         path = target.partition("?")[0]
         is_inference, assumed = path in INFERENCE and bool(body), min(len(body) // CHARS_OF_TOKEN, ASSUMED_TOKENS_MAX)
         try:
@@ -110,20 +134,44 @@ class PromptReader:
         response_id = previous[:ID_CHARS_MAX] if isinstance(previous, str) else id_in_path(path)
         found = _Tokens(None, 0, "stored_response" if response_id else "no_text")
         if path in PATHS and not response_id:
-            found = await self._ask_engines(path, body, lambda: find(model), headers or {})
+            scope = None if is_exact else msgspec.json.encode([path, head.cache_salt, dict(headers or {})])
+            found = await self._tokens(path, body, lambda: find(model), headers or {}, scope)
         return InferenceRequest(
             model, head.cache_salt or "", found.front, head.stream is True,
             assumed if found.front is None else found.more, len(head.kv_transfer_params) > 0,
             found.front is not None and head.may_disaggregate, is_inference, found.fallback, response_id,
         )  # fmt: skip
 
-    async def _ask_engines(
-        self, path: str, body: bytes, find: Callable[[], Engine | None], headers: Mapping[str, str]
+    async def _tokens(
+        self, path: str, body: bytes, find: Callable[[], Engine | None], headers: Mapping[str, str], scope: bytes | None
     ) -> _Tokens:
+        """`scope`: see `TokenCache`; None: it is not used."""
         try:
             request = _body.decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            text = b"" if scope is None or len(body) < TEXT_BYTES_MIN else _text_of(request)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
             return _Tokens(None, 0, "unreadable")
+
+        async def ask() -> _Tokens:
+            found = await self._ask_engines(path, body, request, find, headers)
+            if scope is not None and found.front and not found.more:
+                self._cache.add(scope, text, found.front)
+            return found
+
+        async def learn() -> None:
+            await asyncio.sleep(LEARN_DELAY_S)
+            await ask()
+
+        if scope is None or (known := self._cache.find(scope, text)) is None:
+            return await ask()
+        if known.more_tokens >= LEARN_TOKENS_MIN and sum(self._learning.values()) + len(body) <= LEARNING_BYTES_MAX:
+            self._learning[task := asyncio.create_task(learn())] = len(body)
+            task.add_done_callback(self._learning.pop)
+        return _Tokens(*known)
+
+    async def _ask_engines(
+        self, path: str, body: bytes, request: Body, find: Callable[[], Engine | None], headers: Mapping[str, str]
+    ) -> _Tokens:
         while (engine := find()) is not None:
             try:
                 return await self._count(path, body, request, engine.url, headers)
@@ -158,3 +206,12 @@ class PromptReader:
             self._warned_at[fallback] = now
             log.warning("%s %s: such requests are routed by load only", engine, what)
         return _Tokens(None, 0, fallback)
+
+
+def _text_of(request: Body) -> bytes:
+    """All that the tokens of a prompt depend on, with its growing part last. Empty for tokens, and with media."""
+    if isinstance(first_prompt(request.prompt), list):
+        return b""
+    question, has_media = to_tokenize(request)
+    settings = msgspec.structs.replace(question, prompt=None, messages=None)
+    return b"" if has_media else msgspec.json.encode([settings, question.prompt or question.messages])

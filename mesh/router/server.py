@@ -94,7 +94,12 @@ class Proxy:
         key = {name: value for name, value in headers.items() if name.lower() in KEY_HEADERS}
         await self.engines.read_models(key)
         plain = decompressed(body, headers.get("content-encoding", ""))
-        return await self._prompts.read(target, plain, self.engines.least_busy, key)
+        # A disaggregated request needs the exact number of its uncached tokens.
+        return await self._prompts.read(target, plain, self.engines.least_busy, key, is_exact=self.engines.has_roles)
+
+    async def close(self) -> None:
+        """End what runs beside the requests."""
+        await self._prompts.close()
 
     def stats(self) -> dict[str, Any]:
         """The counters, for *stats*."""
