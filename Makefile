@@ -158,7 +158,7 @@ bench: $(MADE)/demo $(MADE)/package $(MADE)/bench ## every benchmark but the nex
 	@echo "==> bench: each figure beside a baseline measured in the same run" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" KVMESH_VLLM="$(wildcard .venv/vllm/bin/python)" $(BIN)/python -m benchmarks $(ARGS)
 
-bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## two vLLM servers under load, beside LMCache and Mooncake
+bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM servers under load, beside LMCache and Mooncake
 	@echo "==> bench-serving: $(VLLM) without a connector, with kvmesh, LMCache and Mooncake" >&2
 	@KVMESH_CACHE="$(CURDIR)/.cache" $(BIN)/python -m benchmarks.serving $(ARGS)
 

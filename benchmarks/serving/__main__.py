@@ -1,12 +1,14 @@
-"""Two vLLM servers under load: without a connector, with kvmesh, with LMCache and with Mooncake.
+"""vLLM servers under load: without a connector, with local offloading, with kvmesh, LMCache and Mooncake.
 
-python -m benchmarks.serving --workload queue --seed 1 --seed 2 --out DIR    run, and report all that DIR has
+python -m benchmarks.serving --pace --workload queue --seed 1 2 --out DIR    run, and report all that DIR has
+python -m benchmarks.serving --model FOLDER --engines 8                      on real GPUs (untried)
 python -m benchmarks.serving --from DIR --chart chart.svg                    only report
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import signal
@@ -16,14 +18,40 @@ from pathlib import Path
 
 from benchmarks.serving import report
 from benchmarks.serving.chart import chart
-from benchmarks.serving.model import small_model
-from benchmarks.serving.processes import isolate
+from benchmarks.serving.hosts import Hosts, LinkedHosts
+from benchmarks.serving.model import small_model, token_bytes
+from benchmarks.serving.processes import RunError, isolate
 from benchmarks.serving.results import SYSTEMS, load_runs
 from benchmarks.serving.runner import plan_runs, run_all
+from benchmarks.serving.sweep import TTFT_LIMIT_MS
 from benchmarks.serving.systems import Installation
+from benchmarks.serving.testbed import Pace, Testbed
 from benchmarks.serving.traces import read_trace
 from benchmarks.serving.workloads import WORKLOADS
 from kvmesh.demo.model import cache_folder
+
+ENGINES_MAX = 64
+
+
+def _pace(text: str) -> Pace:
+    try:
+        return Pace.parse(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"{text!r}: write two positive numbers, such as 20,5000") from None
+
+
+def _testbed(parser: argparse.ArgumentParser, told: argparse.Namespace) -> Testbed:
+    engines = told.engines if told.engines is not None else 4 if told.pace else 2
+    if not 2 <= engines <= ENGINES_MAX:
+        parser.error(f"--engines: from 2 to {ENGINES_MAX}")
+    try:
+        return (
+            Testbed(engines, None, told.model.name, token_bytes(told.model))
+            if told.model
+            else Testbed(engines, told.pace)
+        )
+    except ValueError as error:
+        parser.error(f"--model: {error}")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -37,12 +65,23 @@ def _parser() -> argparse.ArgumentParser:
         )
     add("--seed", action="extend", nargs="+", type=int, metavar="N", help="one run for each (default 1)")
     add("--scale", type=float, default=1.0, metavar="SHARE", help="send only this share of the requests")
+    engines = parser.add_mutually_exclusive_group()
+    engines.add_argument(
+        "--pace", nargs="?", const=Pace(), type=_pace, metavar="STEP_MS,TOKENS_PER_S",
+        help="simulate GPUs by their step time and prefill rate (default 20,5000)",
+    )  # fmt: skip
+    engines.add_argument("--model", type=Path, metavar="FOLDER", help="serve this model, on one GPU for each engine")
+    add("--engines", type=int, metavar="N", help="default 4 with --pace, else 2")
+    add(
+        "--sweep", nargs="*", choices=[*SYSTEMS], metavar="SYSTEM",
+        help=f"search the highest rate of chat and agent with a p90 TTFT under {TTFT_LIMIT_MS:g} ms (default all)",
+    )  # fmt: skip
     add("--trace", type=Path, metavar="FILE", help="for the workload agent: Mooncake's format, plain or gzip")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
     folders.add_argument("--from", dest="saved", type=Path, metavar="DIR", help="run nothing: report saved results")
     add("--json", action="store_true", help="print one JSON document instead of a table")
-    add("--chart", type=Path, metavar="FILE", help="write the cached shares of prefix and queue as SVG")
+    add("--chart", type=Path, metavar="FILE", help="write TTFT and throughput as SVG")
     return parser
 
 
@@ -57,17 +96,28 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
         parser.error(f"--trace: {error}")
     systems, workloads = [*dict.fromkeys(told.system or SYSTEMS)], [*dict.fromkeys(told.workload or WORKLOADS)]
     seeds = [*dict.fromkeys(told.seed or [1])]
-    if not (runs := plan_runs(systems, workloads, seeds, told.scale)):
+    testbed = _testbed(parser, told)
+    if told.out and any(run.testbed != testbed for run in load_runs(told.out)):
+        parser.error(f"--out: {told.out} has runs with other engines, or another pace or model: use a new folder")
+    if not (runs := plan_runs(systems, workloads, seeds, told.scale, testbed)):
         parser.error("the workload kill needs the system kvmesh-router; disaggregated goes with kvmesh-pd and nixl-pd")
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
     model = Path()
     if python.is_file():
-        model = small_model()  # while there is a network
+        model = told.model.absolute() if told.model else small_model()  # while there is a network
         isolate()
     out = (told.out or cache_folder() / "serving" / time.strftime("%Y%m%d-%H%M%S")).absolute()
     out.mkdir(parents=True, exist_ok=True)
     print(f"serving: results and logs are in {out}", file=sys.stderr)
-    return out, run_all(runs, Installation(python, Path(sys.prefix, "serving"), model), told.trace, out)
+    hosts = Hosts()
+    if testbed.link_bits_per_s is not None and python.is_file():
+        try:
+            hosts = LinkedHosts(testbed.engines, testbed.link_bits_per_s, out / "logs")
+        except RunError as error:
+            parser.error(str(error))
+    with contextlib.closing(hosts):
+        installation = Installation(python, Path(sys.prefix, "serving"), model, testbed, hosts)
+        return out, run_all(runs, installation, told.trace, out, systems if told.sweep == [] else told.sweep or ())
 
 
 def main(words: list[str] | None = None) -> int:
@@ -80,7 +130,7 @@ def main(words: list[str] | None = None) -> int:
     document = report.document(runs)
     print(json.dumps(document, indent=2) if told.json else report.text(document))
     if told.chart:
-        told.chart.write_text(chart(document["runs"]))
+        told.chart.write_text(chart(document))
     return int(not is_whole)
 
 

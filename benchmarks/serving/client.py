@@ -5,9 +5,20 @@ A script for vLLM's interpreter. It stays alive between runs, since its imports 
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import sys
+from typing import Any
+
+
+def _as_texts(get_samples: Any, flags: Any, tokenizer: Any, *more: Any, **named: Any) -> Any:
+    """A trace's prompts are token ids. Real clients send text, and vllm-router finds prefixes only in text."""
+    samples = get_samples(flags, tokenizer, *more, **named)
+    for sample in samples:
+        if isinstance(sample.prompt, list):
+            sample.prompt = tokenizer.decode(sample.prompt)
+    return samples
 
 
 def main() -> None:
@@ -17,6 +28,7 @@ def main() -> None:
         from vllm.benchmarks import serve
         from vllm.utils.argparse_utils import FlexibleArgumentParser
 
+        serve.get_samples = functools.partial(_as_texts, serve.get_samples)
         parser = FlexibleArgumentParser()
         serve.add_cli_args(parser)
         for line in sys.stdin:

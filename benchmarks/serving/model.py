@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -35,3 +36,15 @@ def small_model() -> Path:
         tokenizer.save_pretrained(made)
         made.rename(folder)  # an interrupted call leaves no half of a model
     return folder
+
+
+def token_bytes(folder: Path) -> int:
+    """The size of a token's KV cache in 16 bits, for a model with full attention. Raises `ValueError`."""
+    try:
+        config = json.loads((folder / "config.json").read_bytes())
+        text = config.get("text_config", config)
+        heads = text["num_attention_heads"]
+        head_size = text.get("head_dim") or text["hidden_size"] // heads
+        return int(text["num_hidden_layers"] * text.get("num_key_value_heads", heads) * head_size * 2 * 2)
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ValueError(f"{folder} is not the folder of a downloaded model: {error}") from None

@@ -40,7 +40,8 @@ class Exchange:
 
 class Proxy:
     """Sends completions to `targets` in turn, and all else to `engine`. `on_request` gets the number of requests that
-    were sent before. `first_turns`: see `ClientPlan`."""
+    were sent before. `first_turns`: see `ClientPlan`. `is_sticky`: a conversation, or prompts that begin alike, stay
+    with their first target."""
 
     def __init__(
         self,
@@ -49,7 +50,11 @@ class Proxy:
         previous_turns: Mapping[int, int],
         on_request: Callable[[int], None],
         first_turns: int = 0,
+        *,
+        is_sticky: bool = False,
     ) -> None:
+        self._chosen: dict[int | str, tuple[int, str]] | None = {} if is_sticky else None
+        """By the index of a request, and by the start of a prompt."""
         self._first_turns = first_turns
         self.exchanges: list[Exchange] = []
         self._targets = itertools.cycle(enumerate(targets))
@@ -77,6 +82,14 @@ class Proxy:
         async with self._session.request(request.method, url, data=body, headers=JSON) as response:
             return web.Response(status=response.status, body=await response.read(), content_type=response.content_type)
 
+    def _target(self, index: int, body: bytes) -> tuple[int, str]:
+        if self._chosen is None:
+            return next(self._targets)
+        # The conversations of a trace may all begin with one system prompt.
+        owner = self._previous_turns.get(index, index) if self._previous_turns else json.loads(body)["prompt"][:256]
+        self._chosen[index] = self._chosen[owner] = self._chosen.get(owner) or next(self._targets)
+        return self._chosen[index]
+
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         body = await request.read()
         index = int(request.headers.get("x-request-id", "0").rpartition("-")[2])  # a trace's requests have ids
@@ -85,7 +98,7 @@ class Proxy:
         for first in range(self._first_turns if index >= self._first_turns else 0):
             await self._ended[first].wait()
         self._on_request(len(self.exchanges))
-        node, url = next(self._targets)
+        node, url = self._target(index, body)
         self.exchanges.append(exchange := Exchange(f"n{node}", time.monotonic()))
         stream = web.StreamResponse(status=502)
         try:

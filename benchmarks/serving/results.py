@@ -6,26 +6,32 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import msgspec
 
 from benchmarks.figures import percentile
+from benchmarks.serving.testbed import Testbed
 from benchmarks.serving.workloads import WORKLOADS
 
 SYSTEMS = {
     "none": "no connector",
+    "local": "local offloading",
     "kvmesh": "kvmesh, round robin",
     "kvmesh-router": "kvmesh, router",
     "lmcache": "LMCache P2P",
     "mooncake": "Mooncake Store",
+    "mooncake-router": "Mooncake, vllm-router",
+    "limit": "unlimited GPU cache",
     "kvmesh-pd": "kvmesh, disaggregated",
     "nixl-pd": "NixlConnector, disaggregated",
 }
 DISAGGREGATING = ("kvmesh-pd", "nixl-pd")
 """One engine prefills, and the other one decodes. These systems run the workload `disaggregated`, and no other."""
 COMPUTED = "vllm:prompt_tokens_by_source_total/local_compute"
-CHUNK_TOKENS = 256
+SATURATED_SHARE = 0.9
+"""If the machine's cores were busy for more of a paced run, it has measured them and not the system."""
 KILLED_NODE = "n0"
 
 
@@ -72,10 +78,16 @@ class Run:
     """By how much the counters grew after so many first requests."""
     client: dict[str, Any] = field(default_factory=dict)
     """The client's own summary. Its TTFT includes the wait for a previous turn."""
+    testbed: Testbed = field(default_factory=Testbed)
+    rate: float | None = None
+    """Requests a second, if the run is a step of a sweep."""
+    block_tokens: int = 1
+    busy_share: float = 0.0
+    """Of the machine's cores, from the first request to the last response."""
 
     def path(self, folder: Path) -> Path:
         """The run's file."""
-        return folder / f"{self.workload}.{self.seed}.{self.system}.run.json"
+        return folder / f"{self.workload}.{self.seed}.{self.system}{f'.{self.rate:g}' if self.rate else ''}.run.json"
 
     def save(self, folder: Path) -> None:
         """Write the file, or replace it."""
@@ -89,6 +101,7 @@ class Run:
         good = [request for request in self.requests if not request.error]
         row: dict[str, Any] = {"system": self.system, "workload": self.workload, "seed": self.seed, "scale": self.scale}
         row |= {"ok": len(good), "failed": len(self.requests) - len(good), "skipped": self.skipped}
+        row |= {"rate": self.rate, "is_saturated": self.testbed.pace is not None and self.busy_share > SATURATED_SHARE}
         if not good:
             return row | {"skipped": self.skipped or f"all {len(self.requests)} requests failed"}
         percent = 100 / sum(request.prompt_tokens for request in good)
@@ -104,9 +117,14 @@ class Run:
             "computed_tokens": sum(request.prompt_tokens - request.cached_tokens for request in good),
             "later_computed_tokens": self.later_counters.get(COMPUTED, 0.0),
             "ideal_percent": percent * sum(request.ideal_tokens for request in good),
-            "ideal_chunks_percent": percent * CHUNK_TOKENS * sum(one.ideal_tokens // CHUNK_TOKENS for one in good),
+            "ideal_blocks_percent": percent
+            * sum(one.ideal_tokens - one.ideal_tokens % self.block_tokens for one in good),
             "top_percent": 100 * cached / counted if counted else None,
             "requests_per_s": len(good) / max(request.token_times_s[-1] for request in good),
+            "ttft_mean_ms": 1e3 * fmean(ttft_s),
+            "ttft_p90_ms": 1e3 * percentile(ttft_s, 0.9),
+            "itl_mean_ms": 1e3 * fmean(itl_s),
+            "busy_percent": 100 * self.busy_share,
             "ttft_p50_ms": 1e3 * percentile(ttft_s, 0.5),
             "ttft_p99_ms": 1e3 * percentile(ttft_s, 0.99),
             "itl_p50_ms": 1e3 * percentile(itl_s, 0.5),
@@ -121,7 +139,8 @@ class Run:
 def load_runs(folder: Path) -> list[Run]:
     """The saved runs, by workload, seed and system."""
     runs = [msgspec.json.decode(path.read_bytes(), type=Run) for path in folder.glob("*.run.json")]
-    return sorted(runs, key=lambda run: ([*WORKLOADS].index(run.workload), run.seed, [*SYSTEMS].index(run.system)))
+    runs.sort(key=lambda run: ([*SYSTEMS].index(run.system), run.rate or 0))
+    return sorted(runs, key=lambda run: ([*WORKLOADS].index(run.workload), run.seed))
 
 
 def ideal_tokens(prompts: Sequence[Sequence[int]]) -> list[int]:

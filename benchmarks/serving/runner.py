@@ -9,15 +9,27 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil  # type: ignore[import-untyped]
+
 from benchmarks.figures import machine
+from benchmarks.serving import sweep
 from benchmarks.serving.processes import RunError, child_environment
 from benchmarks.serving.proxy import Proxy, parse_exchanges
 from benchmarks.serving.results import DISAGGREGATING, Run, top_tokens
-from benchmarks.serving.systems import DEPLOYMENTS, Deployment, Installation
+from benchmarks.serving.rivals import LMCacheDeployment, MooncakeDeployment, NixlDeployment
+from benchmarks.serving.systems import (
+    Deployment,
+    DisaggregatedDeployment,
+    Installation,
+    KVMeshDeployment,
+    UnlimitedDeployment,
+)
+from benchmarks.serving.testbed import Testbed
 from benchmarks.serving.workloads import DISAGGREGATED, WORKLOADS, ClientPlan, client_plan
 from kvmesh import KVMeshError
 
@@ -25,6 +37,20 @@ TOP_TIMEOUT_S = 3.0
 """How long the agents' counts may lag behind the last response."""
 TOP_QUIET_S = 0.6
 EXPLAIN_ROWS = 1000
+SWEEP_START_SHARE = 0.8
+"""A sweep starts at this share of the throughput that the system has with a fixed number of requests in flight."""
+DEPLOYMENTS: dict[str, type[Deployment]] = {
+    "none": Deployment,
+    "local": KVMeshDeployment,
+    "kvmesh": KVMeshDeployment,
+    "kvmesh-router": KVMeshDeployment,
+    "lmcache": LMCacheDeployment,
+    "mooncake": MooncakeDeployment,
+    "mooncake-router": MooncakeDeployment,
+    "limit": UnlimitedDeployment,
+    "kvmesh-pd": DisaggregatedDeployment,
+    "nixl-pd": NixlDeployment,
+}
 
 
 class Client:
@@ -61,11 +87,13 @@ class Client:
             self._process.kill()
 
 
-def plan_runs(systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[int], scale: float) -> list[Run]:
+def plan_runs(
+    systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[int], scale: float, testbed: Testbed
+) -> list[Run]:
     """The runs to make. Those that share servers alternate, so that a change of the machine's speed hits both."""
     here = machine()
     return [
-        Run(system, workload, seed, here, scale)
+        Run(system, workload, seed, here, scale, testbed=testbed)
         for seed in seeds
         for workload in workloads
         for system in systems
@@ -74,58 +102,85 @@ def plan_runs(systems: Sequence[str], workloads: Sequence[str], seeds: Sequence[
     ]
 
 
-def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path) -> bool:
-    """Measure and save the runs. Returns whether none of them broke; one that did ends no other deployment."""
+def run_all(
+    runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path, swept: Sequence[str] = ()
+) -> bool:
+    """Measure and save the runs, and sweep the request rate of the systems `swept`. Returns whether no run broke; one
+    that did ends no other deployment."""
     groups: dict[tuple[type[Deployment], int], list[Run]] = {}
     for run in runs:
         lacks_trace = run.workload == "agent" and trace is None
         run.skipped = "it needs --trace FILE" if lacks_trace else installation.missing(run.system)
         if run.skipped is None:
             kind = DEPLOYMENTS[run.system]
-            groups.setdefault((kind, WORKLOADS[run.workload].pool_mib * kind.has_fixed_pool), []).append(run)
+            groups.setdefault((kind, WORKLOADS[run.workload].pool_tokens * kind.has_fixed_pool), []).append(run)
         elif not run.path(out).exists():
             run.save(out)
     if not groups:
         return True
     with contextlib.closing(Client(installation, out / "client.log")) as client:
         order = sorted(groups.values(), key=lambda group: [*DEPLOYMENTS].index(group[0].system))
-        results = [_run_group(group, installation, client, trace, out) for group in order]
+        results = [_run_group(group, installation, client, trace, out, swept) for group in order]
     return all(results)
 
 
-def _run_group(runs: list[Run], installation: Installation, client: Client, trace: Path | None, out: Path) -> bool:
+def _run_group(
+    runs: list[Run], installation: Installation, client: Client, trace: Path | None, out: Path, swept: Sequence[str]
+) -> bool:
     """The runs of one deployment."""
     first, started_s, done = runs[0], time.monotonic(), 0
     with tempfile.TemporaryDirectory(prefix="serving") as name:  # a short path, for sockets
-        scratch, pool_mib = Path(name), WORKLOADS[first.workload].pool_mib
-        deployment = DEPLOYMENTS[first.system](installation, pool_mib, scratch, out / "logs" / first.system)
+        scratch, pool_tokens = Path(name), WORKLOADS[first.workload].pool_tokens
+        deployment = DEPLOYMENTS[first.system](installation, pool_tokens, scratch, out / "logs" / first.system)
         try:
             deployment.start()
             _say(f"{first.system}: started in {time.monotonic() - started_s:.0f} s")
-            for run in runs:
-                _measure(
-                    run, deployment, client, client_plan(WORKLOADS[run.workload], run.seed, run.scale, trace, scratch)
-                )
-                run.save(out)
+            for planned in runs:
+                for run in _steps(planned, out, is_swept=planned.system in swept and planned.workload in sweep.SWEPT):
+                    workload, engines = WORKLOADS[run.workload], run.testbed.engines
+                    plan = client_plan(workload, run.seed, run.scale, trace, scratch, engines=engines, rate=run.rate)
+                    _measure(run, deployment, client, plan)
+                    run.save(out)
+                    _say(_outcome(run))
                 done += 1
-                row = run.summary()
-                outcome = row["skipped"] or f"{row['cached_percent']:.1f} % cached, {row['failed']} failed"
-                _say(f"{run.system}, {run.workload}, seed {run.seed}: {outcome}, in {run.wall_s:.0f} s")
         except (RunError, KVMeshError, OSError, subprocess.CalledProcessError) as error:
             _say(f"{first.system}: {error}")
             for run in runs[done:]:
-                Run(run.system, run.workload, run.seed, run.machine, run.scale, f"it failed: {error}").save(out)
+                replace(run, skipped=f"it failed: {error}").save(out)
         finally:
             deployment.close()
     return done == len(runs)
 
 
+def _steps(planned: Run, out: Path, *, is_swept: bool) -> Iterator[Run]:
+    """A copy of the run, and then those of its sweep. Each is measured before the next is asked for."""
+    yield (first := replace(planned))
+    if is_swept and not (row := first.summary())["skipped"]:
+        for path in out.glob(first.path(out).name.replace(".run.json", ".*.run.json")):  # an earlier sweep
+            path.unlink()
+        rows: list[sweep.Row] = []
+        while rate := sweep.next_rate(rows, SWEEP_START_SHARE * row["requests_per_s"]):
+            yield (step := replace(planned, rate=rate))
+            rows.append(step.summary())
+
+
+def _outcome(run: Run) -> str:
+    row = run.summary()
+    figures = (
+        "{cached_percent:.1f} % cached, {requests_per_s:.1f} req/s, mean TTFT {ttft_mean_ms:.0f} ms, {failed} failed"
+    )
+    name = f"{run.system}, {run.workload}{f' at {run.rate:g} req/s' if run.rate else ''}, seed {run.seed}"
+    saturated = "; the cores were saturated" * row["is_saturated"]
+    return f"{name}: {row['skipped'] or figures.format_map(row)}, in {run.wall_s:.0f} s{saturated}"
+
+
 def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan) -> None:
     """Fill in `run`."""
     started_s, processes = time.monotonic(), deployment.processes
-    targets = deployment.prepare(WORKLOADS[run.workload].pool_mib, has_router=run.system == "kvmesh-router")
-    run.top_before, counters = _settled_top(deployment), deployment.counters()
-    run.first_turns = plan.first_turns
+    targets = deployment.prepare(run.system, WORKLOADS[run.workload].pool_tokens)
+    has_top = run.system != "local" and not run.rate  # agents that have not joined know only themselves
+    run.top_before, counters = _settled_top(deployment) if has_top else None, deployment.counters()
+    run.first_turns, run.block_tokens = plan.first_turns, deployment.block_tokens()
     run.killed_after = plan.requests // 2 if run.workload == "kill" else None
     cpu_before_s: dict[str, float] = {}
     later_before: dict[str, float] = {}
@@ -133,18 +188,21 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
     def on_request(sent: int) -> None:
         if sent == 0:  # not before: the client takes seconds to make its prompts
             cpu_before_s.update(processes.cpu_s())
+            psutil.cpu_percent()
         if sent == plan.first_turns > 0:
             later_before.update(deployment.counters())
         if sent == run.killed_after:
             processes.kill("agent0")
 
-    proxy = Proxy(targets, deployment.engines[0], plan.previous_turns, on_request, plan.first_turns)
+    engine, is_sticky = deployment.engines[0], run.system == "limit"
+    proxy = Proxy(targets, engine, plan.previous_turns, on_request, plan.first_turns, is_sticky=is_sticky)
     run.client = asyncio.run(client.run(proxy, plan))
+    run.busy_share = psutil.cpu_percent() / 100
     run.cpu_s = {name: seconds - cpu_before_s.get(name, 0.0) for name, seconds in processes.cpu_s().items()}
     run.requests = parse_exchanges(proxy.exchanges)
     if len(run.requests) != plan.requests:
         raise RunError(f"the client sent {len(run.requests)} of {plan.requests} requests")
-    run.top, run.explain = _settled_top(deployment), deployment.explain(EXPLAIN_ROWS)
+    run.top, run.explain = _settled_top(deployment) if has_top else None, deployment.explain(EXPLAIN_ROWS)
     run.counters = {name: count - counters.get(name, 0.0) for name, count in deployment.counters().items()}
     if run.first_turns:
         run.later_counters = {

@@ -1,4 +1,4 @@
-"""The systems under test: two vLLM servers, a core each, and the processes of their shared cache.
+"""The systems under test: vLLM servers, and the processes of their shared cache. `rivals` has those of others.
 
 A `Deployment` serves many runs, and `prepare` empties its caches before each. It knows no workload.
 """
@@ -8,26 +8,32 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 import urllib.request
-from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import kvmesh
-from benchmarks.serving.processes import HOST, Processes, child_environment, free_port
+from benchmarks.serving.hosts import Hosts
+from benchmarks.serving.processes import Processes, child_environment, free_port
+from benchmarks.serving.testbed import Testbed
 
-ENGINE_CACHE_MIB = 80
-"""10,000 tokens: less than the prefixes of a workload."""
+ENGINE_CACHE_TOKENS = 10_240
+"""Less than the prefixes of a workload."""
+UNLIMITED_CACHE_TOKENS = 131_072
+"""More than an engine's share of any workload."""
 REQUEST_TIMEOUT_S = 90.0
 WARM_UP_TIMEOUT_S = 120.0
 WARM_UP_TOKENS = 520
-NODES = (0, 1)
-TRANSFERRED = "vllm:external_prefix_cache_hits_total"
 KVMESH = (sys.executable, "-m", "kvmesh.cli")
+
+Connector = tuple[dict[str, Any], dict[str, str]]
+"""An engine's ``--kv-transfer-config``, and its environment variables."""
 
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _warm_up_tokens = random.Random(0)
@@ -42,13 +48,15 @@ class Installation:
     rivals: Path
     """The folder to which ``make bench-serving`` installs."""
     model: Path
+    testbed: Testbed = field(default_factory=Testbed)
+    hosts: Hosts = field(default_factory=Hosts)
 
     def missing(self, system: str) -> str | None:
         """Why a system cannot run, if it cannot. LMCache's peers use Mooncake's transfer engine."""
         if not self.python.is_file():
             return "vLLM is not installed: make bench-serving"
         needs = {"lmcache": ("lmcache", "mooncake"), "mooncake": ("mooncake",), "nixl-pd": ("nixl",)}
-        for package in needs.get(system, ()):
+        for package in needs.get(system.removesuffix("-router"), ()):
             if not (self.rivals / package).is_dir():
                 return f"{package} is not installed: make bench-serving"
         return None
@@ -68,41 +76,38 @@ def fetch(url: str, document: object = None) -> tuple[str, Any]:
 
 
 class Deployment:
-    """Two engines without a connector. Subclasses add a shared cache of `pool_mib` to each node."""
+    """Engines without a connector. Subclasses add a shared cache of `pool_tokens` to each node."""
 
     has_fixed_pool = False
     """Whether another size of the pool needs another deployment."""
+    engine_cache_tokens = ENGINE_CACHE_TOKENS
 
-    def __init__(self, installation: Installation, pool_mib: int, scratch: Path, logs: Path) -> None:
+    def __init__(self, installation: Installation, pool_tokens: int, scratch: Path, logs: Path) -> None:
         self.processes = Processes(logs)
-        self._installation, self._pool_mib, self._scratch = installation, pool_mib, scratch
-        self._ports = [free_port() for _ in NODES]
-        self.engines = [f"http://{HOST}:{port}" for port in self._ports]
+        self._installation, self._scratch, self._hosts = installation, scratch, installation.hosts
+        self._pool_bytes = pool_tokens * installation.testbed.token_bytes
+        self._nodes = range(installation.testbed.engines)
+        self._ports = [free_port() for _ in self._nodes]
+        self.engines = [f"http://{self._hosts.address(node)}:{self._ports[node]}" for node in self._nodes]
 
     def start(self) -> None:
         """Start all processes, and wait for the engines."""
-        cores = sorted(os.sched_getaffinity(0))
-        for node, (connector, environment) in zip(NODES, self._start_cache(), strict=True):
-            command = ["taskset", "-c", cores[node % len(cores)], self._installation.python]
-            command += ["-m", "vllm.entrypoints.openai.api_server", "--model", self._installation.model]
-            command += ["--served-model-name=m", "--host", HOST, "--port", self._ports[node], "--dtype=float32"]
-            command += ["--enforce-eager", "--enable-prompt-tokens-details", "--disable-uvicorn-access-log"]
-            command += ["--max-model-len=6144", "--kv-cache-memory-bytes", ENGINE_CACHE_MIB << 20]
-            if connector:
-                command += ["--kv-transfer-config", json.dumps(connector | {"kv_role": "kv_both"})]
-            # Scheduler and model share a process, as on one GPU. On a CPU the default is two, which spin.
-            self.processes.start(
-                f"engine{node}", command, VLLM_ENABLE_V1_MULTIPROCESSING="0", VLLM_CPU_OMP_THREADS_BIND="nobind",
-                VLLM_SERVER_DEV_MODE="1", **environment,
-            )  # fmt: skip
+        for node, connector in zip(self._nodes, self._start_cache(), strict=True):
+            self._start_engine(node, *connector)
         self.processes.wait_until(lambda: [fetch(f"{url}/health") for url in self.engines], "the engines respond")
 
-    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
+    def prepare(self, system: str, pool_tokens: int) -> list[str]:
         """Empty the caches and warm up. Returns the URLs that get the requests in turn."""
         self._reset_engines(reset_external=False)
-        for url in self.engines:
-            _complete(url, _new_prompt())
+        self._on_each_engine(lambda url, _: complete(url, new_prompt()))
         return self.engines
+
+    def block_tokens(self) -> int:
+        """The size of vLLM's blocks."""
+        found = re.search(
+            r'^vllm:cache_config_info.*[{,]block_size="(\d+)"', fetch(f"{self.engines[0]}/metrics")[0], re.MULTILINE
+        )
+        return int(found[1]) if found else 1
 
     def counters(self) -> dict[str, float]:
         """vLLM's counters, with those of its connector, summed over the engines."""
@@ -128,9 +133,46 @@ class Deployment:
         """End all processes."""
         self.processes.stop(*self.processes.running)
 
-    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
-        """Start the shared cache. Returns each engine's connector and environment."""
-        return [({}, {}) for _ in NODES]
+    def _start_cache(self) -> list[Connector]:
+        """Start the shared cache. Returns each engine's connector."""
+        return [({}, {}) for _ in self._nodes]
+
+    def _start_on(self, node: int, name: str, command: list[Any], **environment: str) -> None:
+        """Start a process on the host of an engine."""
+        own = dict.fromkeys(("VLLM_HOST_IP", "MC_TCP_BIND_ADDRESS"), self._hosts.address(node))
+        self.processes.start(f"{name}{node}", [*self._hosts.enter(node), *command], **own, **environment)
+
+    def _start_engine(self, node: int, connector: dict[str, Any], environment: dict[str, str]) -> None:
+        testbed = self._installation.testbed
+        command: list[Any] = [self._installation.python, "-m", "vllm.entrypoints.openai.api_server"]
+        command += ["--model", self._installation.model, "--served-model-name=m", "--max-model-len=6144"]
+        command += ["--host", self._hosts.address(node), "--port", self._ports[node], "--disable-uvicorn-access-log"]
+        command += ["--kv-cache-memory-bytes", self.engine_cache_tokens * testbed.token_bytes]
+        command += ["--enable-prompt-tokens-details"]
+        if connector:
+            command += ["--kv-transfer-config", json.dumps(connector | {"kv_role": "kv_both"})]
+        environment = environment | {"VLLM_SERVER_DEV_MODE": "1"}
+        if testbed.model:
+            gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+            environment["CUDA_VISIBLE_DEVICES"] = gpus[node] if len(gpus) >= testbed.engines else str(node)
+        else:
+            command += ["--dtype=float32", "--enforce-eager"]
+            # Scheduler and model share a process, as on one GPU. On a CPU the default is two, which spin.
+            environment |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+        if testbed.pace is not None:
+            (self._scratch / "paced_worker.py").write_text(Path(__file__).with_name("paced_worker.py").read_text())
+            command += ["--worker-cls=paced_worker.PacedWorker"]
+            environment |= {f"PACE_{name.upper()}": str(value) for name, value in testbed.pace._asdict().items()}
+            environment["PYTHONPATH"] = ":".join(filter(None, [str(self._scratch), environment.get("PYTHONPATH")]))
+        elif not testbed.model:
+            cores = sorted(os.sched_getaffinity(0))
+            command = ["taskset", "-c", cores[node % len(cores)], *command]
+        self._start_on(node, "engine", command, **environment)
+
+    def _on_each_engine(self, work: Callable[[str, str], object]) -> None:
+        """Call `work` with each engine's URL and that of the next one, all at once."""
+        with ThreadPoolExecutor(len(self.engines)) as pool:
+            list(pool.map(work, self.engines, [*self.engines[1:], self.engines[0]]))
 
     def _reset_engines(self, *, reset_external: bool) -> None:
         urls = [f"{url}/reset_prefix_cache?reset_external={reset_external}" for url in self.engines]
@@ -139,39 +181,47 @@ class Deployment:
         )
 
     def _wait_until_sharing(self) -> None:
-        """Warm up until each engine has loaded what the other one computed: a cache that is not connected yet would
-        look like a slow one."""
-        for first, second in (self.engines, self.engines[::-1]):
+        """Warm up until each engine has loaded what another one computed: a cache that is not connected yet would look
+        like a slow one."""
 
-            def shares(first: str = first, second: str = second) -> bool:
-                _complete(first, prompt := _new_prompt())
-                return _complete(second, prompt)[0] > 0
+        def shares(first: str, second: str) -> bool:
+            complete(first, prompt := new_prompt())
+            return complete(second, prompt)[0] > 0
 
-            self.processes.wait_until(shares, "the engines share a prefix", WARM_UP_TIMEOUT_S)
+        what = "the engines share a prefix"
+        self._on_each_engine(lambda *pair: self.processes.wait_until(lambda: shares(*pair), what, WARM_UP_TIMEOUT_S))
+
+
+class UnlimitedDeployment(Deployment):
+    """The limit of any shared cache: each engine's own holds everything, and the proxy keeps a prefix on one engine."""
+
+    engine_cache_tokens = UNLIMITED_CACHE_TOKENS
 
 
 class KVMeshDeployment(Deployment):
-    """An agent for each engine, with a key and over TCP, as on two hosts. Each run has new agents and a new router."""
+    """An agent for each engine, with a key and over TCP, as on several hosts. Each run has new agents and a new router.
+    For the system ``local`` the agents do not join each other: each host only offloads to its own memory."""
 
-    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
-        self.processes.stop("router", "agent0", "agent1")
-        self._start_agents(pool_mib)
-        port = free_port()
-        if has_router:
-            self._start_router(port)
+    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+        self.processes.stop("router", *self._agents())
+        self._pool_bytes = pool_tokens * self._installation.testbed.token_bytes
+        self._start_agents(joins=system != "local")
+        router = self._start_router() if system == "kvmesh-router" else None
         self._reset_engines(reset_external=False)  # a reset of the connector would stop the sharing for good
+        if system == "local":
+            self._on_each_engine(lambda url, _: self._wait_until_offloading(url))
+            return self.engines
         self._wait_for_agents()
         self._wait_until_sharing()
-        if not has_router:
+        if router is None:
             return self.engines
-        router, nodes = f"http://{HOST}:{port}", Counter[str]()
+        nodes: set[str] = set()
 
-        def reaches_both() -> bool:
-            with ThreadPoolExecutor() as pool:
-                nodes.update(node for _, node in pool.map(_complete, [router] * 3, [_new_prompt() for _ in range(3)]))
-            return len(nodes) == len(NODES)
+        def reaches_all() -> bool:
+            self._on_each_engine(lambda *_: nodes.add(complete(router, new_prompt())[1]))
+            return len(nodes) == len(self.engines)
 
-        self.processes.wait_until(reaches_both, "the router uses both engines", WARM_UP_TIMEOUT_S)
+        self.processes.wait_until(reaches_all, "the router uses all engines", WARM_UP_TIMEOUT_S)
         return [router]
 
     def top(self) -> dict[str, Any] | None:
@@ -180,39 +230,55 @@ class KVMeshDeployment(Deployment):
 
     def explain(self, rows: int) -> dict[str, Any]:
         found = {}
-        for name in sorted({"agent0", "agent1"} & set(self.processes.running)):
+        for name in self._agents():
             with kvmesh.connect(self._scratch / f"{name}.sock") as mesh:
                 found[name] = mesh.last_gets(rows)
         return found
 
-    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
+    def _agents(self) -> list[str]:
+        return [name for name in self.processes.running if name.startswith("agent")]
+
+    def _start_cache(self) -> list[Connector]:
         keygen = [*KVMESH, "keygen", str(self._scratch / "key")]
         subprocess.run(keygen, check=True, capture_output=True, env=child_environment())
-        self._start_agents(self._pool_mib)
         connector = {"kv_connector": "MeshConnector", "kv_connector_module_path": "kvmesh.engines.vllm"}
         environment = {"PYTHONPATH": str(Path(kvmesh.__path__[0]).parent)}  # the links of the editable install
-        sockets = [str(self._scratch / f"agent{node}.sock") for node in NODES]
+        sockets = [str(self._scratch / f"agent{node}.sock") for node in self._nodes]
         return [(connector | {"kv_connector_extra_config": {"socket": path}}, environment) for path in sockets]
 
-    def _start_router(self, port: int) -> None:
-        self.processes.start("router", [*KVMESH, "router", "--port", port, *self._node_flags("router", 0)])
+    def _start_router(self) -> str:
+        hub, port = self._hosts.hub, free_port()
+        flags = self._node_flags("router", f"{hub}:0", self._seeds)
+        self.processes.start("router", [*KVMESH, "router", "--port", port, *flags])
+        return f"http://{hub}:{port}"
 
-    def _start_agents(self, pool_mib: int) -> None:
-        self._gossip_ports = [free_port() for _ in NODES]
-        for node in NODES:
-            command = [*KVMESH, "agent", *self._node_flags(f"n{node}", self._gossip_ports[node]), "--transports=zmq"]
-            command += [f"--memory={pool_mib}MiB", f"--socket={self._scratch}/agent{node}.sock"]
-            self.processes.start(f"agent{node}", [*command, "--engine", self.engines[node]])
+    def _start_agents(self, *, joins: bool) -> None:
+        self._seeds = [f"{self._hosts.address(node)}:{free_port()}" for node in self._nodes]
+        for node, own in enumerate(self._seeds):
+            command = [*KVMESH, "agent", *self._node_flags(f"n{node}", own, self._seeds * joins), "--transports=zmq"]
+            command += [f"--memory={self._pool_bytes}", f"--socket={self._scratch}/agent{node}.sock", "--shutdown-s=0"]
+            self._start_on(node, "agent", [*command, "--engine", self.engines[node]])
 
-    def _node_flags(self, name: str, gossip_port: int) -> list[str]:
-        flags = [f"--name={name}", f"--bind={HOST}", "--mesh-port=0", f"--gossip-port={gossip_port}", "--http-port=off"]
-        flags += [f"--key-file={self._scratch}/key", f"--state-dir={self._scratch}/{name}-{self._gossip_ports[0]}"]
-        return flags + [f"--join={HOST}:{port}" for port in self._gossip_ports if port != gossip_port]
+    def _node_flags(self, name: str, gossip: str, seeds: list[str]) -> list[str]:
+        host, _, port = gossip.partition(":")
+        flags = [f"--name={name}", f"--bind={host}", "--mesh-port=0", f"--gossip-port={port}", "--http-port=off"]
+        flags += [f"--key-file={self._scratch}/key", f"--state-dir={self._scratch}/{name}-{self._seeds[0]}"]
+        return flags + [f"--join={seed}" for seed in seeds if seed != gossip]
+
+    def _wait_until_offloading(self, url: str) -> None:
+        """Warm up until an engine has loaded from its agent what its own cache has lost."""
+
+        def loads() -> bool:
+            complete(url, prompt := new_prompt())
+            fetch(f"{url}/reset_prefix_cache", {})
+            return complete(url, prompt)[0] > 0
+
+        self.processes.wait_until(loads, "an engine loads from its agent", WARM_UP_TIMEOUT_S)
 
     def _wait_for_agents(self) -> None:
         def have_met() -> bool:
             try:
-                return len((self.top() or {})["nodes"]) >= len(NODES)
+                return len((self.top() or {})["nodes"]) >= len(self.engines)
             except kvmesh.AgentUnavailableError:
                 return False
 
@@ -220,127 +286,27 @@ class KVMeshDeployment(Deployment):
 
 
 class DisaggregatedDeployment(KVMeshDeployment):
-    """The first engine prefills and the second one decodes, behind ``kvmesh router``."""
+    """Every other engine prefills and the others decode, behind ``kvmesh router``."""
 
-    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
-        super().prepare(pool_mib, has_router=False)
-        self._start_router(port := free_port())
-        router = f"http://{HOST}:{port}"
-        self.processes.wait_until(lambda: _complete(router, _new_prompt())[0], "it disaggregates", WARM_UP_TIMEOUT_S)
+    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+        super().prepare(system, pool_tokens)
+        router = self._start_router()
+        self.processes.wait_until(lambda: complete(router, new_prompt())[0], "it disaggregates", WARM_UP_TIMEOUT_S)
         return [router]
 
-    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
+    def _start_cache(self) -> list[Connector]:
         connectors = super()._start_cache()
-        for (connector, _), role in zip(connectors, ("prefill", "decode"), strict=True):
-            connector["kv_connector_extra_config"]["role"] = role
+        for node, (connector, _) in enumerate(connectors):
+            connector["kv_connector_extra_config"]["role"] = ("prefill", "decode")[node % 2]
         return connectors
 
 
-class NixlDeployment(Deployment):
-    """The same with vLLM's NixlConnector (UCX over TCP), behind vllm-router."""
-
-    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
-        self.processes.stop("router")
-        self._reset_engines(reset_external=False)
-        port = free_port()
-        command = [self._installation.python, "-m", "vllm_router.launch_router", "--vllm-pd-disaggregation"]
-        command += ["--prefill", self.engines[0], "--decode", self.engines[1], "--host", HOST, "--port", port]
-        self.processes.start("router", [*command, "--prometheus-host", HOST, "--prometheus-port", free_port()])
-
-        def transfers() -> bool:
-            before = self.counters().get(TRANSFERRED, 0.0)
-            _complete(f"http://{HOST}:{port}", _new_prompt())
-            return self.counters().get(TRANSFERRED, 0.0) > before
-
-        self.processes.wait_until(transfers, "it disaggregates", WARM_UP_TIMEOUT_S)
-        return [f"http://{HOST}:{port}"]
-
-    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
-        environment = self._installation.rival_environment()
-        environment |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo", "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST}
-        connector: dict[str, Any] = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"}
-        connector["kv_connector_extra_config"] = {"num_threads": 0}  # no thread pool beside its progress thread
-        return [(connector, environment | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}) for _ in NODES]
-
-
-class RivalDeployment(Deployment):
-    """A cache that vLLM empties through its connector."""
-
-    has_fixed_pool = True
-
-    def prepare(self, pool_mib: int, *, has_router: bool) -> list[str]:
-        assert pool_mib == self._pool_mib
-        self._reset_engines(reset_external=True)
-        self._wait_until_sharing()
-        return self.engines
-
-
-class LMCacheDeployment(RivalDeployment):
-    """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
-
-    def close(self) -> None:
-        super().close()
-        for path in Path("/dev/shm").glob(f"*{self._scratch.name}*"):  # a server that was killed leaves its pool
-            path.unlink(missing_ok=True)
-
-    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
-        environment, coordinator = self._installation.rival_environment(), free_port()
-        lmcache = [self._installation.python, "-m", "lmcache.cli.main"]
-        command = [*lmcache, "coordinator", "--host", HOST, "--port", coordinator]
-        self.processes.start("coordinator", command, **environment)
-        connectors = []
-        for node in NODES:
-            port = free_port()
-            command = [*lmcache, "server", "--host", HOST, "--port", port, "--http-host", HOST]
-            command += ["--http-port", free_port(), "--prometheus-port", free_port(), "--eviction-policy", "LRU"]
-            command += ["--l1-size-gb", self._pool_mib / 1024, "--no-l1-use-lazy"]
-            command += ["--supported-transfer-mode", "engine_driven", "--shm-name", f"{self._scratch.name}_{node}"]
-            command += ["--coordinator-url", f"http://{HOST}:{coordinator}", "--coordinator-advertise-ip", HOST]
-            command += ["--p2p-advertise-url", f"{HOST}:{free_port()}", "--p2p-transfer-engine", "mooncake_te"]
-            self.processes.start(f"lmcache{node}", command, **environment)
-            settings = {"host": f"tcp://{HOST}", "port": port, "mp_transfer_mode": "engine_driven"}
-            connector = {
-                "kv_connector": "LMCacheMPConnector",
-                "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
-                "kv_connector_extra_config": {f"lmcache.mp.{name}": value for name, value in settings.items()},
-            }
-            connectors.append((connector, environment))
-        return connectors
-
-
-class MooncakeDeployment(RivalDeployment):
-    """Mooncake Store over TCP: a master, and the pools inside the engines."""
-
-    def _start_cache(self) -> list[tuple[dict[str, Any], dict[str, str]]]:
-        port, file = free_port(), self._scratch / "mooncake.json"
-        settings = {
-            "metadata_server": "P2PHANDSHAKE", "master_server_address": f"{HOST}:{port}", "protocol": "tcp",
-            "device_name": "", "global_segment_size": self._pool_mib << 20, "local_buffer_size": 64 << 20,
-        }  # fmt: skip
-        file.write_text(json.dumps(settings))
-        environment = self._installation.rival_environment() | {"MOONCAKE_CONFIG_PATH": str(file)}
-        command = [self._installation.rivals / "mooncake/mooncake_master", f"--rpc_address={HOST}"]
-        command += [f"--rpc_port={port}", f"--metrics_host={HOST}", f"--metrics_port={free_port()}"]
-        self.processes.start("master", command, **environment)
-        return [({"kv_connector": "MooncakeStoreConnector"}, environment) for _ in NODES]
-
-
-DEPLOYMENTS: dict[str, type[Deployment]] = {
-    "none": Deployment,
-    "kvmesh": KVMeshDeployment,
-    "kvmesh-router": KVMeshDeployment,
-    "lmcache": LMCacheDeployment,
-    "mooncake": MooncakeDeployment,
-    "kvmesh-pd": DisaggregatedDeployment,
-    "nixl-pd": NixlDeployment,
-}
-
-
-def _new_prompt() -> list[int]:
+def new_prompt() -> list[int]:
+    """One for a warm-up, which no engine has seen."""
     return _warm_up_tokens.choices(range(1000, 40_000), k=WARM_UP_TOKENS)
 
 
-def _complete(url: str, prompt: list[int]) -> tuple[int, str]:
+def complete(url: str, prompt: list[int]) -> tuple[int, str]:
     """The cached tokens of one request, and the node that the router chose."""
     body, headers = fetch(
         f"{url}/v1/completions", {"model": "m", "prompt": prompt, "max_tokens": 8, "ignore_eos": True}

@@ -10,6 +10,7 @@ import itertools
 import json
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 PROMPT_TOKENS_MEAN = 1000
 PROMPT_TOKENS_MAX = 4096
@@ -68,5 +69,10 @@ def read_trace(path: Path, requests: int) -> Trace:
 def chat_trace(chats: int, turns: int, *, first_ids: int = 1, output_tokens: int = OUTPUT_TOKENS) -> Trace:
     """Conversations that grow by a message and a response in each turn. The first is `first_ids` times as long."""
     ids = turns + first_ids - 1
-    prompts = [list(range(chat * ids, chat * ids + turn + first_ids)) for turn in range(turns) for chat in range(chats)]
+    random, prompts = Random(0), []
+    for turn in range(turns):
+        # In a fixed order, round robin would send all turns of a chat to one engine. No chat moves far in the order,
+        # so that its last turn has mostly ended.
+        order = sorted(range(chats), key=lambda chat: chat + random.uniform(0, chats / 4))
+        prompts += [list(range(chat * ids, chat * ids + turn + first_ids)) for chat in order]
     return Trace(prompts, TURN_TOKENS, output_tokens)

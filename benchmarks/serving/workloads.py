@@ -16,7 +16,7 @@ DISAGGREGATED_TURNS = 3
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """One kind of load at its full size."""
+    """One kind of load at its full size, for two engines. More engines get as many more requests and prefixes."""
 
     name: str
     summary: str
@@ -24,22 +24,21 @@ class Workload:
     concurrency: int
     prefixes: int = 0
     prefix_tokens: int = 1030
-    pool_mib: int = 512
-    """The shared cache of each node. A token takes 8 KiB."""
+    pool_tokens: int = 65_536
+    """The shared cache of each node."""
 
 
 WORKLOADS = {
     workload.name: workload
     for workload in (
-        Workload("prefix", "long shared prefixes, 4 requests at once", 96, 4, prefixes=12, prefix_tokens=2000),
-        Workload("queue", "shared prefixes, all requests at once", 64, 64, prefixes=16),
-        Workload("burst", "8 requests at once with one new prefix", 48, 8, prefixes=6),
-        Workload("wide", "more prefixes than one node holds", 96, 8, prefixes=16, pool_mib=96),
-        # The proxy holds each turn until the one before has ended, so 12 are in flight.
-        Workload("chat", "conversations of 6 turns", 72, 72),
+        Workload("prefix", "long shared prefixes, 2 requests an engine", 96, 4, prefixes=12, prefix_tokens=2000),
+        Workload("queue", "shared prefixes, 16 requests an engine", 128, 32, prefixes=32),
+        Workload("burst", "8 requests in a row with one new prefix", 48, 8, prefixes=6),
+        Workload("wide", "more prefixes than one node holds", 96, 8, prefixes=16, pool_tokens=12_288),
+        Workload("chat", "conversations of 6 turns", 144, 12),
         Workload(DISAGGREGATED, "long first turns of chats, then two short ones", 48, 3),
         Workload("random", "no reuse", 32, 4),
-        Workload("agent", "the start of a trace", 160, 4),
+        Workload("agent", "the start of a trace", 120, 4),
         Workload("kill", "an agent is killed in the middle", 72, 8, prefixes=6),
     )
 }
@@ -57,8 +56,19 @@ class ClientPlan:
     """So many requests end before any later one begins, so that the engines' counters can tell them apart."""
 
 
-def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | None, folder: Path) -> ClientPlan:
-    """The plan with `scale` times the requests. A trace for the client is written to `folder`."""
+def client_plan(
+    workload: Workload,
+    seed: int,
+    scale: float,
+    trace_file: Path | None,
+    folder: Path,
+    *,
+    engines: int = 2,
+    rate: float | None = None,
+) -> ClientPlan:
+    """The plan with `scale` times the requests. A trace for the client is written to `folder`. `rate`: requests arrive
+    at random, so many a second, whether or not earlier ones have ended."""
+    scale *= engines / 2
     seed = zlib.crc32(f"{workload.name} {seed}".encode())  # no two workloads share a prompt
     requests = max(2, round(workload.requests * scale))
     previous_turns: dict[int, int] = {}
@@ -84,5 +94,6 @@ def client_plan(workload: Workload, seed: int, scale: float, trace_file: Path | 
         (folder / "trace.jsonl").write_text(trace.lines(seed))
         flags = ["--dataset-name=timed_trace", f"--dataset-path={folder / 'trace.jsonl'}", "--no-self-timed"]
         flags += [f"--timed-trace-chunk-hash-size={trace.tokens_per_id}"]
-    flags += [f"--num-prompts={requests}", f"--max-concurrency={workload.concurrency}", f"--seed={seed}"]
+    flags += [f"--num-prompts={requests}", f"--seed={seed}"]
+    flags.insert(0, f"--request-rate={rate}" if rate else f"--max-concurrency={workload.concurrency * engines // 2}")
     return ClientPlan(flags, requests, previous_turns, first_turns)

@@ -16,7 +16,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as StubServer
 
 from benchmarks.figures import Figure, machine
-from benchmarks.serving import report
+from benchmarks.serving import report, sweep, testbed
 from benchmarks.serving.__main__ import main
 from benchmarks.serving.chart import BAR_WIDTH, chart
 from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
@@ -27,12 +27,13 @@ from benchmarks.serving.traces import PROMPT_TOKENS_MAX, Trace, chat_trace, read
 from benchmarks.serving.workloads import WORKLOADS, client_plan
 
 HERE = machine()
+PACED = testbed.Testbed(4, testbed.Pace())
 
 
 def run(system: str, workload: str, cached: int = 512, seconds: float = 2.0, **more: Any) -> Run:
-    """Two prompts of 1,000 tokens. The ideal is 30 %, and 25.6 % in whole chunks."""
+    """Two prompts of 1,000 tokens. The ideal is 30 %, and 25.6 % in blocks of 256 tokens."""
     requests = [Request("n0", 0.0, [0.5, 0.6], 1000), Request("n1", 1.0, [1.2, seconds], 1000, cached, 600)]
-    return Run(system, workload, 1, HERE, **{"requests": requests, "cpu_s": {"engine0": 6.0, "engine1": 4.0}} | more)
+    return Run(system, workload, 1, HERE, **{"requests": requests, "block_tokens": 256} | more)
 
 
 def top(engine: int, computed: int) -> dict[str, Any]:
@@ -41,8 +42,12 @@ def top(engine: int, computed: int) -> dict[str, Any]:
     }
 
 
-def verdicts(*runs: Run) -> dict[str, bool | None]:
-    return {figure["name"].partition(": ")[2]: figure["met"] for figure in report.document(runs)["figures"]}
+def verdicts(*runs: Run, of: str = "") -> list[bool | None]:
+    return [figure["met"] for figure in report.document(runs)["figures"] if of in figure["name"]]
+
+
+def step(system: str, rate: float, ttft_s: float, **more: Any) -> Run:
+    return run(system, "chat", rate=rate, requests=[Request("n0", 0.0, [ttft_s], 1000)], **more)
 
 
 def stream(prompt: list[int], cached: int) -> bytes:
@@ -77,6 +82,8 @@ def test_what_is_no_trace_is_refused(tmp_path: Path, content: bytes, capsys: pyt
 
 def test_a_turn_follows_the_one_before_it() -> None:
     assert chat_trace(2, 3).previous_turns() == {2: 0, 3: 1, 4: 2, 5: 3}
+    moved = [(later - earlier) % 4 for later, earlier in chat_trace(48, 6).previous_turns().items()]
+    assert 0.15 < moved.count(0) / len(moved) < 0.35, "round robin over 4 engines keeps a chat in place only by chance"
     assert Trace([[0, 1, 2], [0, 5, 6], [0, 1, 3, 4]], 8).previous_turns() == {2: 0}
 
 
@@ -86,7 +93,7 @@ def test_plans_repeat_and_have_seeds_of_their_own(tmp_path: Path, scale: float) 
     plans = [client_plan(workload, seed, scale, None, tmp_path) for seed in (1, 2) for workload in workloads]
     assert plans[0] == client_plan(workloads[0], 1, scale, None, tmp_path)
     assert len({plan.flags[-1] for plan in plans}) == len(plans)
-    assert all(2 <= plan.requests <= max(6, 100 * scale) for plan in plans)
+    assert all(2 <= plan.requests <= max(6, 150 * scale) for plan in plans)
 
 
 def test_the_proxy_alternates_and_holds_a_turn_until_the_one_before_has_ended() -> None:
@@ -129,42 +136,83 @@ def test_the_row_of_a_run() -> None:
     one = run("kvmesh", "prefix", cpu_s={"engine0": 6.0, "agent0": 0.5})
     one.requests.append(Request("n0", 1.0, error="status 502"))
     expected = {
-        "ok": 2, "failed": 1, "cached_percent": 25.6, "ideal_percent": 30, "ideal_chunks_percent": 25.6,
+        "ok": 2, "failed": 1, "cached_percent": 25.6, "ideal_percent": 30, "ideal_blocks_percent": 25.6,
         "requests_per_s": 1, "ttft_p50_ms": 200, "ttft_p99_ms": 500, "itl_p50_ms": 100, "itl_p99_ms": 800,
         "engines_cpu_s": 6, "helpers_cpu_s": 0.5,
     }  # fmt: skip
     assert {name: one.summary()[name] for name in expected} == pytest.approx(expected)
 
 
-def test_queue_is_held_against_the_rival_with_most_hits() -> None:
+def test_goals_are_held_against_the_best_rival() -> None:
     rivals = run("lmcache", "queue", 100, seconds=1.3), run("mooncake", "queue", 560)
-    found = verdicts(run("kvmesh", "queue"), run("kvmesh-router", "queue", 256), *rivals)
-    assert list(found.values()) == [False, True, True, None]
-    found = verdicts(run("kvmesh", "queue", 490, seconds=2.2), *rivals)
-    assert list(found.values()) == [None, False, False, None]
+    ours = run("kvmesh", "queue", seconds=1.25), run("kvmesh-router", "queue")
+    assert verdicts(*ours, *rivals, of="cached share") == [False, True]
+    assert verdicts(*ours, *rivals, of="throughput, kvmesh") == [False, None, None, False]
+    assert verdicts(*ours, rivals[1], run("local", "queue"), of="throughput, kvmesh")[:2] == [True, True]
 
 
-@pytest.mark.parametrize(("agents_s", "met"), [(0.4, True), (0.6, False)])
-def test_the_cost_without_reuse_includes_the_agents(agents_s: float, met: bool) -> None:
-    ours = run("kvmesh", "random", cpu_s={"engine0": 10.0, "agent0": agents_s})
-    assert verdicts(run("none", "random"), ours)["CPU time of engines and agents"] is met
+@pytest.mark.parametrize(("busy_share", "met"), [(0.85, True), (0.95, None)])
+def test_the_times_of_a_saturated_run_do_not_count(busy_share: float, met: bool | None) -> None:
+    runs = run("kvmesh", "queue", seconds=1.3, testbed=PACED), run("mooncake", "queue", testbed=PACED)
+    runs[1].busy_share = busy_share
+    assert (verdicts(*runs, of="throughput")[0], verdicts(*runs, of="cached share")[0]) == (met, True)
+    assert ("the cores were saturated" in report.text(report.document(runs))) is (met is None)
+
+
+def test_the_link_keeps_the_ratio_of_transfer_to_prefill() -> None:
+    assert testbed.Testbed(4, testbed.Pace(), token_bytes=128 << 10).link_bits_per_s == pytest.approx(25e9)
+    assert testbed.Testbed(4, testbed.Pace.parse("10,10000")).link_bits_per_s == pytest.approx(25e9 / 16 * 2)
+    assert testbed.Testbed(4).link_bits_per_s is None
+
+
+@pytest.mark.parametrize(
+    "words", [["--pace", "20"], ["--pace", "0,5"], ["--pace", "nan,5"], ["--engines", "1"], ["--model", "/absent"]]
+)
+def test_a_bad_testbed_is_refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(words)
+    assert f"{words[0]}: " in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.parametrize("first_rate", [4.0, 9.9, 30.0])
+def test_a_sweep_finds_where_the_limit_is_crossed(first_rate: float) -> None:
+    steps: list[Run] = []
+    while rate := sweep.next_rate([one.summary() for one in steps], first_rate):
+        steps.append(step("kvmesh-router", rate, sweep.TTFT_LIMIT_MS / 1000 * 1.5 ** (rate - 10)))
+    (found,) = report.document(steps)["sweeps"]
+    assert found["rate"] == pytest.approx(10)
+
+
+def test_a_sweep_without_both_ends_has_no_result() -> None:
+    assert report.document([step("none", 5, 9.0)])["sweeps"][0]["rate"] == "none missed the limit at every rate"
+    ends = [step("none", 5, 0.1, testbed=PACED), step("none", 6, 9.0, testbed=PACED, busy_share=1.0)]
+    assert report.document(ends)["sweeps"][0]["rate"] == "the cores were saturated with none"
+
+
+def test_the_limit_keeps_a_prefix_and_a_conversation_on_one_engine() -> None:
+    def targets(previous_turns: dict[int, int], prompts: str) -> list[int]:
+        proxy = Proxy(["x", "y", "z"], "", previous_turns, lambda _: None, is_sticky=True)
+        bodies = [json.dumps({"prompt": start * 300 + str(index)}).encode() for index, start in enumerate(prompts)]
+        return [proxy._target(index, body)[0] for index, body in enumerate(bodies)]
+
+    assert targets({}, "aabab") == [0, 0, 1, 0, 1]
+    assert targets({2: 1, 3: 0, 4: 2}, "aaaaa") == [0, 1, 1, 0, 1]
 
 
 def test_only_requests_after_the_kill_count_for_its_engine() -> None:
-    found = verdicts(run("kvmesh-router", "kill", killed_after=1))
-    assert (found["failed requests"], found["its engine's share of later requests"]) == (True, False)
+    assert verdicts(run("kvmesh-router", "kill", killed_after=1), of="kill") == [True, False]
 
 
 @pytest.mark.parametrize(("engine", "met"), [(270, True), (280, False), (230, False)])
 def test_top_is_compared_by_its_growth(engine: int, met: bool) -> None:
     one = run("kvmesh", "burst", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
-    assert list(verdicts(one).values()) == [met]
+    assert verdicts(one) == [met]
     assert top_tokens({"nodes": [{}]}, {"nodes": [{}]}) is None
 
 
 def test_what_cannot_run_is_a_row_that_says_so(tmp_path: Path) -> None:
     run("mooncake", "agent").save(tmp_path)
-    runs = plan_runs(["lmcache", "mooncake"], ["queue", "agent", "kill"], [1], 1.0)
+    runs = plan_runs(["lmcache", "mooncake"], ["queue", "agent", "kill"], [1], 1.0, PACED)
     assert run_all(runs, Installation(Path(sys.executable), tmp_path, tmp_path), None, tmp_path)
     assert [one.skipped for one in load_runs(tmp_path)] == [
         "lmcache is not installed: make bench-serving",
@@ -172,26 +220,25 @@ def test_what_cannot_run_is_a_row_that_says_so(tmp_path: Path) -> None:
         "it needs --trace FILE",
         None,  # a measurement is not overwritten
     ]
-    assert "lmcache       not measured: lmcache is not installed" in report.text(report.document(load_runs(tmp_path)))
+    assert "lmcache         not measured: lmcache is not installed" in report.text(report.document(load_runs(tmp_path)))
 
 
 def test_saved_runs_are_reported_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for workload in WORKLOADS:
-        run("kvmesh-router", workload, seconds=99.0, killed_after=1).save(tmp_path)
+        run("kvmesh-router", workload, seconds=9.0, killed_after=1).save(tmp_path)
         Run("lmcache", workload, 1, HERE, skipped="it failed: " + "for a long reason " * 9).save(tmp_path)
     assert main(["--from", str(tmp_path), "--chart", str(tmp_path / "chart.svg")]) == 0
     assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
     assert (tmp_path / "chart.svg").read_text().startswith("<svg")
     assert main(["--from", str(tmp_path), "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
-    assert list(document) == ["machine", "figures", "runs"]
+    assert list(document) == ["machine", "testbed", "figures", "runs", "sweeps"]
     assert set(document["figures"][0]) == set(Figure("", None, "").document())
 
 
 def test_a_bar_is_the_mean_of_the_seeds() -> None:
-    rows = [run("kvmesh", "queue", cached).summary() for cached in (400, 600)]
-    root = ElementTree.fromstring(chart(rows))
-    assert [float(bar.attrib["width"]) for bar in root.findall("{*}rect")] == [0.25 * BAR_WIDTH]
-    texts = [text.text for text in root.findall("{*}text")]
-    assert {"25 %", "ideal 30 %"} <= set(texts)
-    assert texts.count("not measured") == 9
+    runs = [run("kvmesh", "chat", seconds=seconds) for seconds in (2.0, 4.0)] + [run("none", "chat", seconds=1.0)]
+    root = ElementTree.fromstring(chart(report.document([*runs, step("kvmesh", 9.0, 9.0)])))
+    widths = [float(bar.attrib["width"]) / BAR_WIDTH for bar in root.findall("{*}rect")]
+    assert widths == pytest.approx([1, 1, 1, 0.75 / 2], abs=0.001)
+    assert [text.text for text in root.findall("{*}text")].count("not measured") == 4 * 8 - 4

@@ -1,0 +1,118 @@
+"""The deployments of other projects' connectors, unchanged: LMCache, Mooncake Store and NixlConnector."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from benchmarks.serving.processes import free_port
+from benchmarks.serving.systems import WARM_UP_TIMEOUT_S, Connector, Deployment, complete, new_prompt
+
+TRANSFERRED = "vllm:external_prefix_cache_hits_total"
+
+
+class BehindVllmRouter(Deployment):
+    """Engines that vllm-router can stand in front of."""
+
+    def _start_router(self, *flags: str) -> str:
+        self.processes.stop("router")
+        hub, port = self._hosts.hub, free_port()
+        command = [self._installation.python, "-m", "vllm_router.launch_router", *flags, "--host", hub, "--port", port]
+        self.processes.start("router", [*command, "--prometheus-host", hub, "--prometheus-port", free_port()])
+        return f"http://{hub}:{port}"
+
+
+class NixlDeployment(BehindVllmRouter):
+    """Every other engine prefills and the others decode, with vLLM's NixlConnector (UCX over TCP)."""
+
+    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+        self._reset_engines(reset_external=False)
+        roles = [word for node, url in enumerate(self.engines) for word in (("--prefill", "--decode")[node % 2], url)]
+        router = self._start_router("--vllm-pd-disaggregation", *roles)
+
+        def transfers() -> bool:
+            before = self.counters().get(TRANSFERRED, 0.0)
+            complete(router, new_prompt())
+            return self.counters().get(TRANSFERRED, 0.0) > before
+
+        self.processes.wait_until(transfers, "it disaggregates", WARM_UP_TIMEOUT_S)
+        return [router]
+
+    def _start_cache(self) -> list[Connector]:
+        connector: dict[str, Any] = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"}
+        connector["kv_connector_extra_config"] = {"num_threads": 0}  # no thread pool beside its progress thread
+        environment = self._installation.rival_environment() | {"UCX_TLS": "tcp"}
+        environment["UCX_NET_DEVICES"] = "eth0" if self._hosts.enter(0) else "lo"
+        channels = [
+            {"VLLM_NIXL_SIDE_CHANNEL_HOST": self._hosts.address(node), "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
+            for node in self._nodes
+        ]
+        return [(connector, environment | channel) for channel in channels]
+
+
+class RivalDeployment(BehindVllmRouter):
+    """A cache that vLLM empties through its connector. A system whose name ends with ``-router`` runs behind
+    vllm-router's prefix-aware policy."""
+
+    has_fixed_pool = True
+
+    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+        self.processes.stop("router")
+        self._reset_engines(reset_external=True)
+        self._wait_until_sharing()
+        if not system.endswith("-router"):
+            return self.engines
+        router = self._start_router("--policy=cache_aware", "--worker-urls", *self.engines)
+        self.processes.wait_until(lambda: complete(router, new_prompt()), "the router responds", WARM_UP_TIMEOUT_S)
+        return [router]
+
+
+class LMCacheDeployment(RivalDeployment):
+    """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
+
+    def close(self) -> None:
+        super().close()
+        for path in Path("/dev/shm").glob(f"*{self._scratch.name}*"):  # a server that was killed leaves its pool
+            path.unlink(missing_ok=True)
+
+    def _start_cache(self) -> list[Connector]:
+        environment, hub, coordinator = self._installation.rival_environment(), self._hosts.hub, free_port()
+        lmcache: list[Any] = [self._installation.python, "-m", "lmcache.cli.main"]
+        command = [*lmcache, "coordinator", "--host", hub, "--port", coordinator]
+        self.processes.start("coordinator", command, **environment)
+        connectors = []
+        for node in self._nodes:
+            host, port = self._hosts.address(node), free_port()
+            command = [*lmcache, "server", "--host", host, "--port", port, "--http-host", host]
+            command += ["--http-port", free_port(), "--prometheus-port", free_port(), "--eviction-policy", "LRU"]
+            command += ["--l1-size-gb", self._pool_bytes / (1 << 30), "--no-l1-use-lazy"]
+            command += ["--supported-transfer-mode", "engine_driven", "--shm-name", f"{self._scratch.name}_{node}"]
+            command += ["--coordinator-url", f"http://{hub}:{coordinator}", "--coordinator-advertise-ip", host]
+            command += ["--p2p-advertise-url", f"{host}:{free_port()}", "--p2p-transfer-engine", "mooncake_te"]
+            self._start_on(node, "lmcache", command, **environment)
+            settings = {"host": f"tcp://{host}", "port": port, "mp_transfer_mode": "engine_driven"}
+            connector = {
+                "kv_connector": "LMCacheMPConnector",
+                "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
+                "kv_connector_extra_config": {f"lmcache.mp.{name}": value for name, value in settings.items()},
+            }
+            connectors.append((connector, environment))
+        return connectors
+
+
+class MooncakeDeployment(RivalDeployment):
+    """Mooncake Store over TCP: a master, and the pools inside the engines."""
+
+    def _start_cache(self) -> list[Connector]:
+        hub, port, file = self._hosts.hub, free_port(), self._scratch / "mooncake.json"
+        settings = {
+            "metadata_server": "P2PHANDSHAKE", "master_server_address": f"{hub}:{port}", "protocol": "tcp",
+            "device_name": "", "global_segment_size": self._pool_bytes, "local_buffer_size": 64 << 20,
+        }  # fmt: skip
+        file.write_text(json.dumps(settings))
+        environment = self._installation.rival_environment() | {"MOONCAKE_CONFIG_PATH": str(file)}
+        command = [self._installation.rivals / "mooncake/mooncake_master", f"--rpc_address={hub}"]
+        command += [f"--rpc_port={port}", f"--metrics_host={hub}", f"--metrics_port={free_port()}"]
+        self.processes.start("master", command, **environment)
+        return [({"kv_connector": "MooncakeStoreConnector"}, environment) for _ in self._nodes]
