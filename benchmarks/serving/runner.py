@@ -37,8 +37,6 @@ TOP_TIMEOUT_S = 3.0
 """How long the agents' counts may lag behind the last response."""
 TOP_QUIET_S = 0.6
 EXPLAIN_ROWS = 1000
-SWEEP_START_SHARE = 0.8
-"""A sweep starts at this share of the throughput that the system has with a fixed number of requests in flight."""
 DEPLOYMENTS: dict[str, type[Deployment]] = {
     "none": Deployment,
     "local": KVMeshDeployment,
@@ -159,7 +157,7 @@ def _steps(planned: Run, out: Path, *, is_swept: bool) -> Iterator[Run]:
         for path in out.glob(first.path(out).name.replace(".run.json", ".*.run.json")):  # an earlier sweep
             path.unlink()
         rows: list[sweep.Row] = []
-        while rate := sweep.next_rate(rows, SWEEP_START_SHARE * row["requests_per_s"]):
+        while rate := sweep.next_rate(rows, sweep.SWEPT[planned.workload] * row["requests_per_s"]):
             yield (step := replace(planned, rate=rate))
             rows.append(step.summary())
 

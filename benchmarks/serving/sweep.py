@@ -10,7 +10,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-SWEPT: Final = ("chat", "agent")
+SWEPT: Final = {"chat": 0.55, "agent": 1.3}
+"""Each with its first rate, as a share of the system's throughput with a fixed number of requests in flight."""
 TTFT_LIMIT_MS: Final = 500.0
 RATE_STEP: Final = 1.25
 RUNS_MAX: Final = 8
