@@ -24,7 +24,7 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/e
 
 .PHONY: help setup demo demo-conda hosts test coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
-	test-helm test-kubernetes test-ray manifests nightly check docs sim fuzz soak bench \
+	test-helm test-kubernetes test-ray test-model manifests nightly check docs sim fuzz soak bench \
 	bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -119,7 +119,10 @@ test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the example fo
 manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from the chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh
 
-nightly: coverage demo-conda test-vllm test-sglang test-kubernetes test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
+test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test for long, and with fixes taken out
+	@KVMESH_MODEL_EXAMPLES=300 $(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py $(ARGS)
+
+nightly: coverage test-model demo-conda test-vllm test-sglang test-kubernetes test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
 
 check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
 	@echo "==> check: ruff" >&2

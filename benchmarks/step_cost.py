@@ -6,6 +6,7 @@ On a GPU the scheduler's and the worker's threads set the inter-token latency. A
 
 from __future__ import annotations
 
+import importlib
 import json
 import sys
 import tempfile
@@ -14,7 +15,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.mesh.engines.vllm import test_real_scheduler
 from tests.support.agents import LocalAgents
 
 STEPS = 512
@@ -25,7 +25,7 @@ WORKER_HOOKS = (
     "build_connector_worker_meta",
 )  # fmt: skip
 
-real: Any = test_real_scheduler
+real: Any = importlib.import_module("tests.mesh.engines.vllm.test_real_scheduler")  # tests have no types
 
 
 def _time(owner: Any, names: tuple[str, ...], spent_ns: Counter[str], account: str) -> None:

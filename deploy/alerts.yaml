@@ -66,6 +66,13 @@ groups:
         annotations:
           summary: "Corrupt chunks in the host memory cache of {{ $labels.instance }}"
 
+      - alert: KvmeshDiskUnusable
+        expr: kvmesh_disks{state=~"out_of_use|hangs|read_only|waits"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk of {{ $labels.instance }} takes no chunks: {{ $labels.state }}"
+
       - alert: KvmeshHostBusy
         expr: kvmesh_gossip_health > 0
         for: 15m

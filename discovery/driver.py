@@ -267,6 +267,13 @@ class Discovery:
             )
         return [member, *self._membership.members()]
 
+    @property
+    def is_joining(self) -> bool:
+        """Whether its `peers` name other processes, and it has met none yet. Then it knows nothing of the mesh."""
+        if self._gossip is not None:
+            return self._gossip.swim.is_joining
+        return any(peer != self.identity.address for peer in self._peers) and not self._membership.members()
+
     def agents(self) -> dict[str, str]:
         """The addresses of the agents that are alive, by name."""
         return {

@@ -4,8 +4,10 @@ from typing import Final
 
 from kvmesh.transport.limits import GIB
 
-AGENT_PROTOCOL_VERSION: Final = 11
-"""Of the messages between a client and its agent, over the unix socket. Both must have the same version."""
+AGENT_PROTOCOL_VERSION_MIN: Final = 11
+"""Clients and agents from this version on work with each other, in the lower one of their versions."""
+AGENT_PROTOCOL_VERSION: Final = 12
+"""Of the messages between a client and its agent, over the unix socket."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096
 """A page. So an extent can be registered with a NIC, read with O_DIRECT, and given back to the kernel alone."""

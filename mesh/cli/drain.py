@@ -29,7 +29,8 @@ def drain(
     """Move the local node's chunks to its peers, and stop its agent.
 
     Pinned and kept chunks go first, then the most recently used, with their TTLs and labels. No peer evicts anything
-    hotter for them. The exit code is 1 if pinned or kept chunks were lost. Ctrl-C does not stop the drain.
+    hotter for them, or ends a retention. The exit code is 1 if a pin or a retention was lost. Ctrl-C does not stop the
+    drain.
     """
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
@@ -52,8 +53,10 @@ def drain(
             print_table(COLUMNS, document["nodes"])
         what = f"{counted(lost['chunks'], 'chunk')} ({human_bytes(lost['bytes'])})"
         what += f", {lost['pinned']} pinned, {lost['kept']} kept"
-        print_line(f"{document['node']} is drained and leaves; lost: {what if lost['chunks'] else 'nothing'}")
+        print_line(f"{document['node']} is drained and leaves; lost: {what if any(lost.values()) else 'nothing'}")
     if lost["chunks"]:
         why = "the time was up: use a longer --timeout" if document["timed_out"] else "peers had no room, or failed"
-        print_note(f"not all chunks were moved; {why}")
+        print_note(f"{counted(lost['chunks'], 'chunk')} could not be moved; {why}")
+    elif any(lost.values()):
+        print_note("all chunks were moved, but peers had no room for more pins or retention: see --keep-share")
     return int(bool(lost["pinned"] or lost["kept"]))

@@ -138,7 +138,7 @@ def explain(
         print_json(document)
     else:
         if document.get("label"):
-            print_line(f"label: {document['label']}")
+            print_line(printable(f"label: {document['label']}"))
         _print(document)
     return 0 if document["found"] else 1
 

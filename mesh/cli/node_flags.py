@@ -7,6 +7,7 @@ default. `kvmesh.settings` checks the values, so a mistake gets the same message
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -17,7 +18,7 @@ import typer
 from kvmesh.cli.config import load
 from kvmesh.cli.logs import LOG_FORMATS, start_logging
 from kvmesh.cli.options import AsJson
-from kvmesh.cli.output import human_bytes, print_json, print_line
+from kvmesh.cli.output import ERROR, human_bytes, print_json, print_line
 from kvmesh.discovery.limits import MAP_ENTRIES_MAX
 from kvmesh.settings import (
     BULK,
@@ -35,7 +36,7 @@ from kvmesh.settings import (
     parse_port,
     state_dir_default,
 )
-from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.errors import KVMeshError, SettingsError
 
 
 def flag(name: str, *aliases: str, **more: Any) -> Any:
@@ -195,7 +196,13 @@ class OutputFlags:
     def run(self, run: Callable[[Any, Callable[[dict[str, Any]], None]], None], settings: NodeSettings) -> int:
         """Run the process until a signal ends it."""
         start_logging(settings.log_level, self.log_format, settings.name)
-        run(settings, functools.partial(print_ready, as_json=self.as_json or self.log_format == "json"))
+        try:
+            run(settings, functools.partial(print_ready, as_json=self.as_json or self.log_format == "json"))
+        except KVMeshError as error:
+            if self.log_format != "json":
+                raise
+            logging.getLogger("kvmesh").critical("%s", error)
+            return ERROR
         return 0
 
 

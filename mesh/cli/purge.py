@@ -42,6 +42,10 @@ def purge(
     unattributed: Annotated[
         bool, typer.Option("--unattributed", help="Also delete the chunks whose owner is not known.")
     ] = False,
+    gone: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NODE", help="An absent node that will not come back with its disks. Repeatable."),
+    ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for disks to be erased.")] = 3600,
@@ -60,25 +64,30 @@ def purge(
         raise SettingsError(f"--{empty[0]} is empty: give it a value")
     if not (yes or dry_run) and (cluster.as_json or not sys.stdin.isatty()):
         raise SettingsError("a purge cannot be undone: confirm it with --yes, or preview it with --dry-run")
+    ((flag, value),) = chosen.items()
+    selection = "--all" if everything else f"--{flag} {value!r}"
+    chosen |= {"unattributed": unattributed, "gone": gone or ()}
     with cluster.open() as client:
         if dry_run or not yes:
-            preview = client.purge(**chosen, unattributed=unattributed, dry_run=True)
-            code = _show(preview, "would be deleted", as_json=cluster.as_json)
+            preview = client.purge(**chosen, dry_run=True)
+            code = _show(preview, selection, "would be deleted", as_json=cluster.as_json)
             if dry_run:
                 return code
             if input("Purge? This cannot be undone. [y/N] ").strip().lower() not in ("y", "yes"):
                 print_note("nothing was deleted")
                 return 1
-        done = client.purge(**chosen, unattributed=unattributed, timeout_s=timeout)
-    return _show(done, "deleted", as_json=cluster.as_json)
+        done = client.purge(**chosen, timeout_s=timeout)
+    return _show(done, selection, "deleted", as_json=cluster.as_json)
 
 
-def _show(document: Document, verb: str, *, as_json: bool) -> int:
+def _show(document: Document, selection: str, verb: str, *, as_json: bool) -> int:
     if as_json:
         print_json(document)
     else:
         print_table(COLUMNS, document["nodes"])
         print_line(f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])}) {verb}")
+    if not document["chunks"]:
+        print_note(f"no cached chunk matches {selection}" + "; check the spelling" * (selection != "--all"))
     for node in document["nodes"]:
         if node["problem"]:
             print_note(printable(f"{node['name']} may still have matches: {node['problem']}"))

@@ -159,12 +159,14 @@ class ClusterClient(ABC):
         unattributed: bool = False,
         dry_run: bool = False,
         timeout_s: float = 3600.0,
+        gone: Sequence[str] = (),
     ) -> dict[str, Any]:
         """Delete the chunks of one `model` (its served name), `tenant`, `salt` or `label`, or `all`, on every node, and
         erase them from disk: `{"complete", "chunks", "bytes", "nodes": [{"name", "chunks", "bytes", "unattributed",
         "problem"}]}`. Unless `complete` is true, some node may still have matches.
 
         `unattributed`: also delete chunks whose owner is unknown. `dry_run`: only count. `timeout_s`: for the erasing.
+        `gone`: the names of absent agents that will not come back with chunks. The cluster remembers that.
         """
         given: dict[Any, Any] = {"model": model, "tenant": tenant, "salt": salt, "label": label, "all": all or None}
         chosen = [(name, value) for name, value in given.items() if value is not None]
@@ -176,7 +178,9 @@ class ClusterClient(ABC):
                 f"the kvmesh of {members[0]['name']} is too old to purge: upgrade it, or ask another node"
             )
         query = queries.PurgeQuery(chosen[0][0], "" if all else chosen[0][1], bool(unattributed))
-        return Purge(self._ask, query).run(members, dry_run=dry_run, timeout_s=timeout_s)
+        return Purge(self._ask, query).run(
+            members, gone=[gone] if isinstance(gone, str) else gone, dry_run=dry_run, timeout_s=timeout_s
+        )
 
     @abstractmethod
     def close(self) -> None:

@@ -20,7 +20,7 @@ import weakref
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from kvmesh.limits import AGENT_PROTOCOL_VERSION, CLIENT_REPLY_GRACE_S
+from kvmesh.limits import AGENT_PROTOCOL_VERSION, AGENT_PROTOCOL_VERSION_MIN, CLIENT_REPLY_GRACE_S
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.store.arena import Arena
@@ -119,18 +119,18 @@ class AgentSocket:
         """Set by the pool."""
         self.closed = False
         """It cannot be used for another call."""
+        self.welcome: protocol.Welcome
+        self.arena_fd: int
+        self._socket: socket.socket
+        self._readable: select.poll
         self._pid = os.getpid()
         self._torn = False  # a frame was sent in part, so nothing can follow it
         self._holds = 0  # hits and puts whose leases and reservations belong to this connection
-        self._socket = _connect(path, timeout_s)
-        forget_in_child.add(self)
-        self._readable = select.poll()  # used by one thread at a time: the one that waits for a reply
-        self._readable.register(self._socket, select.POLLIN)
         try:
-            self.welcome, self.arena_fd = self._greet(timeout_s)
-        except BaseException:
-            self.close()
-            raise
+            self._open(AGENT_PROTOCOL_VERSION, timeout_s)
+        except VersionMismatchError:  # an agent of the first supported version takes no other one
+            self._frames, self._reader, self.closed = [], FrameReader(), False
+            self._open(AGENT_PROTOCOL_VERSION_MIN, timeout_s)
 
     def call(self, request: protocol.Message, *, timeout_s: float) -> protocol.Reply:
         """Send `request` and return its only reply. Raises the agent's error, or `AgentUnavailableError`."""
@@ -144,7 +144,7 @@ class AgentSocket:
 
     def send(self, message: protocol.Message) -> None:
         """Send one frame. Raises `CallerError` for what the agent would not take."""
-        data = protocol.request_frame(message)
+        data = protocol.request_frame(message, self.welcome.version)
         with self._sending:
             self._write(data)
         self._flush()
@@ -222,8 +222,19 @@ class AgentSocket:
             self._socket.close()
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _greet(self, timeout_s: float) -> tuple[protocol.Welcome, int]:
-        self._write(protocol.frame(protocol.Hello(0, AGENT_PROTOCOL_VERSION, os.getpid())))
+    def _open(self, version: int, timeout_s: float) -> None:
+        self._socket = _connect(self.path, timeout_s)
+        forget_in_child.add(self)
+        self._readable = select.poll()  # used by one thread at a time: the one that waits for a reply
+        self._readable.register(self._socket, select.POLLIN)
+        try:
+            self.welcome, self.arena_fd = self._greet(version, timeout_s)
+        except BaseException:
+            self.close()
+            raise
+
+    def _greet(self, version: int, timeout_s: float) -> tuple[protocol.Welcome, int]:
+        self._write(protocol.frame(protocol.Hello(0, version, os.getpid())))
         fds: list[int] = []
         try:
             _wait(self._socket, select.POLLIN, timeout_s)

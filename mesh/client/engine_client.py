@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from kvmesh.protocol.reasons import Reason
 
 ReplyT = TypeVar("ReplyT", bound=protocol.Message)
+
+log = logging.getLogger(__name__)
 
 
 class EngineClient(ClusterClient):
@@ -82,6 +86,7 @@ class EngineClient(ClusterClient):
         is_warm_up: bool = False,
         is_handover: bool = False,
         prefill_tokens_per_s: float | None = None,
+        label: str = "",
     ) -> None:
         """For engines: report a request once, when its prefill starts. It appears in `kvmesh top`,
         `kvmesh explain --last` and the metrics, and ends the `until_used` retention hints of its chunks (see `keep`).
@@ -90,14 +95,14 @@ class EngineClient(ClusterClient):
         `engine_tokens` hit the engine's own prefix cache; the next `loaded_tokens` were loaded in `load_s` seconds, as
         this `part` of their chunks. `reason`: the miss reason, as in `Hit.missing`; if empty, the agent determines it.
         `is_warm_up`: list the request, but do not count it. `is_handover`: another engine has prefilled and counted it,
-        so count it only if chunks are missing.
+        so count it only if chunks are missing. `label`: for `purge`; all of `chains` get it, also when stored later.
         """
         with self._connection(space) as connection:
             report = protocol.RequestReport(
                 connection.next_id(), space.id_bytes if space else b"", [pack_keys(one) for one in chains],
                 None if part is None else slice_numbers(part.slice), prompt_tokens, engine_tokens, loaded_tokens,
                 min(load_s, DEADLINE_MAX_S), cast("Reason | None", reason or None), is_warm_up, prefill_tokens_per_s,
-                is_handover,
+                is_handover, checked_label(connection, label),
             )  # fmt: skip
             self._call(connection, report, protocol.CountReply)
 
@@ -186,6 +191,22 @@ class EngineClient(ClusterClient):
     @abstractmethod
     def _call(self, connection: AgentSocket, request: protocol.Message, kind: type[ReplyT]) -> ReplyT:
         """The agent's reply."""
+
+
+def checked_label(connection: AgentSocket, label: str) -> str:
+    """`label`, after a warning if the agent is too old to store it with the chunks."""
+    if label and connection.welcome.version < protocol.LABELS_VERSION:
+        _warn_of_late_labels(connection.welcome.node)
+    return label
+
+
+@functools.lru_cache(1)
+def _warn_of_late_labels(node: str) -> None:
+    log.warning(
+        "the agent %r labels chunks only when their request or put has ended, so `kvmesh purge --label` misses those "
+        "of running requests: upgrade the agent",
+        node,
+    )
 
 
 def check_terms(deadline_s: float, prefill_tokens_per_s: float | None) -> None:

@@ -26,7 +26,7 @@ import msgspec
 
 from kvmesh.client.checksums import start_checksum
 from kvmesh.client.connection import AgentSocket
-from kvmesh.client.engine_client import EngineClient, ReplyT, check_terms, slice_numbers
+from kvmesh.client.engine_client import EngineClient, ReplyT, check_terms, checked_label, slice_numbers
 from kvmesh.client.hit import Hit
 from kvmesh.client.leases import HitLeases, LeaseRenewer
 from kvmesh.client.pool import Pool
@@ -74,7 +74,7 @@ def connect(
     path), and return a `Mesh`. `timeout_s`: seconds to wait for the agent.
     `lease_s`: seconds for which a stopped process keeps its leases on chunks; a running process renews them.
 
-    Raises `AgentUnavailableError` if no agent responds, and `VersionMismatchError` if its protocol version differs.
+    Raises `AgentUnavailableError` if no agent responds, and `VersionMismatchError` if it is too old.
     """
     if not LEASE_S_MIN <= lease_s <= LEASE_S_MAX:
         raise CallerError(f"lease_s is {lease_s}: use {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
@@ -112,6 +112,7 @@ class Mesh(EngineClient):
         pin: bool = False,
         ttl_s: float | None = None,
         label: str = "",
+        is_whole: bool = True,
     ) -> PutResult:
         """Store chunks on this node. `chunks` maps chunk keys, in prompt order, to values.
 
@@ -119,7 +120,8 @@ class Mesh(EngineClient):
         function that fills the writable view(s) passed to it. The function is called only for new chunks.
         `pin`: protect the chunks from eviction until `unpin` or `delete`. `ttl_s`: seconds until they expire on this
         node; peers keep their copies. Both also apply to chunks that are already cached, and the longer time wins.
-        `label`: a display name for all of `chunks`.
+        `label`: for `purge`; it is stored with each chunk. With `is_whole`, the chunks end a prompt, and `label` is
+        also that prompt's display name.
 
         Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
@@ -144,6 +146,7 @@ class Mesh(EngineClient):
                 pack_keys(parents),
                 pin,
                 ttl_s,
+                checked_label(connection, label),
             )
             offsets = self._call(connection, request, protocol.ReserveReply).offsets
             new = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]
@@ -166,7 +169,7 @@ class Mesh(EngineClient):
                     connection.send(protocol.AbandonRequest(0, pack_keys(left)))
         if paths:
             self._report_fallback()
-        if label:
+        if label and is_whole:
             self.keep(keys, None, label=label)
         refused = sum(offset == ReserveRefusal.FULL for offset in offsets)
         # A chunk that a fetch brought while it was written here counts as one that existed.
@@ -298,9 +301,10 @@ class Mesh(EngineClient):
 
     def keep(self, chain: Sequence[bytes], keep_s: float | None, *, until_used: bool = False, label: str = "") -> int:
         """Set a retention hint: evict the chunks of `chain` last for `keep_s` seconds, within the agent's
-        `--keep-share`. It also covers chunks that are still being stored. Returns how many of the chunks this node has.
+        `--keep-share`. It extends a shorter TTL, and also covers chunks that are still being stored. Returns how many
+        of the chunks this node has.
 
-        `keep_s=0` evicts them first; `keep_s=None` only sets `label`, a display name.
+        `keep_s=0` evicts them first; `keep_s=None` only sets `label`, for display and for `purge`.
         `until_used`: end the hint early when a chunk is next requested, as by the next turn of a conversation.
         """
         _check_keep(keep_s)

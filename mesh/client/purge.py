@@ -1,10 +1,11 @@
 """Deletes chunks on every node, and says only what it knows.
 
+    roster    the agents that any node knows of, present or not
     find      what any node knows: the chunks of a label, the models behind a name
-    delete    on each node. Meanwhile a node may fetch from one whose turn has not come, so both steps repeat until a
-              round finds nothing
+    delete    on each node. Engines may store matches meanwhile, so both steps repeat until a round finds nothing
     erase     the free ranges of all disks; then `wait` until that is done
-    forget    the label, unless some node may still have chunks of it
+    forget    the label's keys, unless some node may still have chunks of it. Also after each round: a prefix that
+              others store anew is theirs
 
 A node that fails, restarts or misses a disk at any step may still have matches.
 """
@@ -12,14 +13,24 @@ A node that fails, restarts or misses a disk at any step may still have matches.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 
+from kvmesh.discovery.limits import FEATURES
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
-from kvmesh.protocol.queries import PURGE_FEATURE, PurgeAnswer, PurgeQuery
+from kvmesh.protocol.queries import (
+    LABELS_FEATURE,
+    PURGE_FEATURE,
+    KnownAgent,
+    NodesQuery,
+    PurgeAnswer,
+    PurgeQuery,
+    RosterAnswer,
+    RosterQuery,
+)
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
@@ -27,6 +38,7 @@ ROUNDS_MAX: Final = 10
 """If chunks still match after these, an engine keeps storing them."""
 NAMES_SHOWN_MAX: Final = 20
 POLL_S: Final = 0.05
+TOO_OLD: Final = "its kvmesh is too old to purge: upgrade it"
 
 
 @dataclass(slots=True)
@@ -50,31 +62,72 @@ class Purge:
     query: PurgeQuery
     nodes: list[NodePurge] = field(default_factory=list)
     given_up: set[str] = field(default_factory=set)
+    joining: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
 
-    def run(self, members: list[dict[str, Any]], *, dry_run: bool, timeout_s: float) -> dict[str, Any]:
+    def run(
+        self, members: list[dict[str, Any]], *, gone: Collection[str], dry_run: bool, timeout_s: float
+    ) -> dict[str, Any]:
         """The document of `ClusterClient.purge`."""
-        self.nodes = [NodePurge(one["name"], problem=_problem(one)) for one in members if one["role"] == "agent"]
-        self.nodes.sort(key=lambda node: node.name)
+        self.nodes = sorted(self._roster(members, gone, dry_run=dry_run), key=lambda node: node.name)
         self.given_up = {node.name for node in self.nodes if node.problem}
+        for node in self.nodes:
+            if node.name in self.joining:
+                node.problem = "it has reached none of its --join addresses: repeat the purge when it has"
         ends_s = time.monotonic() + timeout_s
         for _ in range(ROUNDS_MAX):
             if not (busy := self._round("count" if dry_run else "delete")) or dry_run:
+                break
+            if self.query.by == "label" and not self._forget():
                 break
         else:
             for node in busy:
                 node.problem = node.problem or "new chunks keep arriving: stop the requests that store them"
         if not dry_run:
             self._erase(ends_s)
-            is_done = self.query.by in ("label", "all") and not any(node.problem for node in self.nodes)
-            for node in self.nodes if is_done else ():
-                self._step(node, "forget")
+            late = _live_agents(self.ask(NodesQuery())["nodes"]).keys() - {node.name for node in self.nodes}
+            self.nodes += [NodePurge(name, problem="it has joined meanwhile: repeat the purge") for name in late]
+            if self.query.by in ("label", "all"):
+                self._forget()
         return {
             "complete": not any(node.problem or node.unattributed for node in self.nodes),
             "chunks": sum(node.chunks for node in self.nodes),
             "bytes": sum(node.bytes for node in self.nodes),
             "nodes": msgspec.to_builtins(self.nodes),
         }
+
+    def _roster(self, members: list[dict[str, Any]], gone: Collection[str], *, dry_run: bool) -> list[NodePurge]:
+        """The live agents, and those that are away and may have chunks."""
+        live, states = _live_agents(members), {one["name"]: one["state"] for one in members}
+        asked = [name for name, one in live.items() if _has_roster(one) and _has_roster(members[0])]
+        agents = [one for one in members if one["role"] == "agent"]
+        heard = [KnownAgent.of_member(one["name"], one["epoch"], one["state"], one["meta"]) for one in agents]
+        for name in asked:
+            answer = msgspec.convert(self.ask(RosterQuery(name)), RosterAnswer)
+            heard += answer.agents + answer.members
+            self.joining.update([name] * answer.is_joining)
+        known: dict[str, KnownAgent] = {}
+        for agent in heard:
+            if agent.supersedes(known.get(agent.name)):
+                known[agent.name] = agent
+        for name in gone:
+            if name in live or name not in known:
+                raise CallerError(f"{name!r} cannot be gone: {'it is alive' if name in live else 'no node knows it'}")
+            known[name] = msgspec.structs.replace(known[name], is_gone=True)
+        for name in asked if gone and not dry_run else ():
+            self.ask(RosterQuery(name, [known[one] for one in gone]))
+        away = [one for one in known.values() if not one.is_gone and one.name not in live]
+        return [
+            *(NodePurge(name, problem=None if PURGE_FEATURE in one["meta"] else TOO_OLD) for name, one in live.items()),
+            *(NodePurge(one.name, problem=_absence(one, states.get(one.name))) for one in away),
+        ]
+
+    def _forget(self) -> bool:
+        """Returns whether it could."""
+        for node in self.nodes:
+            if not any(one.problem for one in self.nodes):
+                self._step(node, "forget")
+        return not any(node.problem for node in self.nodes)
 
     def _round(self, step: str) -> list[NodePurge]:
         """Returns the nodes that had matches."""
@@ -125,7 +178,7 @@ class Purge:
                 time.sleep(POLL_S)
                 answer = self._step(node, "wait")
             if answer.is_busy:
-                node.problem = "its disks are still being erased"
+                node.problem = "its disks are still being erased: repeat the purge, with a longer --timeout"
 
     def _step(self, node: NodePurge, step: str, **fields: Any) -> PurgeAnswer:
         """A node that misses a disk goes on with the others."""
@@ -134,16 +187,28 @@ class Purge:
         document = self.ask(msgspec.structs.replace(self.query, node=node.name, step=step, **fields))
         answer = msgspec.convert(document, PurgeAnswer)
         if not document:
-            node.problem = "it does not respond"
+            node.problem = "it does not respond: repeat the purge when `kvmesh nodes` shows it alive"
             self.given_up.add(node.name)
         elif self.epochs.setdefault(node.name, answer.epoch) != answer.epoch:
-            node.problem = "it has restarted meanwhile"
+            node.problem = "it has restarted meanwhile: repeat the purge"
         elif answer.away:
             node.problem = f"{', '.join(sorted(set(answer.away)))} cannot be reached: see `kvmesh doctor` there"
         return answer
 
 
-def _problem(member: dict[str, Any]) -> str | None:
-    if member["state"] in ("failed", "left"):
-        return f"it has {member['state']}, and may come back with its disks"
-    return None if PURGE_FEATURE in member["meta"] else "its kvmesh is too old to purge: upgrade it"
+def _live_agents(members: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    return {one["name"]: one for one in members if one["role"] == "agent" and one["state"] in ("alive", "suspect")}
+
+
+def _has_roster(member: dict[str, Any]) -> bool:
+    return LABELS_FEATURE in member["meta"].get(FEATURES, "").split(",")
+
+
+def _absence(agent: KnownAgent, state: str | None) -> str:
+    """`state`: as the node that was asked first sees it, if at all."""
+    what = "come back with its disks" if agent.has_disks else "still run behind a network fault"
+    wiped = " and its disks are wiped" * agent.has_disks
+    return (
+        f"it {f'has {state}' if state else 'is away'}, and may {what}: repeat the purge when it is back, or with "
+        f"--gone {agent.name} if it is gone for good{wiped}"
+    )

@@ -25,19 +25,21 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final
 
-from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.disk import loading
 from kvmesh.disk.eraser import Eraser
 from kvmesh.disk.record import Record, pack
+from kvmesh.disk.spaces import SpaceDescriptions
+from kvmesh.disk.terms import record_of, restore_terms
 from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk, ReserveRefusal
-from kvmesh.store.retention import Keep, RetentionTable
+from kvmesh.store.retention import RetentionTable
 from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Outcome, Want
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.slices import extract_slice
 
 DISK_READ_THREADS: Final = 4
@@ -79,8 +81,10 @@ class Disk:
         self.counts: Counter[str] = Counter()
         self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
         """Called for each chunk that the disk has from now on, or no longer has."""
-        self.spaces: dict[str, Any] = {}
-        """The descriptions of namespaces, by id."""
+        self.spaces = SpaceDescriptions(
+            lambda spaces: self.writer.submit(self._try, self.volume.save_spaces, spaces),
+            lambda: {chunk.space_id.hex() for chunk in self.index.hottest()},
+        )
         self._is_loaded = self._is_closed = self._waits = False
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()
@@ -98,6 +102,8 @@ class Disk:
         self.eraser = Eraser(self.writer, lambda *where: self.volume.erase(*where), self._clear_record, self._failed)
         self._checking: Future[bool] | None = None
         self._has_failed_delete = self._has_refused = False
+        self._has_remains = True
+        """Free ranges may have bytes of evicted chunks."""
         self._began_s = time.monotonic()
         self._clock_offset_s = time.time() - self._began_s
         self._rests_until_s = 0.0
@@ -119,9 +125,7 @@ class Disk:
                 self._put_out(str(error))
                 return
         self._adopt(index, contents)
-        described, self.spaces = self.spaces, spaces
-        for space_id, description in described.items():
-            self.describe(space_id, description)
+        self.spaces.loaded(spaces)
 
     @property
     def volume(self) -> Volume:
@@ -195,8 +199,10 @@ class Disk:
             await asyncio.wait([self.eraser.task])
         if chunk.doomed:
             return False
+        key, table = chunk.key, self._retention
+        is_retained = key in table.pinned or key in table.kept  # nobody waits for another one, so it ends no retention
         offset = self.index.reserve(
-            self, chunk.key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True
+            self, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, ends_keeps=is_retained
         )
         if offset < 0:
             if offset == ReserveRefusal.FULL and not self._has_refused:
@@ -219,7 +225,7 @@ class Disk:
             self.index.order.demote([chunk.key])
         else:
             self._used.append(chunk.key)  # the front of a prompt is written first, and is to be evicted last
-        await self._do(self.volume.write_record, number, pack(self._record(held_chunk)))
+        await self._do(self.volume.write_record, number, pack(record_of(held_chunk, self._retention)))
         self.counts["written"] += 1
         self.counts["written_bytes"] += chunk.size_bytes
         return True
@@ -259,21 +265,17 @@ class Disk:
         future.add_done_callback(forget)
         return future
 
-    def describe(self, space_id: str, description: Any) -> None:
-        """Remember what peers are told of a namespace."""
-        if self.spaces.get(space_id) != description:
-            if len(self.spaces) >= 2 * SPACES_MAX:  # there may be one for each user
-                held = {chunk.space_id.hex() for chunk in self.index.hottest()}
-                kept = [known for known in self.spaces if known in held][-SPACES_MAX:]
-                self.spaces = {known: self.spaces[known] for known in kept}
-            self.spaces = self.spaces | {space_id: description}
-            if self._is_loaded:
-                self.writer.submit(self._try, self.volume.save_spaces, self.spaces)
-
     def retain(self, keys: Sequence[bytes]) -> None:
         """See `Tier.retain`. The records are written again."""
         self.index.retain(keys, pins=True)
         self._save_records(keys)
+
+    def relabel(self, keys: Sequence[bytes]) -> None:
+        """See `Tier.relabel`. The records are written again; a migration's many are spread over the next sweeps."""
+        if len(keys) <= CHAIN_CHUNKS_MAX:
+            self._save_records(keys)
+        else:
+            self._unsaved.update(dict.fromkeys(keys))
 
     def unpin_later(self, keys: Collection[bytes]) -> None:
         """If it is not loaded yet, these chunks lose their pins and retention then."""
@@ -299,8 +301,9 @@ class Disk:
 
     def erase_free(self) -> None:
         """Erase all ranges that no chunk has: evicted chunks have left their bytes there."""
-        for offset, size_bytes in self.index.extents.holes() if not self.is_away else ():
-            self.eraser.add(offset, size_bytes)
+        if self._has_remains and not self.is_away:
+            self._has_remains = False
+            self.eraser.add_free(self.index.extents.holes())
 
     def sweep(self) -> None:
         """See whether the disk still answers, has its files, and has the right times in its records."""
@@ -334,6 +337,7 @@ class Disk:
             self.touch(())
             unsaved = [chunk.key for chunk in reversed(self.index.hottest()) if chunk.key in self._unsaved]
             self._save_records(unsaved)  # a record has the time at which it is made
+            self.spaces.flush()
             self.writer.submit(self._try, self.volume.sync)
         self._is_closed = True
         if all(await asyncio.gather(self._readers.end(DISK_END_S), self.writer.end(DISK_END_S))):
@@ -366,23 +370,13 @@ class Disk:
 
     def _adopt(self, index: Store, contents: loading.Contents) -> None:
         """Use what was loaded. The records' terms enter the retention table, beside what was said meanwhile."""
-        table, now, wall = self._retention, time.monotonic(), time.time()
-        changed = [key for key in (*table.pinned, *table.kept, *table.expiring, *self._unpinned) if index.holds(key)]
-        for one in contents.live.values():
-            if (one.is_pinned or one.expires_s or one.key in table.expiring) and one.key not in self._deleted:
-                # No more is left than when the record was written, whatever the clock has done since.
-                expires_s = now + one.expires_s - max(wall, one.used_s) if one.expires_s else None
-                table.begin(one.key, pinned=bool(one.is_pinned) and one.key not in self._unpinned, expires_s=expires_s)
-                changed += [one.key] * (bool(one.expires_s) and one.key not in table.expiring)
+        table, records = self._retention, (one for one in contents.live.values() if one.key not in self._deleted)
+        changed = restore_terms(records, table, self._unpinned)
         self.index, self._next, self._is_loaded = index, contents.table_length, True
         self._records = {one.key: number for number, one in contents.live.items()}
         self._free = sorted(set(range(self._next)) - contents.live.keys() - contents.dead.keys())
         self.counts["loaded"], self.loaded_bytes = len(self._records), index.stats().chunk_bytes
         index.delete(self._deleted)
-        for one in contents.live.values():
-            if one.kept_until_s > wall and one.key not in self._unpinned and index.holds(one.key):
-                keep = Keep(now + one.kept_until_s - max(wall, one.used_s), bool(one.is_kept_until_used))
-                table.kept[one.key] = table.kept.get(one.key, keep).merged(keep)
         retained = [one.key for one in index.hottest() if one.key in table.pinned or one.key in table.kept]
         index.retain(retained, pins=True)
         self._save_records(changed)
@@ -392,6 +386,7 @@ class Disk:
 
     def _put_out(self, reason: str) -> None:
         self.reason = reason
+        self.counts["errors"] += 1
         log.error("%s; the agent runs without this disk", reason)
         self.on_change(self.index.hottest(), False)
 
@@ -416,6 +411,7 @@ class Disk:
             self.writer.submit(self._record_delete, self.volume.write_record, number, pack(deleted))
             self.eraser.add(chunk.offset, chunk.size_bytes, number)
         else:
+            self._has_remains = True
             self._clear_record(number)
         self.on_change([chunk], False)
 
@@ -435,16 +431,6 @@ class Disk:
             self._failed(error)
         return error is None
 
-    def _record(self, chunk: Chunk) -> Record:
-        wall, now, table = time.time(), time.monotonic(), self._retention
-        expires_s = wall + table.expiring[chunk.key] - now if chunk.key in table.expiring else 0.0
-        keep = table.kept.get(chunk.key)
-        return Record(
-            chunk.key, chunk.parent, chunk.space_id, chunk.offset, chunk.size_bytes, chunk.checksum, wall, expires_s,
-            int(chunk.pinned), 0.0 if keep is None else wall + keep.until_s - now, chunk.made_s,
-            int(keep is not None and keep.until_used),
-        )  # fmt: skip
-
     def _save_records(self, keys: Sequence[bytes]) -> None:
         """Write the records of these chunks once more, with what has changed. While the disk hangs, that waits."""
         chunks = [chunk for chunk in map(self.index.get, keys) if chunk is not None]
@@ -453,7 +439,7 @@ class Disk:
             return
         for key in keys:
             self._unsaved.pop(key, None)
-        records = [(self._records[one.key], self._record(one)) for one in chunks]
+        records = [(self._records[one.key], record_of(one, self._retention)) for one in chunks]
         if records:
             self.writer.submit(self._try, self._write_records, records)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 
 from kvmesh.store.extents import page_aligned
@@ -30,6 +30,11 @@ class Eraser:
     def add(self, offset: int, size_bytes: int, record: int | None = None) -> None:
         """Erase a range soon."""
         self._ranges.append((offset, page_aligned(size_bytes), record))
+        self.task = self.task or asyncio.create_task(self._run())
+
+    def add_free(self, ranges: Iterable[tuple[int, int]]) -> None:
+        """The same for whole pages that have no record: (offset, size) each."""
+        self._ranges.extend((offset, size_bytes, None) for offset, size_bytes in ranges)
         self.task = self.task or asyncio.create_task(self._run())
 
     async def close(self, within_s: float) -> None:

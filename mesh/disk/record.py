@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from kvmesh.store.label_table import LABEL_SET_BYTES
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 
@@ -18,7 +19,7 @@ VERSION: Final = 1
 RECORD_BYTES: Final = 256
 HEAD: Final = json.dumps({"format": "kvmesh disk", "version": VERSION}).encode() + b"\n"
 
-_FIELDS = struct.Struct("<32s32s16sQQQddIddI104x")
+_FIELDS = struct.Struct("<32s32s16sQQQddIddI104s")
 _SUM = struct.Struct("<Q")
 
 
@@ -37,6 +38,8 @@ class Record(NamedTuple):
     kept_until_s: float = 0.0
     made_s: float = 0.0
     is_kept_until_used: int = 0
+    labels: bytes = bytes(LABEL_SET_BYTES)
+    """See `pack_labels`."""
 
 
 def pack(record: Record) -> bytes:

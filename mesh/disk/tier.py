@@ -4,8 +4,9 @@ A get takes from the arena what is there, and fetches the rest. To a fetch, the 
 measured rate, a price and a deadline, and beside the peers that have the same chunks. `DiskTier` is to it what a
 transport is to a peer (`start`, `backend`). A chunk that is read goes into the arena, and stays on disk.
 
-With ``--disk-write asked`` only chunks that two requests have asked for are written, and those that are pinned or kept
-for a time; with ``all`` all of them. `offloader` writes them. A node without a disk has a tier without any.
+With ``--disk-write asked`` only chunks that two requests have asked for are written, on whichever nodes, and those that
+are pinned or kept for a time; with ``all`` all of them. `offloader` writes them. A node without a disk has a tier
+without any.
 
 Runs on the agent's loop.
 """
@@ -16,6 +17,7 @@ import asyncio
 import functools
 import itertools
 import logging
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
@@ -29,9 +31,11 @@ from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Transport, Want
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors", "pinned_bytes")
 """The counters of a disk that are also summed up."""
+STATES: Final = ("used", "read only", "loading", "waits", "hangs", "out of use")
 TOLD_AT_ONCE: Final = 2000
 """Chunks that peers are told in one turn of the loop, after a start."""
 ROOM_WAIT_S: Final = 0.01
@@ -96,8 +100,14 @@ class DiskTier:
         self._store = store
         self._retention = store.retention
         self._asked = AskedKeys() if disks and not writes_all else None
+        self._handed: OrderedDict[bytes, None] = OrderedDict()
         if disks:
             store.retention.tiers.append(self)
+
+    @property
+    def usable(self) -> list[Disk]:
+        """The disks that take chunks."""
+        return [disk for disk in self.disks if disk.takes_chunks]
 
     def stats(self) -> dict[str, Any]:
         """What is not written yet, the sums over all disks, and the state of each."""
@@ -106,6 +116,7 @@ class DiskTier:
             "unwritten_chunks": self.offloader.unwritten,
             "lost_chunks": self.offloader.lost,
             **{name: sum(disk[name] for disk in disks) for name in SUMS},
+            "states": {state.replace(" ", "_"): sum(disk["state"] == state for disk in disks) for state in STATES},
             "disks": disks,
         }
 
@@ -143,7 +154,7 @@ class DiskTier:
     def describe(self, space_id: str, description: Any) -> None:
         """A namespace whose chunks may come: nodes are told its fields, after a restart, too."""
         for disk in self.disks:
-            disk.describe(space_id, description)
+            disk.spaces.add(space_id, description)
 
     # --- what happens in memory ------------------------------------------------------------------------------------
     def admitted(self, chunk: Chunk) -> None:
@@ -161,6 +172,17 @@ class DiskTier:
         for key in self._asked.add(keys) if self._asked is not None else ():
             self.offloader.add(key)
 
+    def handed_over(self, keys: Iterable[bytes]) -> None:
+        """A decode engine will read these chunks, for the request that has made them."""
+        self._handed.update(dict.fromkeys(keys if self._asked is not None else ()))
+        while len(self._handed) > CHAIN_CHUNKS_MAX:
+            self._handed.popitem(last=False)
+
+    def lent(self, key: bytes) -> None:
+        """A peer reads a chunk. One request has stored it here, so that is a second one."""
+        if self._handed.pop(key, True) and not self._store.is_draining:
+            self.asked((key, key))
+
     def touch(self, chain: Sequence[bytes]) -> None:
         """An engine has got these chunks, perhaps from memory: they are in use on disk, too."""
         for disk in self.disks:
@@ -177,6 +199,11 @@ class DiskTier:
             disk.retain(keys)
         for key in filter(self._is_wanted, keys):
             self.offloader.add(key)
+
+    def relabel(self, keys: Sequence[bytes]) -> None:
+        """See `Tier.relabel`."""
+        for disk in self.disks:
+            disk.relabel(keys)
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
         """See `Tier.delete`."""

@@ -30,6 +30,8 @@ from kvmesh.transport.limits import GIB, KIB, MIB
 FOLDER: Final = "kvmesh"
 BYTES_PER_RECORD: Final = 64 * KIB
 """Space for a record is reserved for each of these, which adds 0.4 %. With smaller chunks the table grows on demand."""
+SPARE_BYTES: Final = 256 * KIB
+"""A disk is refused unless it leaves this much beside its records, for its other files."""
 ERASED_AT_ONCE_BYTES: Final = 4 * MIB
 
 
@@ -91,15 +93,19 @@ class Volume:
             os.posix_fadvise(self._data, offset, len(chunk), os.POSIX_FADV_DONTNEED)
 
     def erase(self, offset: int, size_bytes: int) -> int:
-        """Overwrite the first part of a range with zeros. Returns how many bytes of it are done. Raises `OSError`."""
+        """Overwrite the first part of a range with zeros, unless it has only those. Returns how many bytes of it are
+        done. Raises `OSError`."""
         try:
             if unwritten := (os.lseek(self._data, offset, os.SEEK_DATA) - offset) // PAGE * PAGE:
                 return unwritten
         except OSError as error:
             if error.errno == errno.ENXIO:  # nothing was ever written from here on
                 return size_bytes
-        with mmap.mmap(-1, min(size_bytes, ERASED_AT_ONCE_BYTES)) as zeros, memoryview(zeros) as view:
-            self.write(offset, view)
+        with mmap.mmap(-1, min(size_bytes, ERASED_AT_ONCE_BYTES)) as found, memoryview(found) as view:
+            self.read(offset, view)
+            if found[:] != (zeros := bytes(len(view))):
+                view[:] = zeros
+                self.write(offset, view)
             return len(view)
 
     def write_record(self, number: int, packed: bytes) -> None:
@@ -174,14 +180,19 @@ class Volume:
 
     def _take_room(self, old_bytes: int) -> None:
         """All of it at once, so that a full disk is known now and not in the middle of the night."""
+        records_bytes = self.size_bytes // BYTES_PER_RECORD * record.RECORD_BYTES + PAGE
         if old_bytes < self.size_bytes:
             try:
                 os.posix_fallocate(self._data, 0, self.size_bytes)
+                system, taken_bytes = os.fstatvfs(self._data), os.fstat(self._records).st_blocks * 512
+                needed_bytes = max(records_bytes - taken_bytes, 0) + SPARE_BYTES
+                if system.f_blocks and system.f_bavail * system.f_frsize < needed_bytes:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             except OSError:
                 os.ftruncate(self._data, old_bytes)  # it may have taken a part of the room
                 raise
         with contextlib.suppress(OSError):  # a folder that fills its file system to the last byte must still open
-            syscalls.reserve_space(self._records, self.size_bytes // BYTES_PER_RECORD * record.RECORD_BYTES + PAGE)
+            syscalls.reserve_space(self._records, records_bytes)
         self._direct = self._data
         with contextlib.suppress(OSError):
             self._direct = self._file("data", os.O_DIRECT)

@@ -204,6 +204,8 @@ class FetchDriver:
             chunk = store.commit(read, flight.key, read.checksums[index], time.time(), read.maker)
             if chunk is not None:
                 chunk.fetched_from = "disk" if read.is_from_disk else "peer"
+                if read.on_commit is not None:
+                    read.on_commit(self._keys[index])
             self._table.land(flight, chunk or store.get(flight.key))
 
     def _start(self, action: StartRead) -> None:

@@ -85,6 +85,8 @@ class Fetcher:
         self._fetches: set[FetchDriver] = set()
         self.is_closed = False
         """It begins no more fetches."""
+        self.unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys
+        """See `NodePurger.unfenced`."""
 
     def fetch(self, owner: Owner | None, keys: Sequence[bytes], request: FetchRequest) -> dict[bytes, Flight]:
         """Start to fetch `keys` from the front, as far as some node has them and it pays.
@@ -93,6 +95,7 @@ class Fetcher:
         that were on their way already. If the last one is done, it has the reason why no more is fetched. `owner` gets
         a lease of each chunk that lands, and must `leave` each flight. None is for a prefetch, which leases nothing.
         """
+        keys = self.unfenced(request.space_id, keys)
         stored = _stored(keys, request)
         fresh = [key for key, name in zip(keys, stored, strict=True) if name not in self.flights]
         now = self._clock()

@@ -55,6 +55,8 @@ class ReadRegistry:
         self.holders = holders
         self.clock = clock
         self.rates = Rates()
+        self.on_peer_read: Callable[[str, Sequence[bytes]], Callable[[bytes], None]] | None = None
+        """See `PeerLabels.reading`."""
         self.counts: Counter[str] = Counter()
         self._open: set[HolderRead] = set()
         self._closed = False
@@ -119,6 +121,8 @@ class HolderRead:
         """Nobody wants anything of this read any more."""
         self.checksums: dict[int, int] = {}
         """Of the chunks that have landed, by their indexes."""
+        self.on_commit: Callable[[bytes], None] | None = None
+        """Gets the key of each chunk that it has brought, or a part of which it has."""
         self._reads = reads
         self._request = request
         self._number = number
@@ -167,6 +171,8 @@ class HolderRead:
             self._holder.address, self._wants, lease_s=left_s, landed=self._on_landings, ended=self._on_ended
         )
         reads.opened(self)
+        if reads.on_peer_read is not None and not self.is_from_disk:
+            self.on_commit = reads.on_peer_read(self.maker, [want.key for want in self._wants])
 
     def drop(self, *, late: bool) -> None:
         """Nobody wants anything of it any more. `late`: it did not deliver in time."""

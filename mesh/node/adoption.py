@@ -1,23 +1,30 @@
 """Takes over the chunks of a peer that drains (`kvmesh.node.drain`), with their retention and labels.
 
 A chunk is taken only into free memory, or in place of chunks that were used less recently. It keeps its age, so it is
-evicted here when it would have been there. Runs on the agent's loop.
+evicted here when it would have been there. A retention is taken only within the share, so it ends none of this node's
+own. Pins are taken up to `PINNED_SHARE_MAX`, and end when another node's client pins the chunk, as the drained node's
+does after a restart. Runs on the agent's loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import random
 import time
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from kvmesh.discovery import Run
+import msgspec
+
+from kvmesh.discovery import Discovery, Run
 from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import with_parents
-from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, OfferedChunk
+from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, Call, OfferedChunk, ask_states
+from kvmesh.store.chunk import Chunk
 from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.eviction import lineage
 from kvmesh.store.extents import page_aligned
@@ -27,6 +34,11 @@ from kvmesh.tiers.held_chunks import HeldChunks
 
 SORT_DELAY_S: Final = 0.5
 """Adopted chunks get their places in the eviction order together, since that walks all chunks."""
+PINNED_SHARE_MAX: Final = 0.5
+"""Of memory, with this node's own pins."""
+RELEASE_INTERVAL_S: Final = 2.0
+RELEASED_AT_ONCE: Final = 1024
+WRITE_POLL_S: Final = 0.01
 
 
 class Adopter:
@@ -63,7 +75,7 @@ class Adopter:
         now = time.monotonic()  # the offer's durations count from here
         self._order.forget_readers()
         if self.is_stopping or not query.chunks:
-            self._held.provenance.learn(query.facts)
+            self._held.provenance.learn(query.facts, labels_are_names=False)
             return AdoptAnswer(self.is_stopping, free_bytes=self._store.extents.free_bytes)
         async with self._turn:
             self._store.add_owner(self)
@@ -72,16 +84,33 @@ class Adopter:
             finally:
                 self._store.drop_owner(self)
 
+    async def release_pins(self, discovery: Discovery, call: Call) -> None:
+        """End the adopted pins that another node has as its own. Does not end."""
+        table = self._held.retention
+        while True:
+            await asyncio.sleep(RELEASE_INTERVAL_S)
+            by_node: defaultdict[str, list[bytes]] = defaultdict(list)
+            for key in random.sample(list(table.adopted), min(len(table.adopted), RELEASED_AT_ONCE)):
+                for node in discovery.map.holders(key).keys() - {discovery.identity.name}:
+                    by_node[node].append(key)
+            if not by_node or (peer := discovery.member(random.choice(list(by_node)))) is None:  # noqa: S311
+                continue
+            async with self._turn:  # the peer may begin to drain, and offer these pins
+                states = await ask_states(call, peer.address, by_node[peer.name], RELEASE_INTERVAL_S) or {}
+                theirs = {key for key, state in states.items() if state.own_pin}
+                table.unpin(theirs & table.adopted if not self.is_stopping else (), ends_keep=False)
+
     async def _take(self, query: AdoptQuery, now: float) -> AdoptAnswer:
         held = self._held
         before = [chunk.key for chunk in lineage(self._order.chunks, query.parent, set())]
-        offered = query.chunks[: self._fitting(query, set(before), now)]
+        fitting = self._fitting(query, set(before), now)
+        offered = list(self._within_shares(query.chunks[:fitting], page_aligned(query.chunk_bytes)))
         keys = with_parents([query.parent, *(one.key for one in offered)])[1:]
         # Eviction counts the chunks that it passes over as used. Their true ages are put back below.
         ages = {key: chunk.used_s for key in (*before, *keys) if (chunk := self._store.lease(self, key, now))}
         new = [key for key in keys if held.get(key) is None]
         if offered:  # first, so that no purge misses a chunk
-            held.provenance.learn(query.facts)
+            held.provenance.learn(query.facts, labels_are_names=True)
             self._describe(query.space_id, query.description)
         await self._fetch(new, query, now + query.within_s)
         count = held.prefix_length(keys)
@@ -99,17 +128,27 @@ class Adopter:
         if not self._will_sort:
             self._will_sort = True
             asyncio.get_running_loop().call_later(SORT_DELAY_S, self._sort)
-        is_full = count == len(offered) < len(query.chunks)
+        await held.peers.settle()  # the labels are here before their holder leaves
+        retained = [one.key for one in offered if one.keep is not None]
+        while time.monotonic() < now + query.within_s:  # the next offer may evict them, and counts on the disks' share
+            if not any(map(held.is_unwritten, retained)):
+                break
+            await asyncio.sleep(WRITE_POLL_S)
+        is_full = count == fitting < len(query.chunks)
         return AdoptAnswer(chunks=count, is_full=is_full, free_bytes=self._store.extents.free_bytes)
 
     def _fitting(self, query: AdoptQuery, needed: set[bytes], now: float) -> int:
         """How many of the offered chunks fit without evicting a hotter one."""
         needed.update(one.key for one in query.chunks)
-        coldest = (
-            chunk
-            for chunk in self._order.chunks.values()
-            if not (chunk.leases or chunk.pinned or chunk.is_kept or chunk.key in needed)
-        )
+
+        def evictable() -> Iterator[Chunk]:
+            for chunk in self._order.chunks.values():  # a chain's end comes before its front
+                if chunk.leases or chunk.pinned or chunk.is_kept or chunk.key in needed:
+                    needed.add(chunk.parent)
+                else:
+                    yield chunk
+
+        coldest = evictable()
         room_bytes = self._store.extents.free_bytes
         for count, one in enumerate(query.chunks):
             room_bytes -= page_aligned(query.chunk_bytes) if self._held.get(one.key) is None else 0
@@ -119,6 +158,21 @@ class Adopter:
                     return count
                 room_bytes += page_aligned(victim.size_bytes)
         return len(query.chunks)
+
+    def _within_shares(self, chunks: Sequence[OfferedChunk], size_bytes: int) -> Iterator[OfferedChunk]:
+        """The front of an offer whose pins and retention this node can honour."""
+        if not any(one.pinned or one.keep for one in chunks):
+            yield from chunks
+            return
+        pins = int(PINNED_SHARE_MAX * self._store.capacity_bytes - self._store.stats().pinned_bytes) // size_bytes
+        keeps = self._held.keep_room_bytes() // size_bytes
+        for one in chunks:
+            pins -= (is_new_pin := one.pinned and one.key not in self._held.retention.pinned)
+            keeps -= (is_new_keep := one.keep is not None and not self._held.is_kept(one.key))
+            lacks_keep = is_new_keep and keeps < 0
+            if (is_new_pin and pins < 0) or (lacks_keep and not one.pinned):
+                return
+            yield msgspec.structs.replace(one, keep=None) if lacks_keep else one
 
     async def _fetch(self, keys: Sequence[bytes], query: AdoptQuery, deadline: float) -> None:
         with self._directory.told(keys, [Run(query.node, len(keys), "ram", 0)]):
@@ -139,8 +193,10 @@ class Adopter:
         table, expires_s = self._held.retention, None if one.ttl_s is None else now + one.ttl_s
         if is_new and expires_s is not None:
             table.limit(one.key, expires_s)
-        if one.pinned or expires_s is not None:
-            table.prolong([one.key], pinned=one.pinned, expires_s=expires_s)
+        is_adopted = one.pinned and (one.key not in table.pinned or one.key in table.adopted)
+        table.prolong([one.key], pinned=one.pinned, expires_s=expires_s)
+        if is_adopted:
+            table.adopted.add(one.key)
         if one.keep is not None:
             table.keep([one.key], Keep(now + one.keep[0], *one.keep[1:]))
 

@@ -21,6 +21,7 @@ import resource
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
@@ -68,7 +69,10 @@ from kvmesh.store.store import Store
 from kvmesh.tiers.fact_log import FactLog
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
-from kvmesh.tiers.provenance import Provenance
+from kvmesh.tiers.peer_labels import PeerLabels
+from kvmesh.tiers.provenance import DiskUser, Provenance
+from kvmesh.tiers.purge import NodePurger
+from kvmesh.tiers.roster import Roster
 from kvmesh.transport import backends
 from kvmesh.transport.errors import NamespaceError, SettingsError
 from kvmesh.transport.limits import GIB
@@ -95,6 +99,7 @@ class Agent:
         """Chunks that are not in the journal yet, and whether they were admitted or evicted."""
         self._described: set[bytes] = set()
         self._gpu_fallbacks: dict[int, str] = {}
+        self._refused_clients = Counter(version=0, user=0)
         self._order = DuplicatesFirst(lambda key: self.node.discovery.map.memory_mask(key), time.monotonic)
         self.store = Store(
             arena.size_bytes,
@@ -108,8 +113,9 @@ class Agent:
         writes_all = settings.disk_write == "all"
         self.disk = DiskTier(disks, arena, self.store, writes_all=writes_all, on_change=self._on_disk)
         self._provenance = Provenance(
+            DiskUser(settings.name, self.epoch, len(disks)),
             Labels(self.store),
-            lambda key: self.store.retention.holds(key) or bool(self.node.discovery.map.holders(key)),
+            self.store.retention.labels,
             lambda: {chunk.space_id for chunk in self.held.copies()},
         )
         self.held = HeldChunks(self.store, self.disk, self._provenance)
@@ -119,6 +125,8 @@ class Agent:
         self._directory: Directory
         self.fetcher: Fetcher
         self.leaving: Leaving
+        self.adopter: Adopter
+        self.roster: Roster
         self._source: StoreSource
         self.listener: Listener
         self.engine_events: EngineEvents
@@ -134,6 +142,7 @@ class Agent:
             "epoch": self.epoch,
             "process": _process(),
             "clients": self.listener.clients,
+            "refused_clients": dict(self._refused_clients),
             "store": asdict(self.store.stats()) | {"duplicates_evicted": self._order.evicted},
             "leases": {"open": len(self.leases), "expired": self.leases.expired},
             "inspection": dict(self.inspector.counts),
@@ -150,7 +159,7 @@ class Agent:
     async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:
         """Listen to peers and to clients, and join the mesh."""
         stack.push_async_callback(self._close_disks)  # when nobody uses the arena any more
-        source = self._source = StoreSource(self.store, self.arena, self.inspector, self._bring, self._order.lent)
+        source = self._source = StoreSource(self.store, self.arena, self.inspector, self._bring, self._lent)
         await open_node(
             stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
@@ -158,6 +167,7 @@ class Agent:
             self.settings.engine_events, _space_in(self.settings.engine_space), self.node.queries.engines, self._in_gpu
         )
         stack.push_async_callback(self.inspector.close)
+        stack.push_async_callback(self.held.peers.close)
         await self._provenance.open(FactLog(self.settings.labels_file))
         context = AgentContext(
             node=self.settings.name,
@@ -172,6 +182,7 @@ class Agent:
             held=self.held,
             on_space=self._describe,
             gpu_fallbacks=self._gpu_fallbacks,
+            refused_clients=self._refused_clients,
         )
         self.listener = Listener(self.settings.socket, context, self.settings.socket_group)
         stack.push_async_callback(self.listener.close)
@@ -191,6 +202,15 @@ class Agent:
             self.leases.expire(time.monotonic())
             self.held.sweep(time.monotonic())
 
+    async def leave(self) -> None:
+        """A signal has come. The cache goes to the disks when the agent closes; if none takes it, to the peers now."""
+        self.node.begin_to_stop()
+        within_s, has_disk = self.settings.shutdown_s, bool(self.disk.usable)
+        if within_s and self.store.order.chunks:
+            where = "its disks" if has_disk else "its peers"
+            log.info("moving the cache to %s, for up to %g s (--shutdown-s)", where, within_s)
+        await self.leaving.stop(0.0 if has_disk else within_s)
+
     async def load_disks(self) -> None:
         """Learn what the disks have from before."""
 
@@ -198,7 +218,7 @@ class Agent:
             log.info("--disk %s is open, with %d chunks", disk.path, len(disk.index.order.chunks))
             file = FactLog(disk.path / FOLDER / "provenance", disk.writer)
             await self._provenance.open(file, disk.index.order.chunks)
-            for space_id, description in disk.spaces.items():
+            for space_id, description in list(disk.spaces.by_id.items()):
                 self._tell_space(bytes.fromhex(space_id), description)
                 self._provenance.described(bytes.fromhex(space_id), description)
 
@@ -227,9 +247,15 @@ class Agent:
         )
         urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
         self.held.on_delete = self.fetcher.cancel
+        self.held.peers = PeerLabels(self.store.retention, node.discovery, node.transport.call)
+        self.fetcher.reads.on_peer_read = self.held.peers.reading
+        self.roster, purger = Roster(node.discovery, node.transport.call, self._provenance), NodePurger(self.held)
+        self.fetcher.unfenced = purger.unfenced
         labels = self._provenance.shown
         relays = RelayTable(self.held.get, lambda: self.store.lease_count(self._source) > 0)
-        adopter = Adopter(self.store, self._order, self.held, self.fetcher, self._directory, self._adopt_space)
+        adopter = self.adopter = Adopter(
+            self.store, self._order, self.held, self.fetcher, self._directory, self._adopt_space
+        )
         self.leaving = Leaving(
             self.store,
             self.fetcher,
@@ -239,8 +265,12 @@ class Agent:
         )
         return LocalNode(
             self.held, self.journal, self.fetcher, labels, urls, self._prefetch, self._paths, self._directory, relays,
-            adopter.adopt, self.leaving.drain,
+            adopter.adopt, self.leaving.drain, purger, self.roster,
         )  # fmt: skip
+
+    def _lent(self, key: bytes) -> None:
+        self._order.lent(key)
+        self.disk.lent(key)
 
     def _bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """A peer reads chunks that may be on a disk, or still on their way here."""
@@ -353,13 +383,8 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
                 [] if settings.huge_pages else [asyncio.create_task(_prefault(agent.arena))]
             )
             await stopping.wait()
-            agent.node.begin_to_stop()
-            if settings.shutdown_s and agent.store.stats().chunks:
-                where = "its disks" if settings.disks else "its peers"
-                log.info("moving the cache to %s, for up to %g s (--shutdown-s)", where, settings.shutdown_s)
             stopping.clear()  # a second signal ends the drain
-            drain_s = 0.0 if settings.disks else settings.shutdown_s
-            ends = [asyncio.create_task(agent.leaving.stop(drain_s)), asyncio.create_task(stopping.wait())]
+            ends = [asyncio.create_task(agent.leave()), asyncio.create_task(stopping.wait())]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             for task in (*tasks, *ends):
                 task.cancel()
@@ -421,7 +446,8 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         stack.callback(arena.close)
         agent = Agent(settings, arena)
         await agent.open(stack, open_transport)
-        work = [agent.sweep(), agent.engine_events.run(), agent.load_disks()]
+        releases = agent.adopter.release_pins(agent.node.discovery, agent.node.transport.call)
+        work = [agent.sweep(), agent.engine_events.run(), agent.load_disks(), agent.roster.run(), releases]
         tasks = [asyncio.create_task(one) for one in work]
         try:
             yield agent

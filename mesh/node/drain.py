@@ -4,7 +4,8 @@ Chunks go in *batches*, each a piece of one chain: pinned and kept chunks and th
 recently used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and
 recency. Otherwise it goes to the peer of the chunk before it, or to the one with the most free memory. Peers that
 decline (`kvmesh.node.adoption`) pass it on to the next. What a peer has taken before it fails goes
-to others. Runs on the agent's loop.
+to others. Chunks whose pin or retention no peer can honour are offered once more without. In the end the peers are
+asked what they have, since later batches may have evicted earlier ones. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -26,16 +27,19 @@ from kvmesh.discovery.journal.journal import DescriptionTable
 from kvmesh.protocol.queries import (
     ADOPTED_CHUNKS_MAX,
     DRAIN_FEATURE,
+    LABELS_FEATURE,
     AdoptAnswer,
     AdoptQuery,
     Call,
     OfferedChunk,
     ask_peer,
+    ask_states,
 )
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import lineage
+from kvmesh.store.label_table import label_set
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import UNKNOWN, Labelled
+from kvmesh.tiers.provenance import Labelled, Named
 from kvmesh.transport.limits import MIB
 
 PROBE_S: Final = 1.0
@@ -45,14 +49,17 @@ BATCH_S: Final = 30.0
 ANSWER_S: Final = 0.25
 """The part of a batch's time that is left for its answer."""
 BATCHES_AT_ONCE: Final = 4
-LABELS_MAX: Final = 16
-"""That go with one chunk, the newest. A common prefix may have thousands: the others become `UNKNOWN`."""
+KEYS_AT_ONCE: Final = 2048
+"""Of late labels, and of the last question to a peer."""
+VERIFY_SHARE, VERIFY_S_MAX = 0.1, 5.0
+"""The part of the time that is left for that question."""
 
 
 @dataclass(slots=True)
 class _Peer:
     address: str
     free_bytes: int
+    stores_labels: bool
     full_from_s: float = math.inf
     """It has no room for chunks that were idle for so long."""
 
@@ -79,12 +86,14 @@ class Drain:
         self._old_peers: set[str] = set()
         """Agents of a release that cannot adopt. What they hold is not lost."""
         self._failed: set[str] = set()
-        self._labels: defaultdict[bytes, list[str]] = defaultdict(list)
         self._chunks: dict[bytes, Chunk] = {}
         self._batch_of: dict[bytes, _Batch] = {}
         self._placed: dict[bytes, str] = {}
         self._pinned: set[bytes] = set()
         self._kept: set[bytes] = set()
+        self._lost_terms: dict[str, set[bytes]] = {"pinned": set(), "kept": set()}
+        """Chunks that are placed, but without these."""
+        self._offers_terms = True
         self._total_bytes = self._settled_bytes = 0
         self._is_late = False
 
@@ -100,7 +109,9 @@ class Drain:
                 return
             answer = await ask_peer(self._call, address, query, AdoptAnswer, min(within_s, PROBE_S))
             if answer is not None and not answer.is_stopping:
-                self._peers[name] = _Peer(address, answer.free_bytes)
+                self._peers[name] = _Peer(
+                    address, answer.free_bytes, bool(member and member.has_feature(LABELS_FEATURE))
+                )
 
         await asyncio.gather(*(probe(*one) for one in self._discovery.agents().items() if one[0] != own))
         return bool(self._peers)
@@ -111,27 +122,18 @@ class Drain:
         self._chunks = {chunk.key: chunk for chunk in chunks if not chunk.whole and chunk.key not in table.finished}
         self._pinned, self._kept = table.pinned & self._chunks.keys(), table.kept.keys() & self._chunks.keys()
         self._total_bytes = sum(chunk.size_bytes for chunk in self._chunks.values())
-        for label, keys in self._held.provenance.labels.items():
-            for key in keys.keys() & self._chunks.keys():
-                self._labels[key].append(label)
-
-        async def work(batches: Iterator[_Batch]) -> None:
-            for batch in batches:
-                if (before := self._batch_of.get(batch.chunks[0].parent)) is not None and before is not batch:
-                    await before.ended.wait()
-                await self._hand_over(batch, deadline)
-                self._settled_bytes += sum(chunk.size_bytes for chunk in batch.chunks)
-                batch.ended.set()
-
+        verifies_at = deadline - min(VERIFY_SHARE * (deadline - time.monotonic()), VERIFY_S_MAX)
         try:
-            async with asyncio.timeout_at(deadline):
-                while True:  # once more after each round in which a peer has failed
-                    failed, batches = len(self._failed), iter(await self._batches())
-                    await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
-                    if len(self._failed) == failed:
-                        break
-        except TimeoutError:
-            self._is_late = True
+            try:
+                async with asyncio.timeout_at(verifies_at):
+                    await self._hand_over_late_labels()
+                    await self._hand_over_all(verifies_at)
+                    if (self._pinned | self._kept) - self._placed.keys():
+                        self._offers_terms = False
+                        await self._hand_over_all(verifies_at)
+            except TimeoutError:
+                self._is_late = True
+            await asyncio.gather(*(self._verify(name, peer.address, deadline) for name, peer in self._peers.items()))
         finally:
             self.is_done = True
 
@@ -143,20 +145,65 @@ class Drain:
         totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for key, chunk in self._chunks.items():
             if key in self._placed or self._held.get(key) is not None:  # others were deleted meanwhile
-                counts = {
-                    "chunks": 1,
-                    "bytes": chunk.size_bytes,
-                    "pinned": key in self._pinned,
-                    "kept": key in self._kept,
-                }
                 name = self._placed.get(key, "")
-                totals["" if name in self._failed else name].update(counts)
+                name = "" if name in self._failed else name
+                totals[name].update(chunks=1, bytes=chunk.size_bytes)
+                for term, keys in (("pinned", self._pinned), ("kept", self._kept)):
+                    totals["" if key in self._lost_terms[term] else name][term] += key in keys
 
         def row(name: str) -> dict[str, int]:
             return {field: int(totals[name][field]) for field in ("chunks", "bytes", "pinned", "kept")}
 
         nodes = [{"name": name, **row(name)} for name in sorted(totals) if name]
         return progress | {"nodes": nodes, "lost": row(""), "timed_out": self._is_late}
+
+    async def _hand_over_late_labels(self) -> None:
+        """They are about other nodes' copies, so any peer will do: the next one if it fails or leaves too."""
+        pages: list[list[bytes]] = []
+        room = 0
+        for label, keys in [(label, list(keys)) for label, keys in self._held.provenance.late_labels.items()]:
+            for start in range(0, len(keys), KEYS_AT_ONCE):
+                if room <= 0:
+                    room = KEYS_AT_ONCE
+                    pages.append([])
+                pages[-1].append(msgspec.json.encode(Labelled(label, some := keys[start : start + KEYS_AT_ONCE])))
+                room -= len(some)
+        for peer in self._peers.values():
+            while pages:
+                query = AdoptQuery(self._discovery.identity.name, pages[-1])
+                answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, PROBE_S)
+                if answer is None or answer.is_stopping:
+                    break
+                pages.pop()
+
+    async def _hand_over_all(self, deadline: float) -> None:
+        async def work(batches: Iterator[_Batch]) -> None:
+            for batch in batches:
+                if (before := self._batch_of.get(batch.chunks[0].parent)) is not None and before is not batch:
+                    await before.ended.wait()
+                await self._hand_over(batch, deadline)
+                self._settled_bytes += sum(chunk.size_bytes for chunk in batch.chunks)
+                batch.ended.set()
+
+        while True:  # once more after each round in which a peer has failed
+            failed, batches = len(self._failed), iter(await self._batches())
+            await asyncio.gather(*(work(batches) for _ in range(BATCHES_AT_ONCE)))
+            if len(self._failed) == failed:
+                return
+
+    async def _verify(self, name: str, address: str, deadline: float) -> None:
+        """Correct the report by what a peer has now, as far as it says so in time."""
+        keys = [key for key, holder in self._placed.items() if holder == name]
+        for start in range(0, len(keys), KEYS_AT_ONCE):
+            within_s = min(deadline - time.monotonic(), VERIFY_S_MAX)
+            some = keys[start : start + KEYS_AT_ONCE]
+            if within_s <= 0 or (states := await ask_states(self._call, address, some, within_s)) is None:
+                return
+            for key, state in states.items():
+                if state.tier is None:
+                    del self._placed[key]
+                for term, holds in (("pinned", state.pinned), ("kept", state.kept)):
+                    (self._lost_terms[term].discard if holds else self._lost_terms[term].add)(key)
 
     async def _batches(self) -> list[_Batch]:
         """Of what is not placed, in the order of their first chunks. A chunk comes after its parent."""
@@ -166,6 +213,7 @@ class Drain:
         self._batch_of.clear()
         met = set(self._placed)
         urgent = [key for some in (self._pinned, self._kept) for key in self._chunks if key in some]
+        urgent = urgent if self._offers_terms else []
         for turn, key in enumerate([*urgent, *self._chunks]):
             if not turn % ADOPTED_CHUNKS_MAX:
                 await asyncio.sleep(0)
@@ -201,7 +249,7 @@ class Drain:
             name = max(names, key=lambda one: self._preference(one, batch, first))
             peer, within_s = self._peers[name], min(BATCH_S, deadline - now)
             peer.free_bytes -= 0 if name == batch.holder else len(chunks) * first.size_bytes
-            query = self._offer(chunks, max(0.0, within_s - ANSWER_S), now, is_urgent=batch.is_urgent)
+            query = self._offer(peer, chunks, max(0.0, within_s - ANSWER_S), now, is_urgent=batch.is_urgent)
             answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, within_s)
             if answer is None and time.monotonic() < deadline - ANSWER_S:  # later, the time was too short
                 self._failed.add(name)
@@ -209,6 +257,8 @@ class Drain:
                 self._peers.pop(name, None)
                 continue
             self._placed.update((chunk.key, name) for chunk in chunks[: answer.chunks])
+            for lost in () if self._offers_terms else self._lost_terms.values():
+                lost.update(chunk.key for chunk in chunks[: answer.chunks])
             chunks, peer.free_bytes = chunks[answer.chunks :], answer.free_bytes
             if answer.is_full and chunks:
                 peer.full_from_s = min(peer.full_from_s, query.chunks[answer.chunks].idle_s)
@@ -222,25 +272,29 @@ class Drain:
         is_home = goes_on and self._placed.get(first.parent) == name and free_bytes >= first.size_bytes
         return name == batch.holder, is_home, free_bytes
 
-    def _offer(self, chunks: Sequence[Chunk], within_s: float, now: float, *, is_urgent: bool) -> AdoptQuery:
+    def _offer(
+        self, peer: _Peer, chunks: Sequence[Chunk], within_s: float, now: float, *, is_urgent: bool
+    ) -> AdoptQuery:
         table, first = self._held.retention, chunks[0]
-        labelled: defaultdict[str, list[bytes]] = defaultdict(list)
         offered = []
         for chunk in chunks:
-            key, keep, expires_s = bytes(chunk.key), table.kept.get(chunk.key), table.expiring.get(chunk.key)
-            labels = self._labels.get(key, [])
-            for label in labels if len(labels) <= LABELS_MAX else {UNKNOWN, *labels[-LABELS_MAX:]}:
-                labelled[label].append(key)
+            key, expires_s = bytes(chunk.key), table.expiring.get(chunk.key)
+            keep = table.kept.get(key) if self._offers_terms else None
             offered.append(
                 OfferedChunk(
                     key,
                     0.0 if is_urgent else min(max(0.0, now - chunk.used_s), now),
-                    key in table.pinned,
+                    self._offers_terms and key in table.pinned,
                     None if expires_s is None else min(max(0.0, expires_s - now), 1e12),
                     None if keep is None else (max(0.0, keep.until_s - now), keep.until_used, keep.label),
                 )
             )
-        facts: list[object] = [Labelled(*one) for one in labelled.items()]
+        names = self._held.provenance.shown.by_label(one.key for one in offered)
+        facts: list[object] = [(Named if peer.stores_labels else Labelled)(*one) for one in names.items()]
+        if not peer.stores_labels:  # it takes a display name for a label, and must know of any other one
+            told = {key: label_set(name) for name, keys in names.items() for key in keys}
+            others = [one.key for one in offered if table.labels.sets.get(one.key, 0) & ~told.get(one.key, 0)]
+            facts.append(Labelled("", others))
         with contextlib.suppress(KeyError):
             facts.append(self._held.provenance.origins[first.space_id])
         return AdoptQuery(

@@ -95,8 +95,8 @@ class Leaving:
         document = drain.document()
         lost, late = document["lost"], " at the time limit" if document["timed_out"] else ""
         log.log(
-            logging.WARNING if lost["pinned"] or lost["kept"] or late else logging.INFO,
-            "drained%s: %d chunks are on %d peers; %d were not taken, of them %d pinned and %d kept",
+            logging.WARNING if any(lost.values()) or late else logging.INFO,
+            "drained%s: %d chunks are on %d peers; %d were lost, and %d pins and %d retentions",
             late, sum(node["chunks"] for node in document["nodes"]), len(document["nodes"]), lost["chunks"],
             lost["pinned"], lost["kept"],
         )  # fmt: skip

@@ -35,8 +35,10 @@ from kvmesh.node.addresses import address_towards, advertised_address, bind_addr
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
     CALL_PREFIX,
+    DISKS_META,
     DRAIN_FEATURE,
     HANDOVER_FEATURE,
+    LABELS_FEATURE,
     PURGE_FEATURE,
     RELAY_FEATURE,
     ExplainQuery,
@@ -53,7 +55,7 @@ from kvmesh.protocol.queries import (
 )
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
-from kvmesh.settings import LOOPBACK_ONLY, NodeSettings, is_loopback, parse_address
+from kvmesh.settings import LOOPBACK_ONLY, AgentSettings, NodeSettings, is_loopback, parse_address
 from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError, SettingsError
@@ -179,7 +181,9 @@ async def open_node(
     own_host, _, own_port = node.transport.address.rpartition(":")
     host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
     meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__, PURGE_FEATURE: "1"}
-    meta[FEATURES] = f"{SLOW_POLL_FEATURE},{RELAY_FEATURE},{DRAIN_FEATURE},{HANDOVER_FEATURE}"
+    meta[FEATURES] = f"{SLOW_POLL_FEATURE},{RELAY_FEATURE},{DRAIN_FEATURE},{HANDOVER_FEATURE},{LABELS_FEATURE}"
+    if isinstance(settings, AgentSettings):
+        meta[DISKS_META] = str(len(settings.disks))
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries

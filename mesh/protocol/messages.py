@@ -14,6 +14,9 @@ chunks are never sent: messages name an extent of the arena by its offset. Keys 
 All leases and reservations of a client belong to its connection. When the connection closes, for whatever reason, the
 agent takes them back. The leases of a get also expire, unless they are renewed; any connection may renew them. An
 unknown tag, an extension type, or a wrong field is a `ProtocolError`. This module does no I/O.
+
+A connection speaks the lower version of its two ends. So a new version only appends fields that have defaults, and
+sends a new tag or `Reason` only if that version has it. Unknown fields are skipped, except by version 11.
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ from kvmesh.transport.errors import (
 )
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
+LABELS_VERSION: Final = 12
+"""Has added the `label` of `ReserveRequest` and `RequestReport`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -47,9 +52,10 @@ SERVED_MODELS_MAX: Final = 64
 
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+Label = Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)]
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Message(msgspec.Struct, frozen=True, array_like=True):
     """One message. A reply has the `id` of its request."""
 
     id: int
@@ -79,7 +85,8 @@ class ReserveRequest(Message, frozen=True, tag="reserve"):
     """For each key the key before it in its chain."""
     pinned: bool
     ttl_s: float | None
-    """`pinned` and `ttl_s` also apply to chunks that are held already."""
+    label: Label = ""
+    """`pinned`, `ttl_s` and `label` also apply to chunks that are held already."""
 
 
 class CommitRequest(Message, frozen=True, tag="commit"):
@@ -200,7 +207,7 @@ class KeepRequest(Message, frozen=True, tag="keep"):
     """0: nobody will ask for it again, so it is evicted first. None: no change."""
     until_used: bool = False
     """The next get of a chunk ends it, too."""
-    label: Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)] = ""
+    label: Label = ""
 
 
 class DeleteRequest(Message, frozen=True, tag="delete"):
@@ -239,6 +246,7 @@ class RequestReport(Message, frozen=True, tag="request"):
     is_warm_up: bool
     prefill_tokens_per_s: float | None
     is_handover: bool = False
+    label: Label = ""
 
 
 class QueryRequest(Message, frozen=True, tag="query"):
@@ -252,6 +260,7 @@ class Welcome(Message, frozen=True, tag="welcome"):
     """The connection is open. The arena's file descriptor comes with this frame."""
 
     version: int
+    """That of the connection."""
     node: str
     epoch: int
     arena_bytes: int
@@ -389,10 +398,12 @@ def frame(message: Message) -> bytes:
     return framed(_encoder.encode(message))
 
 
-def request_frame(request: Message) -> bytes:
-    """The same for a client. Raises `CallerError` for what the agent would not take."""
+def request_frame(request: Message, version: int = AGENT_PROTOCOL_VERSION) -> bytes:
+    """The same for a client, on a connection of `version`. Raises `CallerError` for what the agent would not take."""
     data = frame(request)
     check_fields(request, memoryview(data)[LENGTH.size :], _requests)
+    if version < LABELS_VERSION and isinstance(request, ReserveRequest | RequestReport):
+        return framed(_encoder.encode([request.__struct_config__.tag, *msgspec.structs.astuple(request)[:-1]]))
     return data
 
 
@@ -445,23 +456,6 @@ def hello_version(body: bytes) -> int:
     if len(fields) < 3 or fields[0] != "hello" or not isinstance(fields[2], int):
         raise ProtocolError("the first message of a client must be its hello")
     return fields[2]
-
-
-def version_refusal(theirs: int, node: str) -> str:
-    """The error message for a client of another version."""
-    older = "client" if theirs < AGENT_PROTOCOL_VERSION else "agent"
-    return (
-        f"the agent {node!r} speaks protocol version {AGENT_PROTOCOL_VERSION} and this client version {theirs}: "
-        f"upgrade kvmesh where the {older} runs"
-    )
-
-
-def user_refusal(node: str, owner: int, client: int) -> str:
-    """The error message of an agent of the user `owner` for a process of the user `client`."""
-    return (
-        f"the agent {node!r} runs as user {owner}, and this process as user {client}: start the agent with "
-        "--socket-group GROUP, a group that both users are in"
-    )
 
 
 def failure(id_: int, error: Exception) -> FailureReply:

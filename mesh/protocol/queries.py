@@ -6,7 +6,7 @@ An agent takes them on its unix socket. Agents and controllers take them on the 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Annotated, Final, Literal, Protocol, TypeVar
 
 import msgspec
@@ -14,6 +14,7 @@ import msgspec
 from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
+from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.messages import check_fields, plain
 from kvmesh.transport.errors import PeerError, ProtocolError
 from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S, KEY_BYTES
@@ -29,6 +30,10 @@ DRAIN_FEATURE: Final = "drain"
 """The same for `AdoptQuery`."""
 HANDOVER_FEATURE: Final = "handover"
 """The same for `AwaitQuery`."""
+LABELS_FEATURE: Final = "labels"
+"""The same for `LabelsQuery` and `RosterQuery`."""
+DISKS_META: Final = "disks"
+"""In the meta of an agent with `LABELS_FEATURE`: how many it has."""
 AWAIT_S_MAX: Final = 2.0
 ADOPTED_CHUNKS_MAX: Final = 256
 
@@ -195,6 +200,57 @@ class PurgeAnswer(msgspec.Struct):
     """Of its namespaces."""
 
 
+class LabelsQuery(_Query, frozen=True, tag="labels"):
+    """The labels of these chunks, for a peer that fetches them. With `added` (`pack_labels`): give them these."""
+
+    keys: bytes
+    added: bytes = b""
+
+
+class LabelsAnswer(msgspec.Struct):
+    """Each different set (`pack_labels`), with the indexes of its keys. It lacks chunks whose labels are not here."""
+
+    sets: list[tuple[bytes, list[int]]] = []
+
+
+class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
+    """One start of an agent, which may be over."""
+
+    name: Annotated[str, msgspec.Meta(max_length=256)]
+    epoch: int
+    has_disks: bool
+    is_gone: bool = False
+    """It cannot come back with chunks."""
+
+    @classmethod
+    def of_member(cls, name: str, epoch: int, state: str, meta: Mapping[str, str]) -> KnownAgent:
+        """An earlier release does not say whether it has disks."""
+        has_disks = meta.get(DISKS_META) != "0"
+        return cls(name, epoch, has_disks, is_gone=state == "left" and not has_disks)
+
+    def supersedes(self, other: KnownAgent | None) -> bool:
+        """Whether this is later news of the same name."""
+        return other is None or (self.epoch, self.is_gone) > (other.epoch, other.is_gone)
+
+
+class RosterQuery(_Query, frozen=True, tag="roster"):
+    """The agents that the agent `node` knows of, present or not. Others pass it on. `gone`: to remember."""
+
+    node: str
+    gone: list[KnownAgent] = []
+
+
+class RosterAnswer(msgspec.Struct):
+    """The answer to a `RosterQuery`."""
+
+    agents: list[KnownAgent] = []
+    """Those that it has saved."""
+    members: list[KnownAgent] = []
+    """The other agents of its membership."""
+    is_joining: bool = False
+    """It has not reached the cluster of its seeds yet."""
+
+
 class RelayQuery(_Query, frozen=True, tag="relay"):
     """The agent `node` begins to fetch these chunks from this one. Is another reader ahead of it?"""
 
@@ -235,7 +291,7 @@ class AdoptQuery(_Query, frozen=True, tag="adopt"):
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     facts: list[bytes] = []
-    """Labels and what else a purge must know (`Provenance.learn`)."""
+    """Names, and what else a purge must know (`Provenance.learn`)."""
     chunks: Annotated[list[OfferedChunk], msgspec.Meta(max_length=ADOPTED_CHUNKS_MAX)] = []
     parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
     space_id: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)] = bytes(
@@ -298,6 +354,8 @@ ClusterQuery = (
     | ChangesQuery
     | KeysQuery
     | PurgeQuery
+    | LabelsQuery
+    | RosterQuery
     | RelayQuery
     | AdoptQuery
     | DrainQuery
@@ -336,3 +394,24 @@ async def ask_peer(
         return msgspec.json.decode(reply, type=answer)
     except (PeerError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
+
+
+class ChunkState(msgspec.Struct):
+    """A row of the answer to an `InspectQuery`. Without a `tier`, the node does not have the chunk."""
+
+    tier: str | None = None
+    pinned: bool = False
+    own_pin: bool = False
+    kept: bool = False
+
+
+class _Inspected(msgspec.Struct):
+    chunks: list[ChunkState]
+
+
+async def ask_states(
+    call: Call, address: str, keys: Sequence[bytes], timeout_s: float
+) -> dict[bytes, ChunkState] | None:
+    """What the agent at `address` has of these chunks; None if it does not say."""
+    answer = await ask_peer(call, address, InspectQuery(pack_keys(keys)), _Inspected, timeout_s)
+    return None if answer is None else dict(zip(keys, answer.chunks, strict=False))

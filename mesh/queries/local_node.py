@@ -15,6 +15,8 @@ from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
+from kvmesh.tiers.purge import NodePurger
+from kvmesh.tiers.roster import Roster
 
 
 class LocalNode(NamedTuple):
@@ -34,6 +36,8 @@ class LocalNode(NamedTuple):
     adopt: Callable[[AdoptQuery], Awaitable[AdoptAnswer]]
     drain: Callable[[float], Awaitable[dict[str, Any]]]
     """Takes the time limit, and returns the progress."""
+    purger: NodePurger
+    roster: Roster
 
     def inspect(
         self, cluster: ClusterMap, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None
@@ -45,7 +49,7 @@ class LocalNode(NamedTuple):
             for space in cluster.summary().namespaces
         }
         now, rows = time.time(), []
-        keys = chain or list(self.held.provenance.labels.get(label, ()) if label else ())
+        keys = chain or (self.held.labelled(label) if label else [])
         for key, known in zip(keys, self.labels.of(keys), strict=True):
             chunk, tier = self.held.get(key), "ram" if self.held.is_in_memory(key) else "disk"
             row: dict[str, Any] = {"key": key.hex(), "label": known, "tier": None}
@@ -61,6 +65,7 @@ class LocalNode(NamedTuple):
                     "reads": chunk.reads,
                     "saved_s": chunk.reads * tokens / prefill_tokens_per_s if prefill_tokens_per_s else None,
                     "pinned": key in self.held.retention.pinned,
+                    "own_pin": self.held.has_own_pin(key),
                     "kept": self.held.is_kept(key),
                     "unwritten": self.held.is_unwritten(key),
                 }

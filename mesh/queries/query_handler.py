@@ -34,7 +34,6 @@ from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage, Usage
 from kvmesh.routing.loads import EngineLoads, NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.route import RouteQueryHandler
-from kvmesh.tiers import purge
 from kvmesh.transport.errors import CallerError
 
 RATE_PEERS_MAX: Final = 5
@@ -112,6 +111,10 @@ class QueryHandler:
                 return functools.partial(_document, functools.partial(self._keys, query))
             case queries.PurgeQuery():
                 return functools.partial(_document, functools.partial(self._purge, query))
+            case queries.RosterQuery():
+                return functools.partial(_document, functools.partial(self._roster, query))
+            case queries.LabelsQuery():
+                return msgspec.json.encode(self._agent().held.peers.answer(query))
             case queries.RelayQuery():
                 keys = unpack_keys(query.keys)
                 return msgspec.json.encode(self._agent().relays.refer(query.node, keys, time.monotonic()))
@@ -275,13 +278,22 @@ class QueryHandler:
         member = next((one for one in self._discovery.members() if one.name == query.node), None)
         answer = None
         if query.node == self._discovery.identity.name:
-            answer = await purge.answer(self._agent().held, query)
+            answer = await self._agent().purger.answer(query)
             answer.epoch = self._discovery.identity.epoch
         elif member is not None and queries.PURGE_FEATURE in member.meta:
             answer = await queries.ask_peer(
                 self._call, member.address, query, queries.PurgeAnswer, queries.PURGE_STEP_S
             )
         return {} if answer is None else msgspec.structs.asdict(answer)
+
+    async def _roster(self, query: queries.RosterQuery) -> object:
+        """The same for a roster."""
+        if query.node == self._discovery.identity.name:
+            return self._agent().roster.answer(query)
+        member = self._discovery.member(query.node)
+        if member is None or not member.has_feature(queries.LABELS_FEATURE):
+            return {}
+        return await queries.ask_peer(self._call, member.address, query, dict[str, Any], queries.PURGE_STEP_S) or {}
 
     def map(self) -> dict[str, Any]:
         """Totals by namespace and by node."""

@@ -42,3 +42,6 @@ class AgentContext:
     """For the next sessions."""
     engine_pids: set[int] = field(default_factory=set)
     """The connected processes that are engines."""
+    refused_clients: Counter[str] = field(default_factory=Counter)
+    """Connections, by reason."""
+    warns_of_refusal_at: float = 0.0

@@ -38,6 +38,7 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
         wanted = FetchRequest.of(space, now + DEADLINE_MAX_S, rate, slice_of(space, report.part))
     for chain in chains:
         context.held.requested(chain)
+        context.held.label(chain, report.label)
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
     misses = _misses(context.fetcher, queries.misses, keys, found, wanted, report.reason)

@@ -14,8 +14,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import os
-import socket
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, cast
@@ -25,7 +23,7 @@ from msgspec.structs import replace
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace, with_parents
-from kvmesh.limits import AGENT_HELLO_TIMEOUT_S, AGENT_PROTOCOL_VERSION
+from kvmesh.limits import AGENT_HELLO_TIMEOUT_S
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
 from kvmesh.protocol.frames import FrameReader
@@ -34,10 +32,10 @@ from kvmesh.queries.usage import GetRecord
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, lease_local, progress_message
+from kvmesh.sessions.handshake import refusal, send_welcome
 from kvmesh.sessions.requests import count_request
 from kvmesh.store.client_leases import ClientLease
 from kvmesh.transport.errors import (
-    AgentUnavailableError,
     CallerError,
     ChunkTooLargeError,
     NamespaceError,
@@ -128,31 +126,16 @@ class Session(asyncio.Protocol):
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _greet(self, body: bytes) -> None:
-        theirs = protocol.hello_version(body)
-        if theirs != AGENT_PROTOCOL_VERSION:
-            self._send(protocol.failure(0, ProtocolError(protocol.version_refusal(theirs, self._context.node))))
-            self._transport.close()
-            return
-        if self._refused_user is not None:
-            refusal = protocol.user_refusal(self._context.node, os.getuid(), self._refused_user)
-            self._send(protocol.failure(0, AgentUnavailableError(refusal)))
+        context, version = self._context, protocol.hello_version(body)
+        if (error := refusal(context, version, self._refused_user)) is not None:
+            self._send(protocol.failure(0, error))
             self._transport.close()
             return
         self._hello_timer.cancel()
         hello = protocol.decode_request(body)
         assert isinstance(hello, protocol.Hello)
         self._engine = hello.pid
-        context = self._context
-        welcome = protocol.Welcome(
-            0, AGENT_PROTOCOL_VERSION, context.node, context.epoch, context.arena.size_bytes, self._number
-        )
-        # Nothing was written before, so the frame can be sent past asyncio, together with the descriptor that belongs
-        # to it. The socket is not duplicated: there may be no descriptor left for that.
-        raw = socket.socket(fileno=self._transport.get_extra_info("socket").fileno())
-        try:
-            socket.send_fds(raw, [protocol.frame(welcome)], [context.arena.fileno()])
-        finally:
-            raw.detach()
+        send_welcome(context, self._transport.get_extra_info("socket").fileno(), version, self._number)
         self._welcomed = True
         context.connections[self._engine] += 1
 
@@ -294,7 +277,9 @@ class Session(asyncio.Protocol):
             store.reserve, self, space_id=request.space_id, size_bytes=space.chunk_bytes, pinned=request.pinned,
             expires_s=expires_s, now=now,
         )  # fmt: skip
-        return [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
+        offsets = [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
+        self._context.held.label(keys, request.label)
+        return offsets
 
     def _commit(self, request: protocol.CommitRequest) -> int:
         keys = unpack_keys(request.keys)

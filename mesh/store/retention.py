@@ -4,11 +4,14 @@
 |---|---|---|
 | `pinned` | it is not evicted | by `unpin` |
 | `kept` | it is evicted last, within each tier's share (`keeps`) | in time, by `unpin`, or with its next use |
-| `expiring` | it is deleted from all tiers at that time | by a put or a pin that asks for longer |
+| `expiring` | it is deleted from all tiers at that time | by whatever asks for longer |
 | `finished` | nobody will come back for it, so it is evicted first and not offloaded | with its next use |
 
+One rule combines them, in `prolong`: each put, pin and retention hint asks for a lifetime, on this node or on one that
+drains to it, and **the longest one counts**.
+
 The tiers read the table, and are told when it changes. A key has entries only while some tier has its chunk, or a slice
-of it. A disk's records are the table's saved copy.
+of it. A disk's records are the saved copy of the table, and of its `labels`.
 
 Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
 """
@@ -17,6 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
+
+from kvmesh.store.label_table import LabelTable
 
 
 class Keep(NamedTuple):
@@ -43,6 +48,9 @@ class Tier(Protocol):
     def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
         """The entries of `keys` have changed. `pins`: somebody has just pinned them."""
 
+    def relabel(self, keys: Sequence[bytes]) -> None:
+        """The labels of `keys` have changed."""
+
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
         """Remove these chunks, their slices, and what is being written of them. Returns those that it had."""
 
@@ -53,9 +61,12 @@ class RetentionTable:
     def __init__(self) -> None:
         self.tiers: list[Tier] = []
         self.pinned: set[bytes] = set()
+        self.adopted: set[bytes] = set()
+        """Those of `pinned` that only a drain has pinned here."""
         self.kept: dict[bytes, Keep] = {}
         self.expiring: dict[bytes, float] = {}
         self.finished: set[bytes] = set()
+        self.labels = LabelTable(self.holds, self._relabel)
 
     def holds(self, key: bytes) -> bool:
         """Whether some tier has the chunk, or a slice of it."""
@@ -83,6 +94,7 @@ class RetentionTable:
                 self.expiring[key] = expires_s
         if pinned:
             self.pinned.update(held)
+            self.adopted.difference_update(held)
         self._tell(held if pinned else shorter, pins=pinned)
         return len(held)
 
@@ -95,14 +107,17 @@ class RetentionTable:
         """Keep the chunks of `chain` for a time. Returns how many of them are here."""
         held = [key for key in chain if self.holds(key)]
         self.kept.update({key: self.kept.get(key, keep).merged(keep) for key in held})
+        if self.expiring:
+            self.prolong(held, pinned=False, expires_s=keep.until_s)
         self._tell(held)
         return len(held)
 
-    def unpin(self, keys: Iterable[bytes]) -> int:
+    def unpin(self, keys: Iterable[bytes], *, ends_keep: bool = True) -> int:
         """End the pins and retention of these chunks. Returns how many of them are here."""
         held = [key for key in keys if self.holds(key)]
-        for key in held:
-            self.pinned.discard(key)
+        self.pinned.difference_update(held)
+        self.adopted.difference_update(held)
+        for key in held if ends_keep else ():
             self.kept.pop(key, None)
         self._tell(held)
         return len(held)
@@ -118,6 +133,7 @@ class RetentionTable:
 
     def delete(self, keys: Collection[bytes]) -> int:
         """Remove chunks from all tiers, pinned or not. Returns how many of them were here."""
+        self.labels.deleted(keys)
         return len(set().union(*[tier.delete(keys) for tier in self.tiers]))
 
     def expire(self, keys: Iterable[bytes], now: float) -> int:
@@ -135,12 +151,18 @@ class RetentionTable:
 
     def dropped(self, key: bytes) -> None:
         """A tier does not have the chunk any more."""
+        self.labels.dropped(key)
         has_entry = key in self.pinned or key in self.kept or key in self.expiring or key in self.finished
         if has_entry and not self.holds(key):
             self.pinned.discard(key)
+            self.adopted.discard(key)
             self.kept.pop(key, None)
             self.expiring.pop(key, None)
             self.finished.discard(key)
+
+    def _relabel(self, keys: Sequence[bytes]) -> None:
+        for tier in self.tiers:
+            tier.relabel(keys)
 
     def _tell(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
         if keys:

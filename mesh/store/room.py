@@ -47,10 +47,14 @@ class RoomMaker:
         self._move = move
         self._left_bytes = 0
         """How much more may be evicted for the current chunk."""
+        self._ends_keeps = True
 
-    def allocate(self, size_bytes: int, front: bytes, taken: Callable[[], list[tuple[int, int]]]) -> int | None:
+    def allocate(
+        self, size_bytes: int, front: bytes, taken: Callable[[], list[tuple[int, int]]], *, ends_keeps: bool = True
+    ) -> int | None:
         """The offset of a new extent. `front` and the chunks before it stay. `taken` lists the extents that cannot be
-        evicted, (offset, size) each."""
+        evicted, (offset, size) each. `ends_keeps`: kept chunks go if no others can."""
+        self._ends_keeps = ends_keeps
         need, victim = page_aligned(size_bytes), self._victim(front)
         if victim is not None and page_aligned(victim.size_bytes) >= need:
             self._drop(victim)
@@ -72,7 +76,7 @@ class RoomMaker:
         needed = {chunk.key for chunk in lineage(self._order.chunks, front, set())}
         cold = (chunk.offset for chunk in itertools.islice(self._order.chunks.values(), WINDOWS_TRIED))
         starts = (*holes[:WINDOWS_TRIED], *cold, *(start for start, _ in free))
-        for spares_kept, start in itertools.product((True, False), starts):
+        for spares_kept, start in itertools.product((True, False) if ends_keeps else (True,), starts):
             window = self._extents.window(start, need)
             chunks = [self.by_offset.get(offset) for offset, is_free in window if not is_free]
             if window and all(self._can_move(one) or _can_evict(one, needed, spares_kept) for one in chunks):
@@ -115,7 +119,7 @@ class RoomMaker:
 
     def _victim(self, front: bytes) -> Chunk | None:
         """The policy's victim. If there is none, kept chunks become ordinary."""
-        if (victim := self._order.victim(front)) is not None or not self._kept.chunks:
+        if (victim := self._order.victim(front)) is not None or not (self._kept.chunks and self._ends_keeps):
             return victim
         needed = {chunk.key for chunk in lineage(self._order.chunks, front, set())}
 

@@ -72,6 +72,8 @@ class Store:
         self.kept = KeptChunks(int(keep_share * capacity_bytes))
         self.extents = ExtentAllocator(capacity_bytes)
         self._room = RoomMaker(self.extents, self.order, self.kept, self._evict, self._move if copy else None)
+        self.by_offset = self._room.by_offset
+        """The held chunks. Faster to copy than `order.chunks`."""
         self.capacity_bytes = self.extents.capacity_bytes
         self.is_draining = False
         """It takes nothing from clients."""
@@ -130,6 +132,7 @@ class Store:
         speculative: bool = False,
         whole: bytes = b"",
         spares_front: bool = True,
+        ends_keeps: bool = True,
         now: float = 0.0,
     ) -> int:
         """The offset of an extent that `owner` may write, or a `ReserveRefusal`. Evicts other chunks if necessary.
@@ -138,7 +141,7 @@ class Store:
         the chunk is held already, or if another owner is writing it. `speculative`: it is a copy that asks for no
         terms, and others may write the same chunk at the same time; the first commit wins. A fetch reserves in this
         way: it may fail, so it must not keep others from writing. `whole`: see `Chunk`. Without `spares_front` it may
-        evict the chunks before it.
+        evict the chunks before it. Without `ends_keeps` it is refused rather than evict a kept chunk.
         """
         if self.retention.expiring:
             self.retention.expire([whole or key], now)
@@ -156,7 +159,7 @@ class Store:
         front = b"" if not spares_front else before.front if before is not None else parent
         offset = self.extents.allocate(size_bytes) if belongings is not None else None
         if offset is None and belongings is not None and front not in self._refused and self._may_have_room(size_bytes):
-            offset = self._room.allocate(size_bytes, front, self._taken)
+            offset = self._room.allocate(size_bytes, front, self._taken, ends_keeps=ends_keeps)
         if belongings is None or offset is None:
             self._counts["refused"] += 1
             if spares_front:
@@ -284,6 +287,10 @@ class Store:
         """The chunks that are being written, and will be admitted."""
         return (one.chunk for one in self._reserved.values() if not one.is_void)
 
+    def is_written(self, key: bytes) -> bool:
+        """Whether a client has reserved this chunk."""
+        return key in self._writers
+
     def begin_copy(self, key: bytes) -> Chunk | None:
         """Keep a chunk from eviction while it is copied to another place. This is no use of it: it stays as cold as it
         is. `end_copy` must follow. None if it is not held."""
@@ -313,6 +320,9 @@ class Store:
                 self._unevictable[chunk.offset] = chunk.size_bytes
             else:
                 self._unevictable.pop(chunk.offset, None)
+
+    def relabel(self, keys: Sequence[bytes]) -> None:
+        """See `Tier.relabel`. Memory has no copy of the labels."""
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
         """See `Tier.delete`. The bytes of a leased chunk stay until its last release."""

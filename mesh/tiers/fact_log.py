@@ -1,7 +1,7 @@
 """The file of a node's provenance: a head, then one JSON line for each fact. docs/disk-format.md describes it.
 
 Facts are appended, and the file is replaced when it has grown or a label is forgotten. A torn last line is ignored.
-Runs on the agent's loop; a thread does the I/O.
+Runs on the agent's loop; a thread does the encoding and the I/O.
 """
 
 from __future__ import annotations
@@ -9,13 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Sequence
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from kvmesh.discovery.gossip.private_file import replace_private
 
-HEAD: Final = b'{"format": "kvmesh provenance", "version": 1}\n'
+HEADS: Final = {version: b'{"format": "kvmesh provenance", "version": %d}\n' % version for version in (1, 2)}
+HEAD: Final = HEADS[2]
 
 log = logging.getLogger(__name__)
 
@@ -28,34 +32,35 @@ class FactLog:
         self.has_failed = False
         """It may lack facts, or have some that were to be forgotten."""
         self._threads = threads
-        self._lines: list[bytes] = []
+        self._facts: list[object] = []
         self._replaces = False
         self.saving: asyncio.Task[None] | None = None
 
-    async def read(self) -> list[bytes] | None:
-        """Its lines; None if there is no such file, or it cannot be read."""
+    async def read(self) -> tuple[int, list[bytes]]:
+        """Its version and its lines. The version is 0 if there is no such file, or it cannot be read."""
         try:
             text = await asyncio.get_running_loop().run_in_executor(self._threads, self._read)
         except OSError as error:
             if not isinstance(error, FileNotFoundError):
-                log.warning("cannot read %s (%s): its labels are lost", self.path, error.strerror)
-            return None
-        return text.splitlines()[1:] if text.startswith(HEAD) else None
+                log.warning("cannot read %s (%s): a purge may find chunks of unknown owner", self.path, error.strerror)
+            return 0, []
+        version = next((version for version, head in HEADS.items() if text.startswith(head)), 0)
+        return version, text.splitlines()[1:] if version else []
 
-    def write(self, lines: list[bytes], *, replaces: bool = False) -> None:
-        """Add lines soon, or put them in place of all others."""
+    def write(self, facts: Sequence[object], *, replaces: bool = False) -> None:
+        """Add facts soon, or put them in place of all others. They must not change any more."""
         if replaces:
-            self._lines = []
-        self._lines += lines
+            self._facts = []
+        self._facts += facts
         self._replaces |= replaces
         self.saving = self.saving or asyncio.create_task(self._save())
 
     async def _save(self) -> None:
         try:
-            while self._lines or self._replaces:
-                text, replaces = b"".join(line + b"\n" for line in self._lines), self._replaces
-                self._lines, self._replaces = [], False
-                await asyncio.get_running_loop().run_in_executor(self._threads, self._write, text, replaces)
+            while self._facts or self._replaces:
+                facts, replaces = self._facts, self._replaces
+                self._facts, self._replaces = [], False
+                await asyncio.get_running_loop().run_in_executor(self._threads, self._write, facts, replaces)
                 self.has_failed &= not replaces
         except OSError as error:
             if not self.has_failed:
@@ -68,7 +73,8 @@ class FactLog:
         with open(os.open(self.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             return file.read()
 
-    def _write(self, text: bytes, replaces: bool) -> None:
+    def _write(self, facts: Sequence[object], replaces: bool) -> None:
+        text = b"".join(msgspec.json.encode(fact) + b"\n" for fact in facts)
         if replaces or not self.path.exists():
             self.path.parent.mkdir(0o700, parents=self._threads is None, exist_ok=True)
             replace_private(self.path, HEAD + text)

@@ -11,15 +11,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from kvmesh.disk.tier import DiskTier
 from kvmesh.protocol.messages import KeepRequest
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.label_table import label_set
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
+from kvmesh.tiers.peer_labels import PeerLabels
 from kvmesh.tiers.provenance import Provenance
 
 AWAITED_S: Final = 60.0
@@ -37,14 +39,16 @@ class HeldChunks:
 
     def __init__(self, store: Store, disk: DiskTier, provenance: Provenance) -> None:
         self.provenance = provenance
+        self.peers: PeerLabels
+        """Set when the node has its discovery."""
         self.retention = store.retention
         self.room_bytes = store.room_bytes
         self.on_delete: Callable[[Collection[bytes]], None] = lambda _keys: None
         """Ends the fetches of these chunks."""
         self._store = store
         self._disk = disk
-        self._awaited: OrderedDict[bytes, tuple[Keep | None, float]] = OrderedDict()
-        """The hint for a chunk that is still to come (None: nobody comes back for it), and until when it waits."""
+        self._awaited: OrderedDict[bytes, tuple[Keep | list[bytes], float]] = OrderedDict()
+        """The hint for a chunk that is still to come, and until when it waits. A list: nobody comes back for these."""
         self._arrived: list[bytes] = []
         self._watchers: dict[asyncio.Event, frozenset[bytes]] = {}
 
@@ -60,6 +64,7 @@ class HeldChunks:
     async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int]:
         """The indexes of the held ones, as soon as they are more than `known`, or after `wait_s`."""
         came = asyncio.Event()
+        self._disk.handed_over(keys)
 
         def held() -> list[int]:
             return [index for index, key in enumerate(keys) if self.get(key)]
@@ -76,11 +81,13 @@ class HeldChunks:
                 del self._watchers[came]
         return held()
 
-    def copies(self) -> Iterator[Chunk]:
+    def copies(self) -> list[Chunk]:
         """Every copy of a chunk or a slice in every tier, and those that are being written."""
+        found: list[Chunk] = []
         for store in self._indexes():
-            yield from store.order.chunks.values()
-            yield from store.arriving()
+            found += store.by_offset.values()
+            found += store.arriving()
+        return found
 
     def is_in_memory(self, key: bytes) -> bool:
         """Whether a get needs no disk for this chunk."""
@@ -90,9 +97,37 @@ class HeldChunks:
         """Whether a retention hint really protects a copy: it is within the share of some tier."""
         return any(key in store.kept.chunks for store in self._indexes())
 
+    def has_own_pin(self, key: bytes) -> bool:
+        """Whether a client of this node has pinned the chunk, and the node is not about to hand that pin over."""
+        return key in self.retention.pinned and key not in self.retention.adopted and not self._store.is_draining
+
     def is_unwritten(self, key: bytes) -> bool:
         """Whether the chunk waits for a disk that takes chunks."""
         return key in self._disk.offloader and any(disk.takes_chunks for disk in self._disk.disks)
+
+    def keep_room_bytes(self) -> int:
+        """How much more can be retained without ending another retention. What leaves memory stays on a disk."""
+        stores = [disk.index for disk in self._disk.usable] or [self._store]
+        return min(store.kept.room_bytes - store.kept.kept_bytes for store in stores)
+
+    # --- labels ----------------------------------------------------------------------------------------------------
+    def label(self, chain: Sequence[bytes], label: str, *, may_come: bool = True) -> None:
+        """Give a label to all copies of these chunks. `may_come`: those that no node has will be stored here next."""
+        if not label:
+            return
+        table, labels, holds = self.retention.labels, label_set(label), self.retention.holds
+        table.expect(chain, time.monotonic())
+        changed = table.add(chain, labels)
+        absent = [] if may_come else [key for key in chain if not holds(key)]
+        elsewhere = self.peers.tell(list(dict.fromkeys([*changed, *absent])), labels)
+        exposed = changed if self.peers.has_old_peers else filter(holds, changed)  # a peer may just have read them
+        self.provenance.add_late([*exposed, *absent, *elsewhere], label)
+
+    def labelled(self, label: str) -> list[bytes]:
+        """The keys that have a label here, or had it when it came late."""
+        wanted = label_set(label)
+        own = [key for key, labels in self.retention.labels.sets.items() if labels & wanted == wanted]
+        return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *own]))
 
     # --- use -------------------------------------------------------------------------------------------------------
     def requested(self, chain: Sequence[bytes]) -> None:
@@ -110,18 +145,20 @@ class HeldChunks:
     def keep(self, chain: Sequence[bytes], request: KeepRequest) -> int:
         """Do what `request` says. Returns how many chunks of the chain are here."""
         if request.label:
-            self.provenance.label(chain, request.label)
+            self.label(chain, request.label, may_come=False)
+            self.provenance.name(chain, request.label)
         missing, now = [key for key in chain if self.get(key) is None], time.monotonic()
         if request.keep_s is None:
             return len(chain) - len(missing)
-        keep = Keep(now + request.keep_s, request.until_used, request.label) if request.keep_s else None
-        if keep is None:
-            self._finish(chain)
+        hint = Keep(now + request.keep_s, request.until_used, request.label) if request.keep_s else list(chain)
+        if isinstance(hint, Keep):
+            self.retention.keep(chain, hint)
         else:
-            self.retention.keep(chain, keep)
+            self._finish(chain)
         for key in missing:
             before, _ = self._awaited.pop(key, (None, 0.0))
-            self._awaited[key] = before.merged(keep) if before and keep else keep, now + AWAITED_S
+            merged = before.merged(hint) if isinstance(before, Keep) and isinstance(hint, Keep) else hint
+            self._awaited[key] = merged, now + AWAITED_S
         while len(self._awaited) > AWAITED_MAX:
             self._awaited.popitem(last=False)
         return len(chain) - len(missing)
@@ -150,6 +187,7 @@ class HeldChunks:
         while self._awaited and next(iter(self._awaited.values()))[1] <= now:
             self._awaited.popitem(last=False)
         self.retention.sweep(now)
+        self.retention.labels.sweep(now, self._store.is_written)
         for disk in self._disk.disks:
             disk.sweep()
 
@@ -194,17 +232,18 @@ class HeldChunks:
         return [self._store, *(disk.index for disk in self._disk.disks)]
 
     def _finish(self, chain: Sequence[bytes]) -> None:
-        """Nobody will ask for `chain` again. So its end goes before all other chunks and is not offloaded, up to a
-        chunk that another chain needs, or that is pinned or kept."""
+        """Nobody will ask for these chunks again, each of which stands behind its parent. So they go before all others
+        and are not offloaded, except those that another prompt needs, or that are pinned or kept."""
         table, stores = self.retention, self._indexes()
         over: list[bytes] = []
+        own_followers = {store: Counter[bytes]() for store in stores}
         for key in filter(self.get, reversed(chain)):
-            own = [bool(over) and store.holds(over[-1]) for store in stores]
-            is_shared = any(store.order.followers[key] > count for store, count in zip(stores, own, strict=True))
-            if is_shared or key in table.pinned or key in table.kept:
-                break
-            over.append(key)
-            self._disk.offloader.discard(key)
+            is_shared = any(store.order.followers[key] > own[key] for store, own in own_followers.items())
+            if not (is_shared or key in table.pinned or key in table.kept):
+                over.append(key)
+                self._disk.offloader.discard(key)
+                for store, own in own_followers.items():
+                    own[chunk.parent if (chunk := store.get(key)) else b""] += 1
         table.finished.update(over)
         for store in stores:
             store.order.demote([key for key in over if store.get(key)])
@@ -212,7 +251,9 @@ class HeldChunks:
     def _apply_hints(self) -> None:
         arrived, self._arrived = self._arrived, []
         hints = {key: self._awaited.pop(key)[0] for key in arrived if key in self._awaited}
-        for key, keep in reversed(hints.items()):  # the end is the first to go
-            if keep is not None:
-                self.retention.keep([key], keep)
-        self._finish([key for key, keep in hints.items() if keep is None])
+        for key, hint in reversed(hints.items()):  # the end is the first to go
+            if isinstance(hint, Keep):
+                self.retention.keep([key], hint)
+        for chain in {id(hint): hint for hint in hints.values() if isinstance(hint, list)}.values():
+            # Storing its end has made all of it recent.
+            self._finish([key for key in chain if key in hints or key in self.retention.finished])

@@ -2,13 +2,13 @@
 
 All chunks of a document have its label, and so has what follows them, such as a question about it. What several
 documents begin with has no label, unless it was labelled itself. Peers are told them only with the answers to
-queries. `provenance` has all labels of a chunk, not only the one that is shown. Runs on the agent's loop.
+queries. A purge does not use these names: see `kvmesh.store.label_table`. Runs on the agent's loop.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from kvmesh.store.store import Store
@@ -44,9 +44,17 @@ class Labels:
         chunks = Counter(label for label, _ in self._labels.values() if label)
         return [{"label": label, "chunks": count, "held": held[label]} for label, count in chunks.most_common()]
 
-    def forget(self, label: str) -> None:
-        """Do not show this label any more."""
-        for key in [key for key, (one, _) in self._labels.items() if one == label]:
+    def by_label(self, keys: Iterable[bytes] | None = None) -> dict[str, list[bytes]]:
+        """The labelled ones of `keys`, by default all."""
+        found: dict[str, list[bytes]] = {}
+        for key in self._labels if keys is None else filter(self._labels.__contains__, keys):
+            found.setdefault(self._labels[key][0], []).append(bytes(key))
+        found.pop("", None)
+        return found
+
+    def forget(self, label: str | None) -> None:
+        """Do not show this label any more; None: any."""
+        for key in [key for key, (one, _) in self._labels.items() if label is None or one == label]:
             del self._labels[key]
 
     def of_prompt(self, chain: Sequence[bytes]) -> str:

@@ -1,16 +1,18 @@
-"""Whose chunks are: their labels, the tenant and salt of their namespaces, and the names of their models in requests.
+"""What a purge must know beyond a chunk's own labels (`kvmesh.store.label_table`).
 
-A purge selects by these. They outlive this node's own copies, since peers that fetched a chunk do not know its label.
-They are saved beside each disk's chunks, and labels also in the state folder. Tenants and salts are kept as tags only.
+- The tenant and salt of each namespace, as tags only, and the names of models in requests.
+- *Late labels*: those given to a chunk after it was stored. Its holders are told (`peer_labels`), but one may be down,
+  too old, or not in the cluster index yet. So the label's keys are remembered here.
+- The agents that may come back with chunks on their disks (`roster`).
 
-Runs on the agent's loop.
+All this is saved beside each disk's chunks, with the display names. What is not about this node's own chunks is also
+saved in the state folder. Runs on the agent's loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -19,26 +21,37 @@ import msgspec
 
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import Namespace, unsalted
+from kvmesh.protocol.queries import KnownAgent
+from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
 from kvmesh.tiers.fact_log import FactLog
 from kvmesh.tiers.labels import Labels
 
 LABELLED_MAX: Final = 500_000
-"""Pairs of a label and a chunk, of some 150 bytes each. Beyond it labels are dropped whose chunks are gone."""
-LABELS_LOOKED_AT: Final = 8
-"""If all of these old labels still have chunks of their own, the last one is dropped all the same."""
+"""Pairs of a late label and a chunk, of some 150 bytes each. Beyond it the oldest labels are dropped."""
 ORIGINS_MAX: Final = 100_000
 SERVED_MAX: Final = 4096
+AGENTS_MAX: Final = 4096
 REWRITE_LINES: Final = 50_000
 """A file is written anew after so many more lines."""
-UNKNOWN: Final = ""
-"""Stands for the labels that a chunk may have had: they were dropped, or an earlier release has written it."""
 
 
 class Labelled(msgspec.Struct, tag="label"):
-    """These chunks have this label."""
+    """These chunks have this label. The empty one stands for `UNKNOWN`."""
 
     label: str
     keys: list[bytes]
+
+
+class Named(Labelled, tag="name"):
+    """This prompt has this display name."""
+
+
+class DiskUser(msgspec.Struct, tag="user", frozen=True):
+    """The agent that has opened this disk last, and how many disks it had."""
+
+    name: str
+    epoch: int
+    disks: int
 
 
 class Origin(msgspec.Struct, tag="namespace"):
@@ -62,39 +75,52 @@ class Served(msgspec.Struct, tag="served", frozen=True):
     revision: str
 
 
-Fact = Labelled | Origin | Served
+Fact = Labelled | Named | Origin | Served | KnownAgent | DiskUser
 _decoder: msgspec.json.Decoder[Fact] = msgspec.json.Decoder(Fact)
 
 
 class Provenance:
-    """The facts of one node. `is_held(key)`: whether some node has a chunk. `spaces()`: the ids of the namespaces of
-    which this node has some."""
+    """The facts of the agent `user`. `spaces()`: the ids of the namespaces of which it has chunks."""
 
     def __init__(
-        self, shown: Labels, is_held: Callable[[bytes], bool], spaces: Callable[[], Collection[bytes]]
+        self, user: DiskUser, shown: Labels, table: LabelTable, spaces: Callable[[], Collection[bytes]]
     ) -> None:
         self.shown = shown
-        self.labels: OrderedDict[str, dict[bytes, None]] = OrderedDict()
+        self.late_labels: OrderedDict[str, dict[bytes, None]] = OrderedDict()
         self.origins: dict[bytes, Origin] = {}
         self.served: dict[Served, None] = {}
+        self.agents: dict[str, KnownAgent] = {}
         self.logs: dict[FactLog, bool] = {}
-        """Each with whether it takes labels only."""
+        """Each with whether it is on a disk."""
         self.opening: set[str] = set()
         """The files that are still being read."""
-        self._is_held, self._spaces = is_held, spaces
-        self._counts: Counter[bytes] = Counter()
-        """By key: how many labels it has."""
+        self._user, self._table, self._spaces = user, table, spaces
+        self._earlier_users: Counter[DiskUser] = Counter()
         self._pairs = self._lines = 0
         self._origins_max = ORIGINS_MAX
 
-    def label(self, chain: Sequence[bytes], label: str) -> None:
-        """Give these chunks one more label."""
+    def name(self, chain: Sequence[bytes], label: str) -> None:
+        """Give a prompt its display name."""
         self.shown.tell(chain, label)
-        self._add_label(chain, label)
-        for turn in itertools.count(1):
-            if self._pairs <= LABELLED_MAX:
-                break
-            self._drop_oldest(spares=turn < LABELS_LOOKED_AT)
+        self._log(Named(label, list(map(bytes, chain))))
+
+    def add_late(self, keys: Iterable[bytes], label: str) -> None:
+        """Other nodes may have these chunks without this label."""
+        known = self.late_labels.get(label, {})
+        if new := [bytes(key) for key in dict.fromkeys(keys) if key not in known]:
+            self.late_labels.setdefault(label, known).update(dict.fromkeys(new))
+            self._pairs += len(new)
+            self._log(Labelled(label, new))
+        while self._pairs > LABELLED_MAX and len(self.late_labels) > 1:
+            self._pairs -= len(self.late_labels.popitem(last=False)[1])
+
+    def knows(self, agent: KnownAgent) -> None:
+        """Remember an agent, unless there is later news of it."""
+        if agent.supersedes(self.agents.get(agent.name)):
+            self.agents[agent.name] = agent
+            self._log(agent)
+            if len(self.agents) > AGENTS_MAX:
+                del self.agents[min(self.agents.values(), key=lambda one: (not one.is_gone, one.epoch)).name]
 
     def opened(self, space: Namespace) -> None:
         """Chunks of this namespace may come."""
@@ -117,30 +143,33 @@ class Provenance:
             if len(self.served) > SERVED_MAX:
                 del self.served[next(iter(self.served))]
 
-    def forget(self, labels: Iterable[str]) -> None:
-        """The chunks of these labels are purged everywhere."""
-        for label in list(labels):
-            self._remove_label(label)
-            self.shown.forget(label)
+    def forget(self, label: str | None) -> None:
+        """The chunks of this label are purged everywhere; None: all chunks."""
+        if label is None:
+            self.late_labels.clear()
+            self._pairs = 0
+        else:
+            self._pairs -= len(self.late_labels.pop(label, ()))
+        self.shown.forget(label)
         self._rewrite()
 
-    def learn(self, lines: Iterable[bytes]) -> None:
+    def learn(self, lines: Iterable[bytes], *, labels_are_names: bool) -> None:
         """Take facts in JSON, from a file or from a node that drains."""
         for line in lines:
             with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
-                self._learn(_decoder.decode(line))
+                self._learn(_decoder.decode(line), labels_are_names)
 
     async def open(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
         """Learn what a file has, and save to it from now on. `chunks`: those of its disk, if it is on one."""
         self.opening.add(str(file.path))
-        lines = await file.read()
+        version, lines = await file.read()
         self.opening.discard(str(file.path))
-        self.learn(lines or ())
-        if lines is None and chunks is not None:
-            self._add_label(chunks, UNKNOWN)
-        self.logs[file] = chunks is None
-        if lines or chunks is not None:
-            file.write(self._snapshot(labels_only=chunks is None), replaces=True)
+        if version == 1 and chunks is not None:  # it has all labels of its disk, whose records have none
+            self._table.add(chunks, 0, without=UNKNOWN)
+        self.learn(lines, labels_are_names=version == 1)
+        self.logs[file] = chunks is not None
+        if version or chunks is not None:
+            file.write(self._snapshot(is_disk=chunks is not None), replaces=True)
 
     async def flush(self, within_s: float) -> list[str]:
         """Wait until all is saved. Returns the files that are not."""
@@ -149,42 +178,27 @@ class Provenance:
         return [str(file.path) for file in self.logs if file.saving is not None or file.has_failed]
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _learn(self, fact: Fact) -> None:
-        if isinstance(fact, Served):
-            self.serves(fact)
-        elif isinstance(fact, Origin):
-            if fact.id not in self.origins or (self.origins[fact.id].salt is None and fact.salt is not None):
-                self._add_origin(fact)
-        elif fact.label == UNKNOWN:
-            self._add_label(fact.keys, UNKNOWN)
-        else:
-            self.label(fact.keys, fact.label)
-
-    def _add_label(self, keys: Iterable[bytes], label: str, *, is_saved: bool = False) -> None:
-        known = self.labels.get(label, {})
-        if new := [bytes(key) for key in dict.fromkeys(keys) if key not in known]:
-            self.labels.setdefault(label, known).update(dict.fromkeys(new))
-            if label != UNKNOWN:
-                self._counts.update(new)
-                self._pairs += len(new)
-            if not is_saved:
-                self._log(Labelled(label, new))
-
-    def _remove_label(self, label: str) -> dict[bytes, None]:
-        keys = self.labels.pop(label, {})
-        for key in keys if label != UNKNOWN else ():
-            self._pairs -= 1
-            self._counts[key] -= 1
-            if not self._counts[key]:
-                del self._counts[key]
-        return keys
-
-    def _drop_oldest(self, *, spares: bool) -> None:
-        """A label that has chunks of its own stays, as the newest. Otherwise its chunks become `UNKNOWN`."""
-        label = next(iter(self.labels))
-        held = list(filter(self._is_held, self._remove_label(label)))
-        stays = spares and any(key not in self._counts for key in held)
-        self._add_label(held, label if stays else UNKNOWN, is_saved=stays or label == UNKNOWN)
+    def _learn(self, fact: Fact, labels_are_names: bool) -> None:
+        match fact:
+            case Served():
+                self.serves(fact)
+            case KnownAgent():
+                self.knows(fact)
+            case DiskUser():
+                self._earlier_users[fact] += 1
+                if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # it was renamed
+                    self.knows(KnownAgent(fact.name, fact.epoch, has_disks=False, is_gone=True))
+            case Origin():
+                if fact.id not in self.origins or (self.origins[fact.id].salt is None and fact.salt is not None):
+                    self._add_origin(fact)
+            case Named():
+                self.name(fact.keys, fact.label)
+            case Labelled():
+                self._table.add(fact.keys, label_set(fact.label))
+                if fact.label:
+                    self.add_late(fact.keys, fact.label)
+                if fact.label and labels_are_names:
+                    self.name(fact.keys, fact.label)
 
     def _add_origin(self, origin: Origin) -> None:
         if len(self.origins) >= self._origins_max:  # there may be a salt for each user
@@ -199,17 +213,19 @@ class Provenance:
         if self._lines > REWRITE_LINES or any(file.has_failed and self._lines % 1000 == 0 for file in self.logs):
             self._rewrite()
             return
-        for file, labels_only in self.logs.items():
-            if isinstance(fact, Labelled) or not labels_only:
-                file.write([msgspec.json.encode(fact)])
+        for file, is_disk in self.logs.items():
+            if is_disk or isinstance(fact, Labelled | KnownAgent):
+                file.write([fact])
 
     def _rewrite(self) -> None:
         self._lines = 0
-        for file, labels_only in self.logs.items():
-            file.write(self._snapshot(labels_only=labels_only), replaces=True)
+        for file, is_disk in self.logs.items():
+            file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
-    def _snapshot(self, *, labels_only: bool) -> list[bytes]:
-        labels = [Labelled(label, list(keys)) for label, keys in self.labels.items()]
-        return list(
-            map(msgspec.json.encode, labels if labels_only else [*self.served, *self.origins.values(), *labels])
-        )
+    def _snapshot(self, *, is_disk: bool) -> list[Fact]:
+        return [
+            *([self._user, *self.served, *self.origins.values()] if is_disk else ()),
+            *self.agents.values(),
+            *(Labelled(label, list(keys)) for label, keys in self.late_labels.items()),
+            *(Named(label, keys) for label, keys in self.shown.by_label().items()),
+        ]

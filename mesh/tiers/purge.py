@@ -1,75 +1,142 @@
 """One node's part of a purge. `kvmesh.client.purge` leads it through the steps of `PurgeQuery`.
 
-Runs on the agent's loop.
+From its first delete until it erases, the node fetches nothing that matches. Otherwise it could get a chunk back from a
+peer whose turn has not come. Runs on the agent's loop, and lets that serve engines between batches.
 """
 
 from __future__ import annotations
 
+import asyncio
 import functools
-import itertools
-from typing import Final
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final, TypeVar
 
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import PurgeAnswer, PurgeQuery
+from kvmesh.store.label_table import PENDING, label_set
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import UNKNOWN, Origin, Provenance
+from kvmesh.tiers.provenance import Origin, Provenance
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
-DELETED_AT_ONCE: Final = 4096
-"""So that the loop goes on serving engines."""
+READ_AT_ONCE: Final = 8192
+DELETED_AT_ONCE: Final = 256
+"""Chunks in one turn of the loop: some milliseconds of work."""
+DELETE_S: Final = 1.5
+"""Then the step answers, and the client asks again."""
 SAVE_S: Final = 2.0
 """How long an answer waits for the files of the provenance, after it has waited for the disks."""
+FENCE_S: Final = 60.0
+"""A purge that takes no step for so long has lost its client."""
+
+T = TypeVar("T")
+Verdict = Callable[[bytes, bytes], bool | None]
+"""Whether the chunk of a namespace id and a key is meant; None if this node cannot know."""
 
 
-async def answer(held: HeldChunks, query: PurgeQuery) -> PurgeAnswer:
-    """Take one step, and wait until the disks have recorded it."""
-    facts = held.provenance
-    away = [*facts.opening, *held.disks_away()]  # this step does not see their chunks, even if they are back at its end
-    found = _step(held, query)
-    if query.step not in ("find", "count"):
-        away += await held.confirm(syncs=query.step != "delete" and not held.is_erasing)
-        found.is_busy |= query.step != "delete" and held.is_erasing
-    if query.step == "forget":
-        away += await facts.flush(SAVE_S)
-    found.away = away
-    return found
+class NodePurger:
+    """The purges of one node."""
 
+    def __init__(self, held: HeldChunks) -> None:
+        self._held, self._facts = held, held.provenance
+        self._found: dict[str, list[bytes]] = {}
+        """By label: the keys of which a client reads pages."""
+        self._fences: dict[tuple[str, str, bytes], tuple[Verdict, float]] = {}
 
-def _step(held: HeldChunks, query: PurgeQuery) -> PurgeAnswer:
-    facts = held.provenance
-    if query.step == "find" and query.by == "label":
-        keys = itertools.islice(facts.labels.get(query.value, ()), query.offset, query.offset + CHAIN_CHUNKS_MAX)
-        return PurgeAnswer(keys=pack_keys(list(keys)))
-    if query.step == "find":
-        served = [(one.name, one.model, one.revision) for one in facts.served]
-        return PurgeAnswer(served=served, models=list({one.model for one in facts.origins.values()}))
-    if query.step == "erase":
-        held.erase_free()
-    if query.step == "forget":
-        facts.forget(facts.labels if query.by == "all" else [query.value, *[UNKNOWN] * query.unattributed])
-    if query.step not in ("count", "delete"):
+    def unfenced(self, space_id: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """The front of `keys` that may be fetched."""
+        for name, (verdict, until_s) in list(self._fences.items()):
+            if time.monotonic() > until_s:
+                del self._fences[name]
+            else:
+                keys = keys[: next((index for index, key in enumerate(keys) if verdict(space_id, key)), len(keys))]
+        return keys
+
+    async def answer(self, query: PurgeQuery) -> PurgeAnswer:
+        """Take one step, and wait until the disks have recorded it."""
+        held, facts = self._held, self._facts
+        away = [*facts.opening, *held.disks_away()]  # this step does not see their chunks, even if they come meanwhile
+        found = await self._step(query)
+        if query.step not in ("find", "count"):
+            away += await held.confirm(syncs=query.step != "delete" and not held.is_erasing)
+            found.is_busy |= query.step != "delete" and held.is_erasing
+        if query.step == "forget":
+            away += await facts.flush(SAVE_S)
+        found.away = away
+        return found
+
+    async def _step(self, query: PurgeQuery) -> PurgeAnswer:
+        facts = self._facts
+        match query.step:
+            case "find" if query.by == "label":
+                return PurgeAnswer(keys=pack_keys(await self._page(query.value, query.offset)))
+            case "find":
+                served = [(one.name, one.model, one.revision) for one in facts.served]
+                return PurgeAnswer(served=served, models=list({one.model for one in facts.origins.values()}))
+            case "count" | "delete":
+                return await self._delete(query)
+            case "erase":
+                ended = ((query.by, query.value), (query.by, ""))
+                self._fences = {name: fence for name, fence in self._fences.items() if name[:2] not in ended}
+                self._held.erase_free()
+            case "forget":
+                facts.forget(None if query.by == "all" else query.value)
         return PurgeAnswer()
-    matches, unknown = _select(held, query)
-    if query.unattributed:
-        matches, unknown = matches | unknown, {}
-    chosen = matches if query.step == "count" else dict(itertools.islice(matches.items(), DELETED_AT_ONCE))
-    if query.step == "delete":
-        held.delete(chosen)
-    return PurgeAnswer(len(chosen), sum(chosen.values()), len(unknown), is_busy=len(chosen) < len(matches))
+
+    async def _page(self, label: str, offset: int) -> list[bytes]:
+        """The keys that have a label here, or had it when it came late."""
+        if not offset or label not in self._found:
+            sets, wanted, keys = self._held.retention.labels.sets, label_set(label), list[bytes]()
+            async for batch in _batches(list(sets), READ_AT_ONCE):
+                keys += [key for key in batch if (own := sets.get(key, 0)) & wanted == wanted or own & PENDING]
+            await self._held.peers.settle()
+            found = list[bytes]()
+            async for batch in _batches(keys, READ_AT_ONCE):
+                matches = [key for key in batch if sets.get(key, 0) & wanted == wanted]
+                if label:  # if a node is away, the next purge must find its copies after ours are gone
+                    self._facts.add_late(matches, label)
+                found += matches
+            self._found[label] = list(self._facts.late_labels.get(label, found))
+        if not (page := self._found[label][offset : offset + CHAIN_CHUNKS_MAX]):
+            del self._found[label]
+        return page
+
+    async def _delete(self, query: PurgeQuery) -> PurgeAnswer:
+        verdict = self._verdict(query)
+        if query.step == "delete":
+            self._fences[query.by, query.value, query.keys] = verdict, time.monotonic() + FENCE_S
+        sizes: dict[bool | None, dict[bytes, int]] = {True: {}, False: {}, None: {}}
+        async for chunks in _batches(self._held.copies(), READ_AT_ONCE):
+            for chunk in chunks:
+                key = chunk.whole or chunk.key
+                if chunk.space_id and (is_meant := verdict(chunk.space_id, key)) is not False:  # scratch has no id
+                    sizes[is_meant][key] = chunk.size_bytes
+        answer, matches, ends_s = PurgeAnswer(unattributed=len(sizes[None])), sizes[True], time.monotonic() + DELETE_S
+        async for keys in _batches(list(matches), DELETED_AT_ONCE):
+            if query.step == "delete":
+                if answer.chunks and time.monotonic() > ends_s:
+                    answer.is_busy = True
+                    break
+                self._held.delete(keys)
+            answer.chunks += len(keys)
+            answer.size_bytes += sum(map(matches.__getitem__, keys))
+        return answer
+
+    def _verdict(self, query: PurgeQuery) -> Verdict:
+        doubt = query.unattributed or None
+        if query.by == "label":
+            listed, if_listed = set(unpack_keys(query.keys)), bool(query.value) or doubt
+            return lambda _, key: key in listed and if_listed
+        of_space = functools.cache(lambda space_id: _matches(self._facts, space_id, query))
+        return lambda space_id, _: doubt if (is_meant := of_space(space_id)) is None else is_meant
 
 
-def _select(held: HeldChunks, query: PurgeQuery) -> tuple[dict[bytes, int], dict[bytes, int]]:
-    """The sizes by key of the chunks that match, and of those that cannot be attributed."""
-    found: dict[bool | None, dict[bytes, int]] = {True: {}, False: {}, None: {}}
-    listed = set(unpack_keys(query.keys))
-    of_space = functools.cache(lambda space_id: _matches(held.provenance, space_id, query))
-    for chunk in held.copies():
-        key = chunk.whole or chunk.key
-        verdict = key in listed if query.by == "label" else of_space(chunk.space_id)
-        if verdict is not False and chunk.space_id:  # scratch space has no namespace
-            found[None if query.value == UNKNOWN and query.by == "label" else verdict][key] = chunk.size_bytes
-    return found[True], found[None]
+async def _batches(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
+    for start in range(0, len(items), size):
+        if start:
+            await asyncio.sleep(0)
+        yield items[start : start + size]
 
 
 def _matches(facts: Provenance, space_id: bytes, query: PurgeQuery) -> bool | None:

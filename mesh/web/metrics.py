@@ -50,6 +50,7 @@ METRICS: Final = (
     MetricSpec("chunks_in_use", "Chunks that cannot be evicted, by cause", "store", "cause", "leased pinned reserved"),
     MetricSpec("store_chunks_total", "Chunk events of the host memory cache", "store", "event",
            "admitted evicted removed refused corrupt"),
+    MetricSpec("disks", "Disks of the disk cache, by state", "disk.states", "state"),
     MetricSpec("disk_bytes", "Capacity of the disk cache", "disk.size_bytes"),
     MetricSpec("disk_used_bytes", "Disk space used by chunks", "disk.chunk_bytes"),
     MetricSpec("disk_unwritten_chunks", "Chunks not yet written to disk", "disk.unwritten_chunks"),

@@ -43,7 +43,7 @@ def test_a_disk_of_50b9dfe_opens_whole(node):
         ({"tenant": "acme"}, {"acme", "acme's user"}),
         ({"salt": "u1"}, {"acme's user"}),
     ],
-    ids=str,
+    ids=lambda value: str(value) if isinstance(value, dict) else "",
 )
 def test_its_provenance_selects_what_a_purge_deletes(node, selection, gone):
     done = node.mesh.purge(**selection)

@@ -100,6 +100,11 @@ class Swim:
         return counters
 
     @property
+    def is_joining(self) -> bool:
+        """See `PushPullSync.is_joining`."""
+        return self._push_pull.is_joining
+
+    @property
     def health(self) -> int:
         """How badly this node itself does: 0 is well."""
         return self._context.awareness.score

@@ -101,6 +101,13 @@ class PushPullSync:
 
     # --- joining --------------------------------------------------------------------------------------------------
 
+    @property
+    def is_joining(self) -> bool:
+        """Whether it has met no other node, though a seed is not known to be this one."""
+        own = self._context.own.endpoint
+        is_first = all(set(self._seed_endpoints.get(seed, ())) == {own} for seed in self._seeds)
+        return not is_first and all(node.endpoint == own for node in self._context.table)
+
     def _is_alone(self) -> bool:
         return self._context.table.live_count <= 1
 

@@ -64,6 +64,7 @@ class StartedRequest(NamedTuple):
     engine_tokens: int
     loaded_tokens: int
     is_warm_up: bool = False
+    label: str = ""
 
 
 class FinishedRequest(NamedTuple):
@@ -136,6 +137,8 @@ class Reporter:
         names = report.prompt.names(space.chunk_tokens)
         if isinstance(report, FinishedRequest):
             return self._keep(pools, names, report.hint)
+        if report.label:  # SGLang saves pages without their request: the agent labels them as they come
+            self._keep(pools, names, Hint(label=report.label))
         if self._serving is not None:
             self._report_request(report, names, space, pools[KV])
         for pool in pools.values():

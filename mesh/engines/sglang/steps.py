@@ -61,8 +61,9 @@ class StepWatcher:
         self._started.add(request)
         params, prompt = request.sampling_params.custom_params, _prompt_of(scheduler, request, request.origin_input_ids)
         own, loaded = request.cached_tokens_device + request.cached_tokens_host, request.cached_tokens_storage
-        self._reporter.send(StartedRequest(prompt, own, loaded, marks_warm_up(params)))
-        if (hint := hint_in(params, "custom_params", log)) is not None:
+        hint = hint_in(params, "custom_params", log)
+        self._reporter.send(StartedRequest(prompt, own, loaded, marks_warm_up(params), hint.label if hint else ""))
+        if hint is not None:
             self._hinted.append((request, FinishedRequest(prompt, hint)))
 
     def _report_load(self, scheduler: Any, batch: Any, running_tokens: int) -> None:

@@ -18,11 +18,13 @@ import torch
 import vllm
 from vllm.distributed.ec_transfer.ec_connector import base, metrics
 
+from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.connector import safe
+from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.outputs import LOOKUP_REPEATS_MAX, OUTPUT_DEADLINE_S, EncoderOutputs, OutputLookups, medium_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
@@ -60,8 +62,8 @@ class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
     revision: str | None = None
     """None: the weights are still being read, and nothing is saved."""
     loads: dict[str, torch.Tensor] = field(default_factory=dict)
-    saves: dict[str, tuple[str, str]] = field(default_factory=dict)
-    """By identifier: the name and the salt of each output that this step encodes, and that is to be stored."""
+    saves: dict[str, tuple[str, str, str]] = field(default_factory=dict)
+    """By identifier: the name, salt and label of each output that this step encodes, and that is to be stored."""
 
 
 @dataclass
@@ -151,7 +153,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         if output is not None:
             self._plan.loads[medium.identifier] = output
         elif name is not None:
-            self._plan.saves[medium.identifier] = name, request.cache_salt or ""
+            self._plan.saves[medium.identifier] = name, request.cache_salt or "", (hint_of(request) or Hint()).label
         elif self.is_producer and medium.is_shared:
             self.counts["encoder_dropped"] += 1
         self.counts["encoder_encoded" if output is None else "encoder_loaded"] += 1
@@ -230,8 +232,8 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self._saving += 1
         output = encoder_cache[mm_hash].detach()
         written = torch.cuda.current_stream(output.device).record_event() if output.is_cuda else None
-        name, salt = plan.saves[mm_hash]
-        self._savers.submit(self._save, plan.revision, name, output, salt, written)
+        name, salt, label = plan.saves[mm_hash]
+        self._savers.submit(self._save, plan.revision, name, output, salt, label, written)
 
     @safe(lambda: None)
     def build_connector_worker_meta(self) -> EncoderReport | None:
@@ -239,12 +241,12 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         counts, self.counts = self.counts, Counter()
         return EncoderReport(counts) if counts else None
 
-    def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, written: Any) -> None:
+    def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str, written: Any) -> None:
         try:
             if written is not None:
                 torch.cuda.set_device(output.device)  # a new thread has GPU 0, and would take memory there
                 written.synchronize()
-            is_saved = self._outputs.save(revision, name, output.cpu(), salt)
+            is_saved = self._outputs.save(revision, name, output.cpu(), salt, label)
             self.counts["encoder_saved" if is_saved else "encoder_dropped"] += 1
         except KVMeshError as error:
             self.counts["encoder_dropped"] += 1

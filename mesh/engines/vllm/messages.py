@@ -157,6 +157,7 @@ class SaveJob:
     it is computed."""
     prefill_tokens_per_s: float | None
     ttl_s: float | None = None
+    label: str = ""
 
 
 @dataclass(frozen=True, slots=True)

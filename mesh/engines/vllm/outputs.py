@@ -96,7 +96,7 @@ class EncoderOutputs:
         self._width = output.shape[-1]
         return output[:rows]
 
-    def save(self, revision: str, name: str, output: torch.Tensor, salt: str) -> bool:
+    def save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str = "") -> bool:
         """Store an output. Returns whether the agent has taken all of it."""
         rows, width = output.shape
         space, chain = self._chain(revision, name, rows, width, salt)
@@ -106,9 +106,10 @@ class EncoderOutputs:
         pieces[-1] = torch.cat([pieces[-1], output.new_zeros(missing, width)])
         widths, [key] = self._width_chain(revision, name, salt)
         with self._link.use() as mesh:
-            if mesh.put(space, dict(zip(chain, pieces, strict=True))).refused:
+            if mesh.put(space, dict(zip(chain, pieces, strict=True)), label=label).refused:
                 return False
-            return not mesh.put(widths, {key: torch.tensor([width], dtype=torch.int32, device="cpu")}).refused
+            size_chunk = {key: torch.tensor([width], dtype=torch.int32, device="cpu")}
+            return not mesh.put(widths, size_chunk, label=label).refused
 
     def _get(self, space: Namespace, chain: Sequence[bytes], ends_s: float, decides: bool) -> torch.Tensor | None:
         """All of these chunks as one tensor, or None."""

@@ -6,6 +6,7 @@ arrive before the request's own hint.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import queue
 import threading
@@ -21,6 +22,7 @@ from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import Role
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 ENGINE_TELL_S: Final = 3.0
 """How often an idle engine reports its models. Its agent forgets engines that report nothing."""
@@ -58,6 +60,7 @@ class ScheduledRequest(NamedTuple):
     reason: str
     is_warm_up: bool
     is_handover: bool
+    label: str = ""
 
 
 Report = EngineLoad | Keeping | ScheduledRequest
@@ -117,8 +120,14 @@ class Reporter:
 
     def _send(self, mesh: Mesh, report: Report) -> None:
         if isinstance(report, Keeping):
-            for chain in report.chains:
-                mesh.keep(chain, report.hint.keep_s, until_used=report.hint.until_used, label=report.hint.label)
+            hint, chains = report.hint, report.chains
+            if hint.keep_s == 0:  # in one call, or a request's own tail would look like another prompt that goes on
+                keys = list(dict.fromkeys(itertools.chain(*chains)))
+                if len(keys) <= CHAIN_CHUNKS_MAX:
+                    mesh.keep(keys, 0)
+                    hint, chains = Hint(label=hint.label), chains if hint.label else ()
+            for chain in chains:
+                mesh.keep(chain, hint.keep_s, until_used=hint.until_used, label=hint.label)
         elif isinstance(report, EngineLoad):
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))

@@ -61,6 +61,8 @@ class RequestTracker:
     """The tokens that it had at that moment without computing them."""
     keys: dict[CacheId, list[bytes]] = field(default_factory=dict)
     """The keys of its chunks in each worker's cache, as far as they were needed."""
+    label: str = ""
+    """Of its hint."""
     saved_chunks: int = 0
     """How many chunks, from the front, need no save any more."""
     has_saved_hit_end: bool = False

@@ -360,12 +360,12 @@ class SavePlanner:
         }
         keys = slices[savers[0].rank].keys
         others = [other.keys for other in self._active.values() if keys[0] in other.keys and not other.is_cancelled]
-        if not tracker.is_kept and any(keys[-1] in other for other in others):
+        if not (tracker.is_kept or tracker.label) and any(keys[-1] in other for other in others):
             return  # another request saves the same chunks
         save.keys = keys
         deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(len(keys) * self._chunk_tokens)
         rate, ttl_s = self._rate.break_even_tokens_per_s, _tail_ttl_s(tracker) if save.is_tail else None
-        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s)
+        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label)
         self._watch(job_id, save.block_ids)
         self._active[job_id], self._new[job_id] = save, job
         self._counts["computed_chunks"] += len(keys) * len(savers)

@@ -29,6 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media
 from kvmesh.engines.vllm.handover import HANDOVER_LATE_S, HeldBlocks, Patience, handover_of, is_for_decoder, tag_of
@@ -135,7 +136,8 @@ class MeshConnectorScheduler:
         """A new request. Another thread calls `spaces`."""
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
         tracker.hands_over = self._handovers and self._wants_saves and is_for_decoder(request)
-        tracker.is_kept = tracker.hands_over or ((hint := hint_of(request)) is not None and bool(hint.keep_s))
+        hint = hint_of(request) or Hint()
+        tracker.is_kept, tracker.label = tracker.hands_over or bool(hint.keep_s), hint.label
         if self._wants_loads:
             self._waiting[request.request_id] = tracker
             self._rate.waiting_requests = len(self._waiting)
@@ -345,7 +347,7 @@ class MeshConnectorScheduler:
                 functools.partial(self._lookups.all_slices, lookup) if lookup is not None else list,
                 tracker.request.num_tokens, own, cached - own, tracker.load_s,
                 tracker.load_reason or (lookup.reason if lookup is not None else ""), is_warm_up(tracker.request),
-                self._handovers and handover_of(tracker.request) is not None,
+                self._handovers and handover_of(tracker.request) is not None, tracker.label,
             )
         )  # fmt: skip
 

@@ -8,6 +8,7 @@ import socket
 import threading
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,7 +18,7 @@ import kvmesh
 from kvmesh import aio
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.descriptions import mismatch_notes
-from kvmesh.limits import AGENT_PROTOCOL_VERSION, CLIENT_CONNECTIONS_MAX
+from kvmesh.limits import AGENT_PROTOCOL_VERSION, AGENT_PROTOCOL_VERSION_MIN, CLIENT_CONNECTIONS_MAX
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.frames import LENGTH, FrameReader
 from tests.support.agents import LocalAgents
@@ -215,26 +216,38 @@ def hello(version: int = AGENT_PROTOCOL_VERSION) -> bytes:
     return msgspec.msgpack.encode(["hello", 0, version, 1])
 
 
-def test_a_client_of_another_version_is_told_which_side_to_upgrade(agents: LocalAgents) -> None:
+def test_a_client_that_is_too_old_is_told_to_upgrade_and_counted(agents: LocalAgents, caplog) -> None:
     agents.start("a")
     with Raw(agents.directory / "a.sock") as raw:
-        raw.say(hello(AGENT_PROTOCOL_VERSION + 1))
+        raw.say(hello(AGENT_PROTOCOL_VERSION_MIN - 1))
         (answer,) = raw.hear()
     assert isinstance(answer, protocol.FailureReply)
-    assert "upgrade kvmesh where the agent runs" in answer.message
+    assert "upgrade kvmesh where the client runs" in answer.message
+    assert agents.mesh("a").stats()["refused_clients"] == {"version": 1, "user": 0}
+    assert any("a client was refused" in message for message in caplog.messages)
+
+
+def test_a_later_client_gets_the_agents_version_and_may_send_more_fields(agents: LocalAgents, monkeypatch) -> None:
+    class LaterHello(protocol.Hello, frozen=True, tag="hello"):
+        more: str = "of a later version"
+
+    agents.start("a")
+    monkeypatch.setattr("kvmesh.client.connection.AGENT_PROTOCOL_VERSION", AGENT_PROTOCOL_VERSION + 5)
+    monkeypatch.setattr("kvmesh.client.connection.protocol", SimpleNamespace(**vars(protocol) | {"Hello": LaterHello}))
+    with agents.mesh("a")._connection() as connection:
+        assert connection.welcome.version == AGENT_PROTOCOL_VERSION
+    assert protocol.decode_reply(msgspec.msgpack.encode(["counted", 1, 4, [], "more"])) == protocol.CountReply(1, 4)
 
 
 def test_an_agent_of_another_version_is_refused_by_the_client(tmp_path: Path) -> None:
     path = tmp_path / "old.sock"
-    refusal = protocol.frame(
-        protocol.failure(0, kvmesh.ProtocolError(protocol.version_refusal(AGENT_PROTOCOL_VERSION, "old")))
-    )
+    refusal = protocol.frame(protocol.failure(0, kvmesh.ProtocolError("the agent speaks protocol version 7")))
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(path))
         listening.listen()
 
         def serve() -> None:
-            for answer in (refusal, b"\x05\x00\x00\x00HTTP!", b""):
+            for answer in (*[refusal] * 2, *[b"\x05\x00\x00\x00HTTP!"] * 2, b""):  # each of two versions is tried
                 connection, _ = listening.accept()
                 connection.recv(1000)
                 connection.sendall(answer)

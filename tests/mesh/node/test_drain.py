@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.node import drain
+from kvmesh.node import adoption, drain
 from kvmesh.protocol import queries
 from kvmesh.transport.errors import CallerError, KVMeshError, ProtocolError
 from tests.mesh.tiers.support import SPACE, Node, chain
@@ -85,9 +85,9 @@ def test_pins_go_first_and_nothing_hotter_is_evicted(agents):
 
 def test_a_full_peer_takes_the_front_and_the_next_one_the_rest(agents):
     a, b, c = nodes(agents, a=16, b=8, c=6)
-    keys = put(a, chain(1, 16), pin=True)
+    keys = put(a, chain(1, 16))
     document = a.mesh.drain()
-    assert ([one["pinned"] for one in document["nodes"]], document["lost"]["pinned"]) == ([8, 6], 2)
+    assert ([one["chunks"] for one in document["nodes"]], document["lost"]["chunks"]) == ([8, 6], 2)
     assert (held(b, keys), held(c, keys[8:])) == (8, 6)
 
 
@@ -129,7 +129,7 @@ def test_a_peer_cannot_drain_a_node(agents):
         agents.run(b.agent.node.transport.call("a:1", request, timeout_s=5))
 
 
-@pytest.mark.parametrize(("room", "lost"), [(16, 0), (4, 4)])
+@pytest.mark.parametrize(("room", "lost"), [(16, 0), (8, 4)])
 def test_what_a_peer_took_before_it_failed_is_handed_over_again(agents, monkeypatch, room, lost):
     monkeypatch.setattr(drain, "BATCHES_AT_ONCE", 1)
     a, b, c = nodes(agents, a=16, b=64, c=room)
@@ -148,15 +148,89 @@ def test_what_a_peer_took_before_it_failed_is_handed_over_again(agents, monkeypa
     assert (document["lost"]["pinned"], len(c.agent.store.retention.pinned)) == (lost, 8 - lost)
 
 
-def test_a_purge_learns_that_a_chunk_had_more_labels_than_moved_with_it(agents):
+def test_all_labels_of_a_common_prefix_move(agents):
     a, b = nodes(agents, a=16, b=16)
-    keys = put(a, chain(1))
-    for number in range(drain.LABELS_MAX + 1):
-        a.mesh.keep(keys, None, label=f"customer {number}")
+    keys = chain(1)
+    for number in range(40):
+        put(a, keys, label=f"customer {number}")
     a.mesh.drain()
+    agents.do(b.agent.held.provenance.late_labels.clear)
     a.stop()
-    [node] = [one for one in b.mesh.purge(label="customer 0", dry_run=True)["nodes"] if one["name"] == "b"]
-    assert (node["chunks"], node["unattributed"]) == (0, 4)
+    agents.wait_for(lambda: "a" not in b.agent.node.discovery.agents())
+    done = [b.mesh.purge(label=label) for label in ("a stranger", "customer 0")]
+    assert [(one["complete"], one["chunks"]) for one in done] == [(True, 0), (True, 4)]
+
+
+def test_a_label_of_chunks_that_the_node_lacks_moves_too(agents):
+    a, b = nodes(agents, a=16, b=16)
+    a.mesh.keep(chain(1), None, label="x")
+    a.mesh.drain()
+    assert list(b.agent.held.provenance.late_labels["x"]) == chain(1)
+
+
+@pytest.mark.parametrize("disks", [(), (16,)], ids=["memory", "disk"])
+def test_a_drain_ends_no_retention_of_a_peer(agents, disks):
+    b, a = nodes(agents, disks, b=16, a=16)
+    b.mesh.keep(own := put(b, chain(1, 6)), 86_400)
+    b.settle()
+    a.mesh.keep(theirs := put(a, chain(2, 8)), 60)
+    put(a, chain(3, 8))
+    document = a.mesh.drain()
+    assert (b.mesh.count_retained(own), b.mesh.count_retained(theirs)) == (6, 2)
+    assert (document["nodes"][0]["kept"], document["lost"]["kept"]) == (2, 6)
+
+
+def test_chunks_whose_pins_do_not_fit_move_without_them(agents):
+    a, b = nodes(agents, a=16, b=16)
+    keys = put(a, chain(1, 12), pin=True)
+    document = a.mesh.drain()
+    assert (document["nodes"][0]["pinned"], document["lost"]["pinned"], document["lost"]["chunks"]) == (8, 4, 0)
+    assert (b.agent.store.retention.pinned, held(b, keys)) == (set(keys[:8]), 12)
+
+
+def test_the_report_has_what_the_peer_has_in_the_end(agents, caplog):
+    a, b = nodes(agents, a=64, b=16)
+    for seed in range(8):
+        a.mesh.keep(put(a, chain(seed)), 3600)
+    document, store = a.mesh.drain(), b.mesh.stats()["store"]
+    assert [(one["chunks"], one["kept"]) for one in document["nodes"]] == [(store["chunks"], store["kept_chunks"])]
+    assert (document["lost"]["chunks"], document["lost"]["kept"]) == (16, 24)
+
+
+def test_lost_chunks_are_a_warning(agents, caplog):
+    a, _ = nodes(agents, a=16, b=8)
+    put(a, chain(1, 12))
+    a.mesh.drain()
+    assert [record.levelname for record in caplog.records if "4 were lost" in record.message] == ["WARNING"]
+
+
+def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents, monkeypatch):
+    monkeypatch.setattr(adoption, "RELEASE_INTERVAL_S", 0.05)
+    a, b = nodes(agents, a=32, b=32)
+    again, both, once = (put(a, chain(seed), pin=True) for seed in (1, 2, 3))
+    a.mesh.drain()
+    b.mesh.pin(both)
+    a.settings["join"] = ("b",)
+    a.restart()
+    for keys in (once, both, again):
+        put(a, keys, pin=keys is not once)
+    agents.wait_for(lambda: b.agent.store.retention.pinned == {*both, *once})
+
+
+def test_the_longer_lifetime_of_two_nodes_counts(agents):
+    a, b = nodes(agents, a=16, b=16)
+    known(agents, a, b, put(b, put(a, chain(1)), ttl_s=100))
+    a.mesh.drain()
+    assert not b.agent.store.retention.expiring
+
+
+@pytest.mark.parametrize(("reason", "moved"), [("", 0), ("it is not mounted", 4)])
+def test_a_signal_drains_to_peers_if_no_disk_takes_chunks(agents, reason, moved):
+    a, b = nodes(agents, (16,), a=16, b=16)
+    a.agent.disk.disks[0].reason = reason
+    keys = put(a, chain(1), pin=True)
+    agents.run(a.agent.leave())
+    assert held(b, keys) == moved
 
 
 def test_a_drain_ends_at_its_time_limit(agents, monkeypatch):

@@ -91,7 +91,6 @@ def test_anything_else_is_a_protocol_error(body: bytes) -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        msgspec.msgpack.encode(["hello", 0, 1, 2, 3]),  # a field too many
         msgspec.msgpack.encode(["nonsense", 0]),
         msgspec.msgpack.encode(["get", 0, b"s", b"k", "soon"]),
         msgspec.msgpack.encode(["pin", 0, msgspec.msgpack.Ext(5, b"x"), True]),
@@ -106,8 +105,6 @@ def test_closed_types(body: bytes) -> None:
 def test_any_two_versions_can_refuse_each_other() -> None:
     later = msgspec.msgpack.encode(["hello", 0, AGENT_PROTOCOL_VERSION + 7, "new field", {"and": "more"}])
     assert p.hello_version(later) == AGENT_PROTOCOL_VERSION + 7
-    assert "where the agent runs" in p.version_refusal(AGENT_PROTOCOL_VERSION + 7, "n")
-    assert "where the client runs" in p.version_refusal(AGENT_PROTOCOL_VERSION - 1, "n")
     for body in (b"", b"\xff", msgspec.msgpack.encode(["get", 1, 2]), msgspec.msgpack.encode(["hello", 1])):
         with pytest.raises(ProtocolError, match="hello"):
             p.hello_version(body)

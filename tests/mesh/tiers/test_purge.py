@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from dataclasses import replace
@@ -11,6 +12,8 @@ import pytest
 
 import kvmesh
 from kvmesh.client import purge
+from kvmesh.disk.record import pack, unpack_all
+from kvmesh.disk.volume import Volume
 from kvmesh.keys.namespace import salted, unsalted
 from kvmesh.protocol import queries
 from kvmesh.tiers import provenance
@@ -114,7 +117,7 @@ def test_a_label_outlives_restarts_and_other_labels_and_reaches_the_copies_of_pe
         shutil.rmtree(a.folders[0] / "kvmesh")
     a.start()
     restart(a, b)
-    assert len(a.mesh.inspect(label="customer 17")["chunks"]) == 4
+    assert len(b.mesh.inspect(label="customer 17")["chunks"]) == 4
     assert b.mesh.purge(label="customer 17")["complete"]
     assert [a.count(mine), b.count(mine), b.readable(mine), b.count(other[2:])] == [0, 0, 0, 2]
     files = list(a.agents.directory.rglob("*provenance"))
@@ -137,6 +140,7 @@ def test_it_repeats_until_no_node_has_a_match(nodes, monkeypatch: pytest.MonkeyP
     a, b = nodes
     keys, step, copies = share(a, b, chain(0)), purge.Purge._step, [1]
     monkeypatch.setattr(node_purge, "DELETED_AT_ONCE", 3)
+    monkeypatch.setattr(node_purge, "DELETE_S", 0.0)
 
     def copy_back(self, node, name, **fields):
         if (node.name, name) == ("b", "delete") and copies:  # a is done, and gets them again before b's turn
@@ -199,6 +203,8 @@ def test_chunks_of_an_earlier_release_cannot_always_be_attributed(agents: LocalA
     node.put(keys := chain(0, 4, space), space)
     node.stop()
     (node.folders[0] / "kvmesh/provenance").unlink()
+    records = (path := node.folders[0] / "kvmesh/records").read_bytes()
+    path.write_bytes(b"".join(pack(one._replace(labels=bytes(104))) for _, one in unpack_all(records)))
     node.start()
     node.restart()
     command = ("purge", f"--{by}", "acme", "--yes", "--json", "--agent", node.mesh.socket)
@@ -218,16 +224,42 @@ def test_a_model_that_nobody_knows_or_that_has_no_name_is_no_success(agents: Loc
     assert (done["complete"], done["nodes"][0]["unattributed"]) == (False, 2)
 
 
-def test_labels_are_bounded_and_one_with_its_own_chunks_stays(agents: LocalAgents, monkeypatch) -> None:
-    monkeypatch.setattr(provenance, "LABELLED_MAX", 40)
+def test_late_labels_are_bounded_and_no_chunk_loses_one(agents: LocalAgents, monkeypatch) -> None:
+    monkeypatch.setattr(provenance, "LABELLED_MAX", 10)
     node = Node(agents, disks=())
-    node.put(chain(0), label="handbook", pin=True)
-    for number in range(100):
+    node.put(chain(0), pin=True)
+    node.mesh.keep(chain(0), None, label="handbook")
+    for number in range(30):
         node.put(SPACE.chain([7] * 4 + [number] * 4), label=f"request {number}")
-    facts = node.agent.held.provenance
-    assert sum(map(len, facts.labels.values())) <= 40 + 1
-    assert node.mesh.purge(label="request 0")["nodes"][0]["unattributed"] == 1, "the system prompt may be its"
-    assert node.mesh.purge(label="handbook")["chunks"] == 4
+    assert sum(map(len, node.agent.held.provenance.late_labels.values())) <= 10
+    assert [node.mesh.purge(label=label)["chunks"] for label in ("request 0", "handbook")] == [1, 4]
+
+
+def test_a_purge_lets_the_loop_run_between_batches(agents: LocalAgents, monkeypatch) -> None:
+    monkeypatch.setattr(node_purge, "DELETED_AT_ONCE", 4)
+    node, left = Node(agents, disks=()), []
+    node.put(chain(0, 16), label="x")
+    delete, chunks = node.agent.held.delete, node.agent.store.order.chunks
+
+    def noting(keys):
+        asyncio.get_running_loop().call_soon(lambda: left.append(len(chunks)))
+        return delete(keys)
+
+    monkeypatch.setattr(node.agent.held, "delete", noting)
+    assert node.mesh.purge(all=True)["complete"]
+    assert (left, node.mesh.map()["labels"]) == ([12, 8, 4, 0], [])
+
+
+def test_a_purge_erases_each_byte_once(agents: LocalAgents, monkeypatch) -> None:
+    node, written, write = Node(agents, memory=64), [], Volume.write
+    for tenant, chunks in (("large", 40), ("small", 1)):
+        node.put(chain(0, chunks, space := replace(SPACE, tenant=tenant)), space)
+    monkeypatch.setattr(Volume, "write", lambda self, at, view: written.append(len(view)) or write(self, at, view))
+    for tenant in ("large", "none", "small"):
+        assert node.mesh.purge(tenant=tenant)["complete"]
+    node.restart()
+    assert node.mesh.purge(all=True)["complete"]
+    assert sum(written) == 41 * SPACE.chunk_bytes
 
 
 def test_the_command_shows_what_it_will_delete_and_asks(agents: LocalAgents, cli: Cli, monkeypatch) -> None:
@@ -268,8 +300,8 @@ def test_a_provenance_file_of_the_first_format_opens(agents: LocalAgents) -> Non
     shutil.copy(Path(__file__).parents[2] / "compat/provenance-1", node.folders[0] / "kvmesh/provenance")
     node.start()
     facts, space = node.agent.held.provenance, SPACES["acme's user"]
-    agents.wait_for(lambda: bool(facts.labels))
-    assert list(facts.labels["handbook"]) == chain(0, 2, space)
+    agents.wait_for(lambda: bool(facts.late_labels))
+    assert list(facts.late_labels["handbook"]) == chain(0, 2, space)
     for by, value in (("tenant", "acme"), ("salt", "u1"), ("model", "llama")):
         assert node_purge._matches(facts, space.id_bytes, queries.PurgeQuery(by, value))
     assert list(facts.served) == [provenance.Served("chat", "llama", "w12")]

@@ -10,6 +10,7 @@ import pytest
 
 from kvmesh.disk.record import unpack_all
 from tests.mesh.cli.fakes import Cli
+from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 from tests.support.agents import LocalAgents
@@ -133,3 +134,29 @@ def test_the_table_forgets_what_no_tier_has(agents: LocalAgents) -> None:
     table = node.agent.held.retention
     assert agents.do(lambda: all(map(table.holds, [*table.kept, *table.expiring, *table.finished])))
     assert 16 <= len(table.expiring) <= 32
+
+
+@pytest.mark.parametrize("order", ["ttl first", "hint first"])
+def test_a_retention_hint_outlasts_a_shorter_ttl_but_ends_no_longer_one(agents: LocalAgents, order: str) -> None:
+    node, short, long = Node(agents), chain(0), chain(1)
+    for step in ("put", "keep") if order == "ttl first" else ("keep", "put"):
+        for keys, ttl_s in ((short, 10), (long, 10_000)):
+            node.put(keys, ttl_s=ttl_s) if step == "put" else node.mesh.keep(keys, 1000)
+    for passed_s, counts in ((500, [4, 4]), (2000, [0, 4])):
+        agents.do(lambda passed_s=passed_s: node.agent.held.sweep(time.monotonic() + passed_s))
+        assert [node.count(short), node.count(long)] == counts
+
+
+@pytest.mark.parametrize("tails", [False, True])
+def test_a_batch_job_without_retention_leaves_a_chat_in_the_cache(agents: LocalAgents, tails: bool) -> None:
+    node = Node(agents, disks=(), memory=32)
+    engine, table = Engine(node.mesh, tails=tails), node.agent.store.retention
+    engine.answer(range(1, 66), 1)
+    chat = set(node.agent.store.order.chunks)
+    for number in range(16):
+        engine.ask([1000 + number] * 69, 1, kv_transfer_params={"kvmesh": {"keep_s": 0}})
+        engine.wait_lookups()
+        engine.run()
+        agents.wait_for(lambda: node.agent.store.order.chunks.keys() - chat <= table.finished)
+    assert node.count(list(chat)) == 8
+    engine.close()

@@ -63,7 +63,7 @@ class Shelf:
             trouble = self._rng.choice(("short", "gone", "lease"))
         return _Hit(self, space, found, part, trouble)
 
-    def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]], ttl_s=None) -> Any:
+    def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]], ttl_s=None, **_) -> Any:
         self.takes.wait(20)
         self.spaces[space.digest] = space
         new = {key: fill for key, fill in chunks.items() if key not in self.chunks}
@@ -85,8 +85,8 @@ class Shelf:
             time.sleep(0.001)
         return held
 
-    def keep(self, chain: Sequence[bytes], keep_s: float | None, *, until_used: bool, label: str) -> int:
-        assert until_used
+    def keep(self, chain: Sequence[bytes], keep_s: float | None, *, until_used=False, label="") -> int:
+        assert until_used or keep_s == 0
         self.kept.append((tuple(chain), keep_s, label))
         return len(chain)
 

@@ -1,0 +1,56 @@
+"""Whom an agent serves, and how a connection begins. Runs on the agent's loop."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import time
+from typing import Final
+
+from kvmesh.limits import AGENT_PROTOCOL_VERSION, AGENT_PROTOCOL_VERSION_MIN
+from kvmesh.protocol import messages as protocol
+from kvmesh.sessions.context import AgentContext
+from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, ProtocolError
+
+WARNING_INTERVAL_S: Final = 60.0
+"""An engine that is refused tries again for ever."""
+
+log = logging.getLogger(__name__)
+
+
+def refusal(context: AgentContext, version: int, refused_user: int | None) -> KVMeshError | None:
+    """Why a client of this protocol version is not served; None if it is. A refusal is counted and logged."""
+    error: KVMeshError
+    if version < AGENT_PROTOCOL_VERSION_MIN:
+        reason = "version"
+        error = ProtocolError(
+            f"the agent {context.node!r} speaks protocol versions {AGENT_PROTOCOL_VERSION_MIN} to "
+            f"{AGENT_PROTOCOL_VERSION} and this client version {version}: upgrade kvmesh where the client runs"
+        )
+    elif refused_user is not None:
+        reason = "user"
+        error = AgentUnavailableError(
+            f"the agent {context.node!r} runs as user {os.getuid()}, and this process as user {refused_user}: start "
+            "the agent with --socket-group GROUP, a group that both users are in"
+        )
+    else:
+        return None
+    context.refused_clients[reason] += 1
+    if (now := time.monotonic()) >= context.warns_of_refusal_at:
+        context.warns_of_refusal_at = now + WARNING_INTERVAL_S
+        log.warning("a client was refused: %s", error)
+    return error
+
+
+def send_welcome(context: AgentContext, descriptor: int, version: int, session: int) -> None:
+    """Accept the client of `version` at the socket `descriptor`, to which nothing was written yet."""
+    agreed = min(version, AGENT_PROTOCOL_VERSION)
+    welcome = protocol.Welcome(0, agreed, context.node, context.epoch, context.arena.size_bytes, session)
+    # The frame is sent past asyncio, together with the descriptor that belongs to it. The socket is not duplicated:
+    # there may be no descriptor left for that.
+    raw = socket.socket(fileno=descriptor)
+    try:
+        socket.send_fds(raw, [protocol.frame(welcome)], [context.arena.fileno()])
+    finally:
+        raw.detach()

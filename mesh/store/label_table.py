@@ -1,0 +1,100 @@
+"""Which labels each chunk of a node has: what ``kvmesh purge --label`` selects by, in memory and on disks alike.
+
+A chunk may have any number of labels, and its disk record has 104 bytes for them. So a `LabelSet` is a Bloom filter. It
+never misses a label. It matches a wrong one in 1 of a million purges if it has 20, and mostly if it has 300: a purge
+deletes a prefix that so many share, whoever they are. Sets are merged by ``|``, and 0 is the empty one.
+
+Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeAlias
+
+LabelSet: TypeAlias = int
+
+LABEL_SET_BYTES: Final = 104
+UNKNOWN: Final = 1
+"""The chunk may have further labels: a release that does not store them has had it."""
+PENDING: Final = 2
+"""It was just fetched, and its holder has not told its labels yet."""
+EXPECTED_S: Final = 60.0
+"""How long a label waits for its chunk. Without a GPU, a step takes many seconds."""
+EXPECTED_MAX: Final = 100_000
+
+
+@functools.lru_cache(1024)
+def label_set(label: str) -> LabelSet:
+    """The set of one label. The empty label stands for `UNKNOWN`. docs/disk-format.md has the formula."""
+    numbers = struct.unpack("<8H", hashlib.blake2b(label.encode(), digest_size=16).digest())
+    return sum({4 << number % (8 * LABEL_SET_BYTES - 2) for number in numbers}) if label else UNKNOWN
+
+
+def pack_labels(labels: LabelSet) -> bytes:
+    """For a record or a peer. `UNKNOWN` is inverted, since earlier releases write zeros."""
+    return ((labels & ~PENDING | bool(labels & PENDING)) ^ UNKNOWN).to_bytes(LABEL_SET_BYTES, "little")
+
+
+def unpack_labels(packed: bytes) -> LabelSet:
+    """The reverse."""
+    return int.from_bytes(packed[:LABEL_SET_BYTES], "little") & ~PENDING ^ UNKNOWN
+
+
+class LabelTable:
+    """The label sets of one node. A key has one while some tier `holds` its chunk, or while that is expected.
+    `on_change` gets the keys whose disk records are out of date."""
+
+    def __init__(self, holds: Callable[[bytes], bool], on_change: Callable[[Sequence[bytes]], None]) -> None:
+        self.sets: dict[bytes, LabelSet] = {}
+        self._holds, self._on_change = holds, on_change
+        self._expected: OrderedDict[bytes, float] = OrderedDict()
+        """Chunks that may be on their way, each with the end of the wait."""
+
+    def expect(self, keys: Iterable[bytes], now: float) -> None:
+        """These chunks take labels before they are here, so that none is ever here without."""
+        for key in keys:
+            self._expected[key] = now + EXPECTED_S
+            self._expected.move_to_end(key)
+
+    def add(self, keys: Iterable[bytes], labels: LabelSet, *, without: LabelSet = 0) -> list[bytes]:
+        """Give labels to those chunks that are here or expected. `without`: flags to clear. Returns those that have
+        changed."""
+        changed = []
+        for key in keys:
+            old = self.sets.get(key, 0)
+            new = old & ~without | labels if old else labels
+            if new != old and (old or key in self._expected or self._holds(key)):
+                changed.append(key)
+                self.sets[key] = new
+                if not new:
+                    del self.sets[key]
+        if changed:
+            self._on_change(changed)
+        return changed
+
+    def dropped(self, key: bytes) -> None:
+        """A tier does not have the chunk any more."""
+        if key in self.sets and key not in self._expected and not self._holds(key):
+            del self.sets[key]
+
+    def deleted(self, keys: Iterable[bytes]) -> None:
+        """No tier has these chunks or writes them. If one is stored anew, it belongs to those who store it."""
+        for key in keys:
+            self.sets.pop(key, None)
+            self._expected.pop(key, None)
+
+    def sweep(self, now: float, is_written: Callable[[bytes], bool]) -> None:
+        """End the wait for chunks that have not come, unless a client still writes them."""
+        for _ in range(len(self._expected)):
+            key, until_s = next(iter(self._expected.items()))
+            if until_s > now and len(self._expected) <= EXPECTED_MAX:
+                break
+            del self._expected[key]
+            if is_written(key):
+                self.expect([key], now)
+            self.dropped(key)

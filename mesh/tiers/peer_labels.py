@@ -1,0 +1,125 @@
+"""Carries labels between nodes, so that each copy of a chunk has them.
+
+A read from a peer asks for the labels beside the bytes, and never waits for them. A chunk that lands first is `PENDING`
+until they come, and `UNKNOWN` if they do not. A label that is given to a chunk later is sent to its other holders.
+
+Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final, TypeVar
+
+from kvmesh.discovery import Discovery
+from kvmesh.protocol.blobs import pack_keys, unpack_keys
+from kvmesh.protocol.queries import LABELS_FEATURE, Call, LabelsAnswer, LabelsQuery, ask_peer
+from kvmesh.store.label_table import PENDING, UNKNOWN, LabelSet, pack_labels, unpack_labels
+from kvmesh.store.retention import RetentionTable
+
+ANSWER_S: Final = 1.0
+PAUSES_S: Final = (0.0, 0.05, 0.5)
+"""Before each further question: a relay tells a chunk's labels only when it has them itself."""
+OLD_PEERS_FRESH_S: Final = 1.0
+
+T = TypeVar("T")
+
+
+class PeerLabels:
+    """For the chunks of `retention`."""
+
+    def __init__(self, retention: RetentionTable, discovery: Discovery, call: Call) -> None:
+        self._holds, self._table = retention.holds, retention.labels
+        self._discovery, self._call = discovery, call
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._old_peers = (-OLD_PEERS_FRESH_S, False)
+
+    def reading(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
+        """A read of these chunks from a peer begins. Call the result for each one that is committed."""
+        first = self._spawn(self._ask(node, keys))
+        waiting: list[bytes] = []
+
+        def settle(known: dict[bytes, LabelSet]) -> None:
+            for key in filter(known.__contains__, waiting):
+                self._table.add([key], known[key], without=PENDING)
+            waiting[:] = [key for key in waiting if key not in known]
+
+        async def wait() -> None:
+            try:
+                settle(await first)
+                for pause_s in PAUSES_S:
+                    if waiting:
+                        await asyncio.sleep(pause_s)
+                        settle(await self._ask(node, list(waiting)))
+            finally:
+                settle(dict.fromkeys(waiting, UNKNOWN))
+
+        def committed(key: bytes) -> None:
+            if first.done() and not first.cancelled() and key in (known := first.result()):
+                self._table.add([key], known[key])
+                return
+            self._table.add([key], PENDING)
+            if not waiting:
+                self._spawn(wait())
+            waiting.append(key)
+
+        return committed
+
+    def tell(self, keys: Sequence[bytes], labels: LabelSet) -> list[bytes]:
+        """Send labels to the other holders of these chunks. Returns the keys that have some."""
+        by_node: defaultdict[str, list[bytes]] = defaultdict(list)
+        for key in keys:
+            for node in self._discovery.map.holders(key):
+                by_node[node].append(key)
+        by_node.pop(self._discovery.identity.name, None)
+        for node, theirs in by_node.items():
+            self._spawn(self._ask(node, theirs, pack_labels(labels)))
+        return [key for theirs in by_node.values() for key in theirs]
+
+    @property
+    def has_old_peers(self) -> bool:
+        """Whether some agent would fetch chunks without their labels."""
+        if (now := time.monotonic()) - self._old_peers[0] >= OLD_PEERS_FRESH_S:
+            agents = (one for one in self._discovery.members() if one.role == "agent" and one.state != "left")
+            self._old_peers = now, not all(one.has_feature(LABELS_FEATURE) for one in agents)
+        return self._old_peers[1]
+
+    def answer(self, query: LabelsQuery) -> LabelsAnswer:
+        """For a peer."""
+        keys = unpack_keys(query.keys)
+        if query.added:
+            self._table.add(keys, unpack_labels(query.added))
+            return LabelsAnswer()
+        indexes: defaultdict[LabelSet, list[int]] = defaultdict(list)
+        for index, key in enumerate(keys):
+            if self._holds(key) and not (labels := self._table.sets.get(key, 0)) & PENDING:
+                indexes[labels].append(index)
+        return LabelsAnswer([(pack_labels(labels), some) for labels, some in indexes.items()])
+
+    async def settle(self) -> None:
+        """Wait until no chunk that is here now is `PENDING`, and the labels given so far are sent."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    async def close(self) -> None:
+        """Ask nothing more."""
+        for task in self._tasks:
+            task.cancel()
+        await self.settle()
+
+    async def _ask(self, node: str, keys: Sequence[bytes], added: bytes = b"") -> dict[bytes, LabelSet]:
+        member = self._discovery.member(node)
+        if member is None or not member.has_feature(LABELS_FEATURE):
+            return dict.fromkeys(keys, UNKNOWN)
+        answer = await ask_peer(self._call, member.address, LabelsQuery(pack_keys(keys), added), LabelsAnswer, ANSWER_S)
+        sets = [(unpack_labels(packed), indexes) for packed, indexes in (answer.sets if answer else ())]
+        return {keys[index]: labels for labels, indexes in sets for index in indexes if 0 <= index < len(keys)}
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task

@@ -1,0 +1,70 @@
+"""Which agents a purge must reach: the members, and those that are away with chunks on their disks.
+
+Membership forgets a node after a day, and never tells a new node of one that left before its start. So each agent saves
+those that it has seen with disks, and learns its peers' when it starts. One stays until it is known to be gone.
+
+Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Final
+
+from kvmesh.discovery import Discovery
+from kvmesh.protocol.queries import DISKS_META, LABELS_FEATURE, Call, KnownAgent, RosterAnswer, RosterQuery, ask_peer
+from kvmesh.tiers.provenance import Provenance
+
+NOTE_INTERVAL_S: Final = 1.0
+ANSWER_S: Final = 2.0
+ASKED_PEERS: Final = 3
+"""At the start. One of them may have just started, too."""
+
+
+class Roster:
+    """The agents that one agent knows of."""
+
+    def __init__(self, discovery: Discovery, call: Call, facts: Provenance) -> None:
+        self._discovery, self._call, self._facts = discovery, call, facts
+
+    def answer(self, query: RosterQuery) -> RosterAnswer:
+        """For a purge, or a peer that starts."""
+        for agent in query.gone:
+            self._facts.knows(agent)
+        members = self._note_members()
+        saved = self._facts.agents
+        others = [one for one in members if one.name not in saved]
+        return RosterAnswer(list(saved.values()), others, self._discovery.is_joining)
+
+    async def run(self) -> None:
+        """Keep it up to date. Does not end."""
+        has_learnt = False
+        while True:
+            self._note_members()
+            if has_learnt or self._peers():
+                has_learnt = has_learnt or await self._learn()
+                await asyncio.sleep(NOTE_INTERVAL_S)
+            else:
+                await self._discovery.wait_for(lambda: bool(self._peers()), timeout_s=NOTE_INTERVAL_S)
+
+    def _peers(self) -> list[tuple[str, str]]:
+        others = [one for one in self._discovery.members()[1:] if one.role == "agent" and one.state == "alive"]
+        return [(one.name, one.address) for one in others if one.has_feature(LABELS_FEATURE)]
+
+    async def _learn(self) -> bool:
+        peers = random.sample(peers := self._peers(), min(len(peers), ASKED_PEERS))
+        asked = (ask_peer(self._call, address, RosterQuery(name), RosterAnswer, ANSWER_S) for name, address in peers)
+        answers = [answer for answer in await asyncio.gather(*asked) if answer is not None]
+        for agent in (agent for answer in answers for agent in answer.agents):
+            self._facts.knows(agent)
+        return bool(answers)
+
+    def _note_members(self) -> list[KnownAgent]:
+        found = []
+        for member in self._discovery.members():
+            if member.role == "agent":
+                found.append(agent := KnownAgent.of_member(member.name, member.epoch, member.state, member.meta))
+                if member.meta.get(DISKS_META, "0") != "0" or agent.name in self._facts.agents:
+                    self._facts.knows(agent)
+        return found

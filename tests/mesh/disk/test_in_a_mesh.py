@@ -1,0 +1,81 @@
+"""Disks beside peers, salts, metrics and full file systems."""
+
+import os
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from kvmesh.disk.spaces import SpaceDescriptions
+from kvmesh.disk.volume import Volume
+from kvmesh.keys.namespace import salted
+from kvmesh.transport.errors import SettingsError
+from kvmesh.web.metrics import exposition_text
+from tests.mesh.tiers.support import SPACE, Node, chain
+
+
+@pytest.mark.parametrize(("is_handover", "written"), [(False, 4), (True, 0)])
+def test_a_read_by_a_peer_counts_as_reuse(agents, is_handover, written):
+    a, b = Node(agents, "a", disk_write="asked"), Node(agents, "b", (), join=("a",))
+    a.put(keys := chain(0))
+    agents.wait_for(lambda: all(map(b.agent.node.discovery.map.holders, keys)))
+    assert not is_handover or len(b.mesh.await_chunks("a", keys)) == 4
+    assert (a.disk()["chunks"], b.get(keys)) == (0, 4)
+    a.settle()
+    assert a.disk()["chunks"] == written
+
+
+def test_the_cost_of_a_new_salt_is_constant():
+    saved = []
+    spaces = SpaceDescriptions(lambda all_: saved.append(len(all_)), set)
+    spaces.loaded({})
+    for number in range(10_000):
+        spaces.add(f"{number:032x}", {"tenant": str(number)})
+    assert sum(saved) < 10 * 10_000
+
+
+def test_the_descriptions_of_salts_survive_a_restart(agents):
+    node = Node(agents)
+    for number in range(30):
+        node.put(chain(0, 1, space := replace(SPACE, tenant=salted("", str(number)))), space)
+    node.restart()
+    assert len(node.agent.disk.disks[0].spaces.by_id) == 30
+
+
+def test_a_metric_shows_a_dead_disk(agents):
+    node = Node(agents)
+
+    def states():
+        lines = exposition_text(node.mesh.stats(), {}, "")[0].decode().splitlines()
+        return [line for line in lines if line.startswith("kvmesh_disks{") and line.endswith(" 1.0")]
+
+    assert states() == ['kvmesh_disks{state="used"} 1.0']
+    shutil.rmtree(node.folders[0] / "kvmesh")
+    agents.wait_for(lambda: node.agent.disk.disks[0].sweep() or node.agent.disk.disks[0].is_out)
+    assert (states(), node.disk()["errors"]) == (['kvmesh_disks{state="out_of_use"} 1.0'], 1)
+
+
+def test_a_disk_that_leaves_no_room_for_its_records_is_refused_but_one_that_exists_opens(tmp_path, monkeypatch):
+    def load(size_bytes):
+        volume = Volume(tmp_path, size_bytes)
+        volume.load()
+        volume.close()
+
+    load(1 << 20)
+    monkeypatch.setattr(os, "fstatvfs", lambda _: os.statvfs_result((4096, 4096, 1000, 8, 8, 0, 0, 0, 0, 255)))
+    load(1 << 20)
+    with pytest.raises(SettingsError, match="not enough free space"):
+        load(2 << 20)
+    assert (tmp_path / "kvmesh/data").stat().st_size == 1 << 20
+
+
+@pytest.mark.parametrize("disks", [(16,), (16, 16)], ids=["one disk", "two disks"])
+def test_a_prompt_as_long_as_a_disk_ends_no_retention(agents, disks):
+    node = Node(agents, disks=disks)
+    kept, other = (SPACE.chain([7] * 16 + [number] * 16) for number in (1, 2))
+    node.put(kept)
+    node.mesh.keep(kept, 600, until_used=True)
+    assert node.get(other) == 4
+    for keys in (other, chain(50, 16), *(chain(100 + number, 8) for number in range(8))):
+        node.put(keys)
+    assert node.get(kept) == 8

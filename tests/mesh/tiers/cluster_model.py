@@ -1,0 +1,258 @@
+"""A cluster of real agents beside a model of what it promises, as a Hypothesis state machine.
+
+Agents a and b have disks, c and d have none. Rules take numbers and choose by them, since what is possible depends on
+the agents' threads. After each rule the cluster settles, and the invariants are checked.
+"""
+
+import contextlib
+import itertools
+import shutil
+import tempfile
+import time
+from collections import defaultdict
+from dataclasses import replace
+from pathlib import Path
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+
+import kvmesh
+from kvmesh.keys.namespace import salted
+from tests.mesh.tiers.support import SPACE, Node
+from tests.support import content
+from tests.support.agents import LocalAgents
+
+MEMORY, DISK, SHARE = 12, 24, 6
+"""In chunks."""
+TTL_S, KEEP_S, STEP_S = 1000, 100_000, 2000
+SPACES = (replace(SPACE, tenant=salted("acme", "u1")), replace(SPACE, model="other"))
+PROMPTS = [(space, space.chain([7] * 4 + [number] * 8)) for space in SPACES for number in (1, 2)]
+"""Three chunks each, of which the first is shared."""
+SELECTIONS = {("tenant", "acme"): PROMPTS[:2], ("salt", "u1"): PROMPTS[:2], ("model", "other"): PROMPTS[2:]}
+SELECTIONS |= {("all", True): PROMPTS}
+KEYS = {key for _, keys in PROMPTS for key in keys}
+
+number, prompt, label = st.integers(0, 11), st.sampled_from(range(len(PROMPTS))), st.sampled_from(["x", "y"])
+
+
+class Cluster(RuleBasedStateMachine):
+    def __init__(self):
+        super().__init__()
+        self.stack = contextlib.ExitStack()
+        self.agents = self.stack.enter_context(
+            LocalAgents(Path(self.stack.enter_context(tempfile.TemporaryDirectory())))
+        )
+        self.live, self.away, self.numbers = [], {}, itertools.count(100)
+        """`away`: the keys on each one's disk."""
+        self.labelled = defaultdict(set)
+        """By label: the keys of which a purge must find every copy."""
+        self.purged = set()
+        self.retained, self.pinned = defaultdict(set), defaultdict(set)
+        for name in "abc":
+            self._add(name, disks=(DISK,) * (name in "ab"))
+        self.settled()
+
+    def teardown(self):
+        self.stack.close()
+
+    # --- traffic ---------------------------------------------------------------------------------------------------
+    @rule(at=number, which=prompt, label=st.sampled_from(["", "x", "y"]), ttl_s=st.sampled_from([None, TTL_S]))
+    def put(self, at, which, label, ttl_s):
+        node, (space, keys) = self._node(at), PROMPTS[which]
+        new = set(keys) - self._held(node)
+        node.mesh.put(space, {key: content.fill(key) for key in keys}, label=label, ttl_s=ttl_s)
+        self._settle(node)
+        self.purged -= set(keys)
+        for others in self.labelled.values():
+            others -= new  # this copy is another customer's own
+        self._label(keys, label)
+
+    @rule(at=number, which=prompt, label=label, reader=number)
+    def share(self, at, which, label, reader):
+        self.put(at, which, label, None)
+        self.settled()
+        self.get(at + 1 + reader % 2, which)
+
+    @rule(at=number, which=prompt)
+    def get(self, at, which):
+        space, keys = PROMPTS[which]
+        assert not self.purged & set(keys[: self._node(at).get(keys, space)]), "a purged chunk is served"
+
+    @rule(at=number)
+    def turn_over(self, at):
+        for _ in range(MEMORY // 4):
+            content.put(self._node(at).mesh, SPACE, content.chain_of(SPACE, next(self.numbers), 4))
+            self._settle(self._node(at))
+
+    @rule(at=number, which=prompt, label=st.sampled_from(["", "x"]), ttl_s=st.sampled_from([None, TTL_S]))
+    def keep(self, at, which, label, ttl_s):
+        node, keys = self._node(at), PROMPTS[which][1]
+        if len(node.agent.store.retention.kept.keys() | set(keys)) <= SHARE:
+            self.put(at, which, "", ttl_s)
+            if node.mesh.keep(keys, KEEP_S, label=label) == len(keys):
+                self.retained[node].update(keys)
+            self._label(keys, label)
+
+    @rule(at=number, which=prompt, pins=st.booleans())
+    def pin(self, at, which, pins):
+        node, keys = self._node(at), PROMPTS[which][1]
+        if not pins:
+            node.mesh.unpin(keys)
+            self.pinned[node] -= set(keys)
+            self.retained[node] -= set(keys)
+        elif not node.agent.store.retention.pinned:
+            node.mesh.pin(keys)
+            self.pinned[node] |= set(keys) & self._held(node)
+
+    @rule()
+    def time_passes(self):
+        for node in self.live:
+            self.agents.do(lambda node=node: node.agent.held.sweep(time.monotonic() + STEP_S))
+
+    # --- purges ----------------------------------------------------------------------------------------------------
+    @rule(at=number, label=label)
+    def purge_label(self, at, label):
+        if self._purge(at, label=label):
+            self.purged |= self.labelled.pop(label, set())
+
+    @rule(at=number, selection=st.sampled_from(list(SELECTIONS)))
+    def purge(self, at, selection):
+        if self._purge(at, **dict([selection])):
+            self.purged.update(key for _, keys in SELECTIONS[selection] for key in keys)
+
+    @rule(at=number)
+    def wipe_the_absent(self, at):
+        gone = [node for node in self.away if node.sizes]
+        self._node(at).mesh.purge(label="none", gone=[node.name for node in gone])
+        for node in gone:
+            del self.away[node]
+
+    # --- the life of nodes -----------------------------------------------------------------------------------------
+    @rule(at=number)
+    def drain(self, at):
+        node = self._node(at)
+        if len(self.live) <= 2 or self._is_broken(node):
+            return
+        held = self._held(node, everything=True)
+        kept = held & node.agent.store.retention.kept.keys()
+        report, peers = node.mesh.drain(), {peer.name: peer for peer in self.live if peer is not node}
+        for row in report["nodes"]:
+            peer = peers[row["name"]]
+            assert row["chunks"] <= len(held & self._held(peer, everything=True)), "it reports more than the peer has"
+            assert row["kept"] <= sum(map(peer.agent.held.is_kept, kept)), "it reports more than the peer retains"
+        assert sum(row["chunks"] for row in [*report["nodes"], report["lost"]]) == len(held)
+        self._stop(node, is_killed=False)
+
+    @rule(at=number)
+    def kill(self, at):
+        if len(self.live) > 2:
+            self._stop(self._node(at), is_killed=True)
+
+    @rule(at=number, is_killed=st.booleans(), how=st.sampled_from(["as it was", "without state", "under a new name"]))
+    def restart(self, at, is_killed, how):
+        self._stop(node := self._node(at), is_killed=is_killed)
+        self._start(node, how)
+
+    @rule(at=number, how=st.sampled_from(["as it was", "without state", "under a new name"]))
+    def come_back_or_join(self, at, how):
+        if self.away:
+            self._start(list(self.away)[at % len(self.away)], how)
+        elif len(self.live) < 4:
+            self._add(f"d{next(self.numbers)}", disks=())
+
+    @rule(at=number)
+    def fail_disk(self, at):
+        if (node := self._node(at)).sizes and not self._is_broken(node):
+            shutil.rmtree(node.folders[0] / "kvmesh")
+            self.agents.do(lambda: node.agent.disk.disks[0]._put_out("its files were removed"))
+            self.retained[node], self.pinned[node] = set(), set()
+
+    # --- invariants ------------------------------------------------------------------------------------------------
+    @invariant()
+    def settled(self):
+        def agree():
+            names = {node.name for node in self.live}
+            return all(
+                node.agent.node.discovery.agents().keys() == names
+                and not (node.agent._unwritten or node.agent.held.peers._tasks)
+                and all(
+                    (other.name in node.agent.node.discovery.map.holders(key)) == bool(other.agent.held.get(key))
+                    for other in self.live
+                    for key in KEYS
+                )
+                for node in self.live
+            )
+
+        for node in self.live:
+            self._settle(node)
+        self.agents.wait_for(agree)
+        for node in self.live:
+            held = self._held(node)
+            assert not held & self.purged, f"{node.name} has a purged chunk"
+            assert self.retained[node] | self.pinned[node] <= held, f"{node.name} has lost a retained chunk"
+            assert all(map(node.agent.held.is_kept, self.retained[node])), f"{node.name} has ended a retention"
+
+    # --- inside ----------------------------------------------------------------------------------------------------
+    def _node(self, at):
+        return self.live[at % len(self.live)]
+
+    def _held(self, node, *, everything=False):
+        held = node.agent.held
+        return self.agents.do(
+            lambda: {one.key for one in held.copies() if held.get(one.key) and (everything or one.key in KEYS)}
+        )
+
+    def _is_broken(self, node):
+        return any(disk.is_out for disk in node.agent.disk.disks)
+
+    def _settle(self, node):
+        if not self._is_broken(node):  # else its chunks wait for a disk for ever
+            node.settle()
+
+    def _label(self, keys, label):
+        """A label does not reach a copy that is away, and is not its own."""
+        if label:
+            self.labelled[label] |= set(keys).difference(*self.away.values())
+
+    def _purge(self, at, **selection):
+        before = {node: self._held(node) for node in self.live}
+        try:
+            is_complete = self._node(at).mesh.purge(**selection)["complete"]
+        except kvmesh.CallerError:  # no node knows the model
+            is_complete = not any(node.sizes for node in self.away)
+        else:
+            has_doubt = any(node.sizes for node in self.away) or any(map(self._is_broken, self.live))
+            assert is_complete or has_doubt, "a purge with all disks present has failed"
+        for node in self.live:
+            deleted = before[node] - self._held(node)
+            self.retained[node] -= deleted
+            self.pinned[node] -= deleted
+        return is_complete
+
+    def _add(self, name, disks):
+        join = tuple(node.name for node in self.live)
+        self.live.append(Node(self.agents, name, disks, memory=MEMORY, join=join, shutdown_s=5.0))
+
+    def _stop(self, node, *, is_killed):
+        is_broken = self._is_broken(node)
+        self.agents.run(node.agent.held.provenance.flush(5))
+        snapshot = node.snapshot() if is_killed else node.folders
+        if not is_killed:
+            self.agents.run(node.agent.leave())
+        self.away[node] = self._held(node) if node.sizes and not is_broken else set()
+        node.stop()
+        node.folders = snapshot
+        self.live.remove(node)
+        self.retained[node], self.pinned[node] = set(), set()
+        self.settled()
+
+    def _start(self, node, how):
+        if how == "without state":
+            (self.agents.directory / f"{node.name}.provenance").unlink(missing_ok=True)
+        if how == "under a new name" and (not node.sizes or (node.folders[0] / "kvmesh").exists()):
+            node.name = f"{node.name[0]}{next(self.numbers)}"
+        node.settings["join"] = tuple(other.name for other in self.live)
+        node.start()
+        self.agents.wait_for(lambda: len(node.agent.held.provenance.logs) == 1 + len(node.sizes))
+        del self.away[node]
+        self.live.append(node)

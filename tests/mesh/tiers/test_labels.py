@@ -1,0 +1,195 @@
+"""A chunk has its labels from the moment its space is reserved, and wherever it goes."""
+
+import shutil
+import time
+
+import pytest
+
+from kvmesh.client import purge
+from kvmesh.disk.record import RECORD_BYTES, pack, unpack_all
+from kvmesh.protocol.queries import LabelsAnswer
+from kvmesh.store import label_table
+from kvmesh.store.label_table import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
+from kvmesh.tiers import peer_labels
+from tests.mesh.engines.vllm.pair import patient
+from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.mesh.tiers.test_purge import cli, nodes, share
+from tests.support import content
+from tests.support.waiting import wait_until
+
+__all__ = ["cli", "nodes", "patient"]
+
+
+def outcome(node, **selection):
+    done = node.mesh.purge(**selection)
+    return done["complete"], done["chunks"], sum(one["unattributed"] for one in done["nodes"])
+
+
+def test_the_stored_form_of_labels_never_changes():
+    assert pack_labels(0) == b"\1" + bytes(103)
+    assert (unpack_labels(bytes(104)), unpack_labels(pack_labels(PENDING))) == (UNKNOWN, UNKNOWN)
+    assert [bit for bit in range(832) if label_set("ticket 4711") >> bit & 1] == [
+        155,
+        197,
+        262,
+        267,
+        324,
+        392,
+        402,
+        497,
+    ]
+
+
+def test_a_set_of_20_labels_has_each_of_them_and_hardly_any_other():
+    labels = 0
+    for number in range(20):
+        labels |= label_set(f"customer {number}")
+    stored = unpack_labels(pack_labels(labels))
+    assert [n for n in range(20_000) if stored & (one := label_set(f"customer {n}")) == one] == list(range(20))
+
+
+@pytest.mark.parametrize("then", ["a purge", "a failure", "a long wait"])
+def test_a_put_labels_its_chunks_before_it_copies_them(agents, then):
+    node, keys = Node(agents), chain(0, 8)
+
+    def middle(view):
+        if then == "a failure":
+            raise RuntimeError
+        if then == "a purge":
+            assert outcome(node, label="x") == (True, 8, 0)
+        agents.do(lambda: node.agent.held.sweep(time.monotonic() + 2 * label_table.EXPECTED_S))
+        content.fill(keys[4])(view)
+
+    try:
+        node.mesh.put(SPACE, {key: content.fill(key) for key in keys} | {keys[4]: middle}, label="x", is_whole=False)
+    except RuntimeError:
+        assert node.count(keys) == 4
+    assert node.count(keys) == {"a purge": 0, "a failure": 4, "a long wait": 8}[then]
+    assert node.mesh.purge(label="x")["complete"]
+    assert node.count(keys) == 0
+
+
+def test_a_purge_finds_what_a_running_request_has_saved_or_loaded(agents):
+    node = Node(agents, disks=(), memory=64)
+    engine = Engine(node.mesh)
+    engine.answer(range(1, 34), 1)
+    request = engine.ask(range(1, 66), 400, kv_transfer_params={"kvmesh": {"label": "x"}})
+    labelled = node.agent.held.retention.labels.sets
+    wait_until(lambda: engine.step() or len(node.agent.store.order.chunks) >= 8 <= len(labelled), 10, "it has saved")
+    assert (request.state, node.mesh.purge(label="x")["complete"]) == ("running", True)
+    assert not node.agent.store.order.chunks
+    engine.close()
+
+
+@pytest.mark.parametrize("when", ["with the put", "after the fetch"])
+def test_a_copy_keeps_its_labels_when_the_first_node_has_lost_everything(nodes, when):
+    a, b = nodes
+    keys = share(a, b, chain(0), label="x" if when == "with the put" else "")
+    a.mesh.keep(keys, None, label="x")
+    a.agents.run(a.agent.held.peers.settle())
+    a.stop()
+    b.restart()
+    shutil.rmtree(a.folders[0] / "kvmesh")
+    (a.agents.directory / "a.provenance").unlink()
+    a.settings["join"] = ("b",)
+    a.start()
+    a.agents.wait_alive(b.agent, "a")
+    assert outcome(b, label="x") == (True, 4, 0)
+
+
+def test_a_slice_has_the_labels_of_its_chunk(nodes):
+    a, b = nodes
+    a.put(keys := chain(0), label="x")
+    a.agents.wait_for(lambda: all(map(b.agent.node.discovery.map.holders, keys)))
+    with b.mesh.get(SPACE, keys, part=SPACE.part(byte_range=(0, 512)), deadline_s=10) as hit:
+        assert hit.count == 4
+    a.agents.run(b.agent.held.peers.settle())
+    a.mesh.delete(keys)
+    a.agents.do(a.agent.held.provenance.late_labels.clear)
+    assert outcome(a, label="x") == (True, 4, 0)
+
+
+@pytest.mark.parametrize(("silences", "expected"), [(2, (True, 0, 0)), (99, (False, 0, 8))])
+def test_a_copy_whose_holder_never_tells_its_labels_is_of_unknown_owner(nodes, monkeypatch, silences, expected):
+    a, b = nodes
+    answer, left = a.agent.held.peers.answer, iter(range(silences))
+    monkeypatch.setattr(peer_labels, "PAUSES_S", (0.0, 0.0, 0.1))
+    monkeypatch.setattr(
+        a.agent.held.peers, "answer", lambda q: answer(q) if next(left, None) is None else LabelsAnswer()
+    )
+    share(a, b, chain(0))
+    assert outcome(b, label="x") == expected
+
+
+def test_records_of_a_release_without_labels_are_of_unknown_owner(agents):
+    """After a rollback to 3ec58e8, which leaves ``provenance`` as it is."""
+    node = Node(agents)
+    node.put(chain(0), label="x")
+    node.put(old := chain(1), label="y")
+    node.stop()
+    table = bytearray((path := node.folders[0] / "kvmesh/records").read_bytes())
+    for number, record in unpack_all(bytes(table)):
+        if record.key in old:
+            table[number * RECORD_BYTES : (number + 1) * RECORD_BYTES] = pack(record._replace(labels=bytes(104)))
+    path.write_bytes(table)
+    node.start()
+    assert outcome(node, label="x") == (False, 4, 4)
+
+
+def test_a_prefix_that_others_store_anew_is_theirs(nodes, monkeypatch):
+    a, b = nodes
+    mine, theirs, step = SPACE.chain([7] * 8 + [1] * 8), SPACE.chain([7] * 8 + [2] * 4), purge.Purge._step
+    share(a, b, theirs)
+    a.put(mine, label="x")
+
+    def under_traffic(self, node, name, **fields):
+        content.put(b.mesh, SPACE, theirs)
+        return step(self, node, name, **fields)
+
+    monkeypatch.setattr(purge.Purge, "_step", under_traffic)
+    assert a.mesh.purge(label="x")["complete"]
+    assert (a.count(mine[2:]), b.count(theirs)) == (0, 3)
+
+
+@pytest.mark.parametrize("selection", [{"label": "x"}, {"all": True}], ids=str)
+def test_a_purged_node_does_not_fetch_from_one_whose_turn_has_not_come(nodes, monkeypatch, selection):
+    a, b = nodes
+    keys, step, fetched = share(a, b, chain(0), label="x"), purge.Purge._step, []
+
+    def between_two_nodes(self, node, name, **fields):
+        if (node.name, name) == ("b", "delete"):
+            fetched.append(a.get(keys))
+        return step(self, node, name, **fields)
+
+    monkeypatch.setattr(purge.Purge, "_step", between_two_nodes)
+    assert outcome(a, **selection) == (True, 8, 0)
+    assert set(fetched) == {0}
+    share(b, a, keys)
+
+
+def test_display_names_survive_a_restart(agents):
+    node = Node(agents)
+    node.put(chain(0), label="handbook")
+    node.restart()
+    assert [(one["label"], one["chunks"]) for one in node.mesh.map()["labels"]] == [("handbook", 4)]
+
+
+def test_a_label_cannot_forge_a_line(agents, cli, tmp_path):
+    node, tokens = Node(agents), list(range(16))
+    node.put(SPACE.chain(tokens), label="x\nforged\x1b[2J")
+    node.mesh.keep(SPACE.chain(tokens), 60, label="x\nforged\x1b[2J")
+    node.mesh.tell_load(0, serves={"m": SPACE})
+    (tmp_path / "t.json").write_text(str(tokens))
+    prompt = ("--tokens", tmp_path / "t.json")
+    for words in (("explain", *prompt), ("inspect", *prompt), ("map",), ("top", "--by", "kept")):
+        out = cli(*words, "--agent", node.mesh.socket, env={"COLUMNS": "200"}).out
+        assert ("forged" in out, "\nforged" in out, "\x1b" in out) == (True, False, False), words
+
+
+@pytest.mark.parametrize("flag", ["--tenant", "--salt", "--label"])
+def test_a_purge_says_that_nothing_matches(agents, cli, flag):
+    node = Node(agents)
+    node.put(chain(0), label="acme")
+    ran = cli("purge", flag, "acne", "--yes", "--agent", node.mesh.socket)
+    assert (ran.code, f"no cached chunk matches {flag} 'acne'" in ran.err) == (0, True)

@@ -1,0 +1,84 @@
+"""A purge knows which nodes may come back with chunks, through whichever node it is sent."""
+
+import pytest
+
+import kvmesh
+from tests.mesh.tiers.support import Node, chain
+from tests.mesh.tiers.test_purge import cli
+
+__all__ = ["cli"]
+
+
+def started(agents, name, *others, disks=(16,)):
+    node = Node(agents, name, disks, join=tuple(other.name for other in others))
+    meet(node, *others)
+    return node
+
+
+def meet(*nodes):
+    for node in nodes:
+        node.agents.wait_alive(node.agent, *(other.name for other in nodes))
+
+
+def stop(node, *others):
+    node.stop()
+    node.agents.wait_for(lambda: not any(node.name in other.agent.node.discovery.agents() for other in others))
+
+
+def doubts(node, **more):
+    return {one["name"]: one["problem"] for one in node.mesh.purge(all=True, **more)["nodes"] if one["problem"]}
+
+
+def test_a_node_without_disks_that_has_left_is_no_doubt(agents):
+    a = started(agents, "a")
+    stop(started(agents, "b", a, disks=()), a)
+    assert doubts(a) == {}
+
+
+def test_an_absent_node_is_known_after_all_others_were_replaced(agents):
+    a = started(agents, "a", disks=())
+    stop(started(agents, "away", a), a)
+    agents.wait_for(lambda: "away" in a.agent.held.provenance.agents)
+    b = started(agents, "b", a, disks=())
+    agents.wait_for(lambda: "away" in b.agent.held.provenance.agents)
+    stop(a, b)
+    b.settings["join"] = ()
+    b.restart()
+    assert list(doubts(b)) == ["away"]
+
+
+def test_the_cluster_remembers_a_node_that_is_gone_until_it_is_back(agents, cli):
+    a = started(agents, "a")
+    b = started(agents, "b", a)
+    stop(c := started(agents, "c", a, b), a, b)
+    command = ("purge", "--all", "--yes", "--agent", a.mesh.socket)
+    assert (ran := cli(*command)).code == 2
+    assert "with --gone c if it is gone for good" in " ".join(ran.err.split())
+    assert (cli(*command, "--gone", "c", "--dry-run").code, cli(*command).code) == (0, 2)
+    assert (cli(*command, "--gone", "c").code, doubts(b)) == (0, {})
+    c.start()
+    meet(a, b, c)
+    stop(c, a, b)
+    assert list(doubts(b)) == ["c"]
+
+
+@pytest.mark.parametrize(("name", "why"), [("a", "it is alive"), ("z", "no node knows it")])
+def test_only_an_absent_node_can_be_gone(agents, name, why):
+    with pytest.raises(kvmesh.CallerError, match=why):
+        started(agents, "a").mesh.purge(all=True, gone=[name])
+
+
+@pytest.mark.parametrize(("taken", "expected"), [(2, []), (1, ["old"])])
+def test_a_renamed_node_is_no_doubt_once_all_its_disks_are_back(agents, taken, expected):
+    a = started(agents, "a")
+    node = started(agents, "old", a, disks=(16, 16))
+    node.put(chain(0))
+    stop(node, a)
+    node.name, node.folders, node.sizes = "new", node.folders[:taken], node.sizes[:taken]
+    node.start()
+    meet(a, node)
+    assert list(doubts(a)) == expected
+
+
+def test_a_node_that_has_not_joined_yet_cannot_purge_the_cluster(agents):
+    assert "--join" in doubts(Node(agents, "a", join=("silent",)))["a"]
