@@ -24,8 +24,8 @@ SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/e
 
 .PHONY: help setup demo demo-conda hosts test coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
-	test-helm test-kubernetes test-ray test-model manifests nightly check docs sim fuzz soak bench \
-	bench-serving clean distclean
+	test-helm test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
+	soak bench bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
@@ -119,10 +119,35 @@ test-ray: $(MADE)/dev $(MADE)/demo $(MADE)/package $(MADE)/ray ## the example fo
 manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from the chart
 	@PATH="$(CURDIR)/.venv/helm/bin:$$PATH" deploy/render.sh
 
+test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah on a base from debootstrap, and start an agent
+	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)
+
+# One version for all artifacts. A chart's must be SemVer, and an image's tag has no plus sign.
+VERSION = $(shell $(BIN)/python setup.py --version)
+IMAGE ?= kvmesh
+BUILDER ?= $(firstword $(foreach one,docker podman buildah,$(shell command -v $(one))))
+
+version: $(MADE)/venv ## print the version of this commit
+	@echo "$(VERSION)"
+
+image: $(MADE)/venv ## the container image, as IMAGE:VERSION; with docker, podman or buildah
+	@test -n "$(BUILDER)" || { echo "make image needs docker, podman or buildah" >&2; exit 1; }
+	@version="$(VERSION)"; $(BUILDER) build --file deploy/Containerfile --tag "$(IMAGE):$${version/+/_}" \
+		--build-arg KVMESH_BUILD_VERSION="$$version" --label org.opencontainers.image.version="$$version" $(ARGS) . >&2; \
+		echo "$(IMAGE):$${version/+/_}"
+
+dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the packaged chart, in dist/
+	@rm -rf dist
+	@$(BIN)/python -c 'from setuptools import build_meta; build_meta.build_sdist("dist")' >/dev/null
+	@$(PIP) wheel --no-deps --no-build-isolation --wheel-dir dist dist/*.tar.gz
+	@version="$(VERSION)"; .venv/helm/bin/helm package deploy/helm --destination dist \
+		--version "$${version/.dev/-dev.}" --app-version "$$version" >/dev/null
+	@ls dist/*
+
 test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test for long, and with fixes taken out
 	@KVMESH_MODEL_EXAMPLES=300 $(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py $(ARGS)
 
-nightly: coverage test-model demo-conda test-vllm test-sglang test-kubernetes test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
+nightly: coverage test-model demo-conda test-vllm test-sglang test-kubernetes test-image test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
 
 check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
 	@echo "==> check: ruff" >&2

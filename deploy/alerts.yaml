@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sees only {{ $value }} nodes"
 
+      - alert: KvmeshJoinRefused
+        expr: kvmesh_join_refused > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster refuses {{ $labels.instance }}: its key or label differs"
+
       - alert: KvmeshConnectionsRefused
         expr: rate(kvmesh_refused_connections_total[5m]) > 0
         for: 10m

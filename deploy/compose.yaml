@@ -21,6 +21,7 @@ x-engine: &engine
     - serve
     - Qwen/Qwen3-8B
     - --host=127.0.0.1
+    - --enable-prompt-tokens-details
     - --kv-transfer-config
     - '{"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm"}'
 

@@ -17,6 +17,7 @@ spec:
         - >-
           {"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm",
           "kv_connector_extra_config": {"engine_url": "http://$(POD_IP):8000"}}
+        - --enable-prompt-tokens-details # so that responses have cached_tokens
       env:
         - name: POD_IP # for engine_url, which is advertised to routers: see router.yaml
           valueFrom: {fieldRef: {fieldPath: status.podIP}}

@@ -10,7 +10,12 @@ apiVersion: v1
 kind: Service
 metadata:
   name: kvmesh
-  labels: {kvmesh-metrics: "kvmesh"}
+  labels:
+    app.kubernetes.io/component: mesh
+    app.kubernetes.io/instance: kvmesh
+    app.kubernetes.io/name: kvmesh
+    app.kubernetes.io/version: 0.2.0
+    kvmesh-metrics: kvmesh
 spec:
   clusterIP: None # headless: the name resolves to all pods, which a new pod joins
   publishNotReadyAddresses: true # pods find each other before they are ready
@@ -25,17 +30,26 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: kvmesh-agent
+  labels:
+    app.kubernetes.io/component: agent
+    app.kubernetes.io/instance: kvmesh
+    app.kubernetes.io/name: kvmesh
+    app.kubernetes.io/version: 0.2.0
 spec:
   selector:
-    matchLabels: {app: "kvmesh", role: agent}
-  updateStrategy: # one at a time: the others take its cache
-    rollingUpdate: {maxUnavailable: 1}
+    matchLabels: {"app":"kvmesh","role":"agent"}
+  updateStrategy: {"rollingUpdate":{"maxUnavailable":1}} # by default one at a time: the others take its cache
   minReadySeconds: 10
   template:
     metadata:
-      labels: {app: "kvmesh", role: agent}
+      labels:
+        app: kvmesh
+        app.kubernetes.io/component: agent
+        app.kubernetes.io/instance: kvmesh
+        app.kubernetes.io/name: kvmesh
+        role: agent
     spec:
-      terminationGracePeriodSeconds: 211
+      terminationGracePeriodSeconds: 211      
       nodeSelector: {"nvidia.com/gpu.present":"true"}
       tolerations: [{"key":"nvidia.com/gpu","operator":"Exists"}]
       securityContext:
@@ -70,7 +84,7 @@ spec:
             - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: KVMESH_NAME # stable across pod restarts on this node
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}            
           ports: [{name: http, containerPort: 7952}]
           startupProbe: # huge pages are allocated before an agent listens
             httpGet: {path: /healthz, port: http}
@@ -94,7 +108,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
             - {name: key, mountPath: /etc/kvmesh}
-            - {name: state, mountPath: /var/lib/kvmesh}
+            - {name: state, mountPath: /var/lib/kvmesh}            
       volumes:
         - name: socket # engines mount it, too
           hostPath: {path: /run/kvmesh, type: DirectoryOrCreate}
@@ -107,13 +121,23 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: kvmesh-controller
+  labels:
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: kvmesh
+    app.kubernetes.io/name: kvmesh
+    app.kubernetes.io/version: 0.2.0
 spec:
   replicas: 2
   selector:
-    matchLabels: {app: "kvmesh", role: controller}
+    matchLabels: {"app":"kvmesh","role":"controller"}
   template:
     metadata:
-      labels: {app: "kvmesh", role: controller}
+      labels:
+        app: kvmesh
+        app.kubernetes.io/component: controller
+        app.kubernetes.io/instance: kvmesh
+        app.kubernetes.io/name: kvmesh
+        role: controller
     spec:
       securityContext:
         runAsNonRoot: true
@@ -121,13 +145,13 @@ spec:
         runAsGroup: 7950
         fsGroup: 7950 # to read the cluster key
         seccompProfile: {type: RuntimeDefault}
-      automountServiceAccountToken: false
+      automountServiceAccountToken: false      
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: "kvmesh", role: controller}
+            matchLabels: {"app":"kvmesh","role":"controller"}
       containers:
         - name: controller
           image: "kvmesh"
@@ -139,7 +163,7 @@ spec:
             - {name: KVMESH_LOG_FORMAT, value: text}
             - {name: KVMESH_HTTP_LOOPBACK, value: "true"} # for kubectl port-forward
             - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}            
           ports: [{name: http, containerPort: 7952}]
           startupProbe: # huge pages are allocated before an agent listens
             httpGet: {path: /healthz, port: http}
@@ -164,7 +188,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: key, mountPath: /etc/kvmesh}
-            - {name: state, mountPath: /var/lib/kvmesh}
+            - {name: state, mountPath: /var/lib/kvmesh}            
       volumes:
         - name: key
           secret: {secretName: "kvmesh", defaultMode: 0440}

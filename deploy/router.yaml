@@ -7,6 +7,11 @@ apiVersion: v1
 kind: Service
 metadata:
   name: kvmesh-router
+  labels:
+    app.kubernetes.io/component: router
+    app.kubernetes.io/instance: kvmesh
+    app.kubernetes.io/name: kvmesh
+    app.kubernetes.io/version: 0.2.0
 spec:
   selector: {app: kvmesh-router}
   ports:
@@ -17,13 +22,22 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: kvmesh-router
+  labels:
+    app.kubernetes.io/component: router
+    app.kubernetes.io/instance: kvmesh
+    app.kubernetes.io/name: kvmesh
+    app.kubernetes.io/version: 0.2.0
 spec:
   replicas: 2
   selector:
-    matchLabels: {app: kvmesh-router}
+    matchLabels: {"app":"kvmesh-router"}
   template:
     metadata:
-      labels: {app: kvmesh-router}
+      labels:
+        app: kvmesh-router
+        app.kubernetes.io/component: router
+        app.kubernetes.io/instance: kvmesh
+        app.kubernetes.io/name: kvmesh
     spec:
       terminationGracePeriodSeconds: 660
       securityContext:
@@ -32,7 +46,13 @@ spec:
         runAsGroup: 7950
         fsGroup: 7950 # to read the cluster key
         seccompProfile: {type: RuntimeDefault}
-      automountServiceAccountToken: false
+      automountServiceAccountToken: false      
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {"app":"kvmesh-router"}
       containers:
         - name: router
           image: "kvmesh"
@@ -45,7 +65,7 @@ spec:
             - {name: KVMESH_LOG_FORMAT, value: text}
             - {name: KVMESH_HTTP_LOOPBACK, value: "true"} # for kubectl port-forward
             - name: KVMESH_BIND # IPv4 or IPv6, whichever the cluster has
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}            
           ports:
             - {name: openai, containerPort: 8000}
             - {name: gateway, containerPort: 9002}
@@ -74,7 +94,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: key, mountPath: /etc/kvmesh}
-            - {name: state, mountPath: /var/lib/kvmesh}
+            - {name: state, mountPath: /var/lib/kvmesh}            
       volumes:
         - name: key
           secret: {secretName: "kvmesh", defaultMode: 0440}

@@ -149,6 +149,7 @@ class Discovery:
         self._core = Core(identity.name, self._membership, self.map, journal, random)
         self._failed_joins = dict.fromkeys(peers, 0)
         """By address of `peers` that has not answered yet: failed calls."""
+        self._static_refusal = ""
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
@@ -274,6 +275,12 @@ class Discovery:
             return self._gossip.swim.is_joining
         return any(peer != self.identity.address for peer in self._peers) and not self._membership.members()
 
+    @property
+    def join_refusal(self) -> str:
+        """Why the cluster at its `peers` refuses this process, and what to do; empty if it does not."""
+        reason = self._gossip.swim.join_refusal if self._gossip else self._static_refusal * self.is_joining
+        return reason and f"the cluster at --join refuses this node ({reason}): compare --key-file and --label"
+
     def agents(self) -> dict[str, str]:
         """The addresses of the agents that are alive, by name."""
         return {
@@ -313,6 +320,7 @@ class Discovery:
             calls_failed=self._calls_failed,
             protocol_errors=self._protocol_errors,
             unexpected_errors=self._unexpected_errors,
+            join_refusal=self.join_refusal,
         )
 
     def _gossip_stats(self) -> GossipStats | None:
@@ -436,6 +444,8 @@ class Discovery:
         """Warn once of an address in `peers` that never answers: most likely it is wrong."""
         if address in self._failed_joins:
             self._failed_joins[address] += 1
+            # The transport has one error for all failed connections. Those of its handshake name the key.
+            self._static_refusal = f"{address}: {why}" if "cluster key" in str(why) else ""
             if self._failed_joins[address] == JOIN_CALLS_UNTIL_WARNED:
                 _log.warning("cannot join %s: %s; retrying", address, why)
 

@@ -57,6 +57,8 @@ class DiscoveryStats:
     """Requests and answers that could not be read, and refused calls."""
     unexpected_errors: int
     """Undocumented exceptions, of a transport or of discovery itself."""
+    join_refusal: str = ""
+    """See `Discovery.join_refusal`."""
 
 
 def log_event(event: object) -> None:

@@ -9,7 +9,8 @@ trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 
 engine() { # role, port, GPU, flags
   local settings="{\"role\": \"$1\", \"engine_url\": \"http://127.0.0.1:$2\"}"
-  CUDA_VISIBLE_DEVICES=$3 vllm serve "${@:4}" --host 127.0.0.1 --port "$2" --kv-transfer-config "{
+  CUDA_VISIBLE_DEVICES=$3 vllm serve "${@:4}" --host 127.0.0.1 --port "$2" --enable-prompt-tokens-details \
+    --kv-transfer-config "{
     \"kv_connector\": \"MeshConnector\", \"kv_connector_module_path\": \"kvmesh.engines.vllm\",
     \"kv_role\": \"kv_both\", \"kv_connector_extra_config\": $settings}" &
 }

@@ -36,3 +36,7 @@ PREFILL_TOKENS_MIN_DEFAULT: Final = 512
 a decode engine for less than a handover takes."""
 BODY_MEMORY_BYTES_DEFAULT: Final = 512 << 20
 """The request bodies that a router holds at once."""
+
+METRICS_MODELS_MAX: Final = 32
+"""Models that have metrics of their own. Further ones count as `OTHER_MODELS`."""
+OTHER_MODELS: Final = "other"

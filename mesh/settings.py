@@ -50,6 +50,7 @@ SOCKET_PATH_BYTES_MAX = 107
 """The size of the kernel's ``sockaddr_un``. With a longer path, bind fails with a message that says nothing."""
 SIZE_UNITS = {"": 1, "B": 1, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30, "TIB": 1 << 40,
               "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}  # fmt: skip
+SIZE_UNITS |= {unit.removesuffix("B"): size for unit, size in SIZE_UNITS.items()}  # 64Gi and 64G, as in Kubernetes
 
 
 def install_command(extra: str) -> str:

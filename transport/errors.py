@@ -10,7 +10,7 @@
     │   ├── UncheckedModelError   non-prefix KV reuse with a model that has not passed `kvmesh check`: run that
     │   └── SettingsError         a flag, an environment variable, a file or an address is invalid
     ├── AgentUnavailableError     the local agent is not running, or disconnected: start it, then reconnect
-    │   └── VersionMismatchError  the agent uses another protocol version: upgrade one of the two
+    │   └── VersionMismatchError  the agent and this client share no protocol version: upgrade the older
     ├── CorruptChunkError         a chunk failed its checksum: use those before it, recompute the rest
     └── PeerError                 a peer failed: counted where it happens, and a miss for the caller
         ├── ProtocolError         a peer's message is malformed, too large, or of an unsupported version

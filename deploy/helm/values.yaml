@@ -1,6 +1,9 @@
-# The image of agents, controllers and routers. deploy/Containerfile builds it; none is published.
+# The image of agents, controllers and routers, as REGISTRY/kvmesh:TAG. `make image` builds it; none is published.
 image: kvmesh
-imagePullSecrets: []
+imagePullPolicy: ""
+imagePullSecrets: [] # as a subchart, global.imagePullSecrets and global.imageRegistry apply too
+fullnameOverride: "" # the name of all objects, and of the socket's folder in /run. Default: the release's name
+commonLabels: {} # for all objects and pods
 # An existing Secret with the cluster key as cluster.key. For the ServiceMonitor, also its HTTP token as token.
 secretName: kvmesh
 # The gossip address of a mesh to join. Default: this release's own.
@@ -23,11 +26,17 @@ agent:
   hostNetwork: false # for RoCE without a secondary network
   seLinuxOptions: {} # {type: spc_t} where SELinux is enforcing: a hostPath is not relabelled. Engines need it, too
   cpu: "2"
-  nodeSelector: {nvidia.com/gpu.present: "true"} # a label of NVIDIA's GPU operator; set it to null for another one
+  nodeSelector: {nvidia.com/gpu.present: "true"} # Helm adds yours to this label of NVIDIA's: set it to null to drop it
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
   priorityClassName: "" # without a high one, an agent stays pending on a full node
+  updateStrategy: {} # default: one node at a time. {type: OnDelete} upgrades an agent when you delete its pod
+  affinity: {}
+  podLabels: {}
   podAnnotations: {}
   extraArgs: []
+  extraEnv: [] # such as UCX_TLS
+  extraVolumes: []
+  extraVolumeMounts: []
 
 controller:
   enabled: true
@@ -36,7 +45,18 @@ controller:
   resources:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 4Gi}
+  podDisruptionBudget: {enabled: true, maxUnavailable: 1}
+  topologySpreadConstraints: [] # default: over hosts
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
   extraArgs: []
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 router:
   enabled: false
@@ -46,7 +66,25 @@ router:
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 4Gi}
+  podDisruptionBudget: {enabled: true, maxUnavailable: 1}
+  topologySpreadConstraints: [] # default: over hosts
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
   extraArgs: []
+  extraEnv: [] # such as SSL_CERT_FILE, with your CA in an extra volume
+  extraVolumes: []
+  extraVolumeMounts: []
+
+# Limits who reaches the pods. Each list has peers as in a NetworkPolicy's `from`. It does not apply to hostNetwork.
+networkPolicy:
+  enabled: false
+  meshFrom: [] # beside this release's pods: those of releases that join it, and the nodes with agent.hostNetwork
+  clientsFrom: [] # of the router, and so of the engines. Default: this namespace
+  monitoringFrom: [] # of metrics, web UI and HTTP API. Default: this namespace
 
 monitoring:
   serviceMonitor: false # with a PrometheusRule of the alerts; needs the Prometheus Operator

@@ -29,7 +29,7 @@ import msgspec
 
 from kvmesh.discovery.events import NEVER, Action, Notify
 from kvmesh.discovery.gossip.swim.events import SendUserMessage
-from kvmesh.discovery.gossip.wire.keyring import FINGERPRINT_BYTES, Keyring, key_fingerprint
+from kvmesh.discovery.gossip.wire.keyring import FINGERPRINT_BYTES, Keyring, ReadOnlyKeyFileError, key_fingerprint
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import KEYS_PER_RING_MAX, KEYS_ROUND_S, NAME_BYTES_MAX
 from kvmesh.transport.codec import Decoder, WireMessage, encode
@@ -48,6 +48,8 @@ ID_BYTES: Final = 8
 ROUNDS_MAX: Final = 2
 """What one operation takes at most, each of `KEYS_ROUND_S`."""
 NO_KEYRING: Final = "it has no cluster key: start it with --key-file"
+NOT_SAVED: Final = "its key file is read-only"
+"""The error of a node that has done what was asked. It counts as a success."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,13 @@ class KeyManager:
     def ask(
         self, token: int, operation: Operation, key: bytes, members: Sequence[tuple[str, Endpoint]], now: float
     ) -> list[Action]:
-        """Do it here and on `members`: all that are alive and ours. Ends in one `KeyOperationFinished` with `token`."""
+        """Do it here and on `members`: all that are alive and ours. Ends in one `KeyOperationFinished` with `token`.
+        `key` may be the fingerprint of one that this node has."""
+        if len(key) == FINGERPRINT_BYTES and self._keyring is not None:
+            if not (found := [one for one in self._keyring.keys if key_fingerprint(one) == key.hex()]):
+                error = f"{self._name} has no key {key.hex()}: see `kvmesh keys list`, or ask a node that has it"
+                return [Notify(KeyOperationFinished(token, KeysResult(operation, key.hex(), (), error)))]
+            key = found[0]
         if self._round is not None:
             error = "another key rotation is in progress: try again in a few seconds"
         elif self._keyring is None:
@@ -240,7 +248,7 @@ class KeyManager:
             return [_answered(current.token, current.operation, current.key, answers, _advice(current.operation))]
         self._round = None
         error = self._apply(self._keyring, current.operation, current.key)
-        own = NodeKeys(self._name, "failed" if error else "ok", error, _fingerprints(self._keyring))
+        own = NodeKeys(self._name, _status(error), error, _fingerprints(self._keyring))
         return [_answered(current.token, current.operation, current.key, [own, *answers], "")]
 
     # --- being asked ---------------------------------------------------------------------------------------------
@@ -262,8 +270,7 @@ class KeyManager:
             self.counters.unexpected += 1
             return []
         shown = tuple(one.hex() for one in message.fingerprints)
-        status: Literal["ok", "failed"] = "failed" if message.error else "ok"
-        return self._heard(current, NodeKeys(message.name, status, message.error, shown), now)
+        return self._heard(current, NodeKeys(message.name, _status(message.error), message.error, shown), now)
 
     def _on_question(self, question: _Question) -> list[Action]:
         if question.id in self._seen:
@@ -281,7 +288,7 @@ class KeyManager:
             error = "it asks for a change of keys itself: wait some seconds and try again"
         else:
             error = self._apply(self._keyring, question.operation, question.key)
-        self.counters.refused += bool(error)
+        self.counters.refused += _status(error) == "failed"
         shown = [bytes.fromhex(one) for one in _fingerprints(self._keyring)]
         answer = PAYLOAD_PREFIX + encode(_Answer(question.id, self._name, error[:KEYS_ERROR_CHARS_MAX], shown))
         return [SendUserMessage(self._numbers(), Endpoint(question.ip, question.port), answer, KEYS_ROUND_S)]
@@ -294,6 +301,8 @@ class KeyManager:
         if not error:
             try:
                 self._save()
+            except ReadOnlyKeyFileError:
+                error = NOT_SAVED
             except SettingsError as failure:
                 error = f"it did, but a restart undoes it: {failure}"
         return error
@@ -314,6 +323,10 @@ def _change(keyring: Keyring, operation: Operation, key: bytes) -> str:
     except SettingsError as error:
         return str(error)
     return ""
+
+
+def _status(error: str) -> Literal["ok", "failed"]:
+    return "ok" if error in ("", NOT_SAVED) else "failed"
 
 
 def _fingerprints(keyring: Keyring) -> tuple[str, ...]:

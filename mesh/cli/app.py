@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperArgument, TyperGroup
+from typer.core import TyperArgument, TyperGroup, TyperOption
 
 from kvmesh.cli import bench, chunks, cluster, gossipkeys, machine, processes, replay
 from kvmesh.cli.check import check
@@ -34,6 +34,9 @@ class GroupedCommands(TyperGroup):
         for parameter in (one for command in self.commands.values() for one in command.params):
             if isinstance(parameter, TyperArgument):  # typer has no setting to hide a type such as <list[Path]>
                 parameter.display_type_rich = lambda ctx: None  # type: ignore[method-assign]
+        for parameter in self.commands["doctor"].params:  # it takes all of the agent's, whose help lists them
+            if isinstance(parameter, TyperOption) and parameter.name not in machine.DOCTOR_FLAGS_SHOWN:
+                parameter.hidden = True
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the first sentence of each command's help. A narrow terminal wraps it instead of cutting it off."""
@@ -53,7 +56,12 @@ def _version(wanted: bool) -> None:
 
 
 # Plain help: that of rich takes 0.15 s more, and has the same content.
-app = typer.Typer(cls=GroupedCommands, rich_markup_mode=None, pretty_exceptions_enable=False)
+app = typer.Typer(
+    cls=GroupedCommands,
+    rich_markup_mode=None,
+    pretty_exceptions_enable=False,
+    context_settings={"help_option_names": ["--help", "-h"]},
+)
 
 
 @app.callback(epilog="Exit codes: 0 success, 1 nothing found, 2 error. Every command takes --json.")

@@ -54,7 +54,7 @@ def nodes(
         print_json(document)
     else:
         print_table(NODE_COLUMNS, document["nodes"])
-        for sentence in _conflicts(document):
+        for sentence in _warnings(document):
             print_note(sentence)
     return 0 if document["nodes"] else 1
 
@@ -68,9 +68,10 @@ def _nodes(cluster: ClusterFlags) -> Document:
     return {**document, "nodes": [*first, *sorted(others, key=lambda node: str(node["name"]))]}
 
 
-def _conflicts(document: Document) -> list[str]:
-    """A sentence for each name that two processes use."""
-    return [
+def _warnings(document: Document) -> list[str]:
+    """A sentence if the node cannot join, and one for each name that two processes use."""
+    refusal = document.get("join_refusal")
+    return ([printable(refusal)] if refusal else []) + [
         printable(
             f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
             f"{conflict['other_address']}; change the --name of one"
@@ -120,7 +121,7 @@ def _watch_nodes(cluster: ClusterFlags) -> int:
     def draw(columns_wide: int) -> RenderableType:
         document = _nodes(cluster)
         shown = table(NODE_COLUMNS, document["nodes"], columns_wide=columns_wide)
-        return Group(shown, *(Text(sentence, style="yellow") for sentence in _conflicts(document)))
+        return Group(shown, *(Text(sentence, style="yellow") for sentence in _warnings(document)))
 
     return follow(draw, flag="--watch")
 

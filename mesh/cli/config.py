@@ -49,7 +49,7 @@ def load(context: typer.Context, path: Path | None) -> Path | None:
         assert context.parent is not None
         assert isinstance(context.parent.command, TyperGroup)
         types = {name: _types(context.parent.command.commands[name].params) for name in COMMANDS}
-        context.default_map = _read(path, str(context.info_name), types)
+        context.default_map = _read(path, "agent" if context.info_name == "doctor" else str(context.info_name), types)
     return path
 
 

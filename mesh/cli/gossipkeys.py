@@ -6,6 +6,7 @@ To rotate a key takes three commands: install the new key, use it, remove the ol
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -102,7 +103,10 @@ def keys(
     operation: Annotated[str, typer.Argument(metavar="list|use|install|remove", help="The operation.")] = "list",
     key: Annotated[
         str | None,
-        typer.Argument(metavar="KEY", help="The cluster key in base64; not for list. '-' reads it from stdin."),
+        typer.Argument(
+            metavar="KEY",
+            help="The key in base64, or '-' to read it from stdin. For use and remove also its fingerprint.",
+        ),
     ] = None,
     cluster: ClusterFlags,
 ) -> int:
@@ -166,6 +170,10 @@ def _key(operation: str, text: str | None) -> bytes:
         return b""
     if text is None:
         raise SettingsError(f"kvmesh keys {operation} needs the KEY, or '-' to read it from stdin")
+    if re.fullmatch("[0-9a-fA-F]{16}", text):
+        if operation == "install":
+            raise SettingsError("kvmesh keys install needs the key itself, not its fingerprint")
+        return bytes.fromhex(text)
     if text != "-":
         return key_from_text(text)
     try:
@@ -177,6 +185,7 @@ def _key(operation: str, text: str | None) -> bytes:
         fingerprints = ", ".join(map(key_fingerprint, found))
         raise SettingsError(
             f"stdin has {len(found)} keys ({fingerprints}): pass only the line of the key to {operation}"
+            + ", or its fingerprint as KEY" * (operation != "install")
         )
     return found[0]
 
@@ -197,6 +206,11 @@ def _note_failures(document: Mapping[str, Any]) -> None:
         print_note(printable(f"{node['name']}: {node['error']}"))
     if len(failures) > NODES_NAMED_MAX:
         print_note(f"and {counted(len(failures) - NODES_NAMED_MAX, 'more node')}: --json lists them all")
+    if unsaved := [node for node in document["nodes"] if node["status"] == "ok" and node["error"]]:
+        print_note(
+            f"{counted(len(unsaved), 'node')} cannot write a read-only key file, so a restart would undo this: give "
+            f"that file or Secret these keys, in this order: {', '.join(unsaved[0]['fingerprints'])}"
+        )
     if document["error"]:
         print_note(document["error"])
     elif failures:

@@ -11,15 +11,14 @@ import typer
 
 from kvmesh.cli import options
 from kvmesh.cli.bench import GBIT_BYTES, MODELS, MODELS_DEFAULT
-from kvmesh.cli.node_flags import GossipPort, KeyFile, Label, MeshPort
-from kvmesh.cli.options import AgentSocket, AsJson
+from kvmesh.cli.node_flags import AgentNodeFlags, Config, OutputFlags
+from kvmesh.cli.options import AsJson
 from kvmesh.cli.output import Column, counted, print_json, print_line, print_table
 from kvmesh.cli.peers import find_peer
-from kvmesh.cli.processes import MEMORY_DEFAULT, HugePages, Memory
+from kvmesh.cli.processes import AgentFlags
 from kvmesh.settings import (
     GOSSIP_PORT_DEFAULT,
-    LOOPBACK_HOSTS,
-    MESH_PORT_DEFAULT,
+    is_loopback,
     parse_address,
     parse_port,
     parse_size,
@@ -38,48 +37,59 @@ Peer = Annotated[
 Gpu = Annotated[bool, typer.Option("--gpu", help="Check the correctness and bandwidth of GPU copies instead.")]
 
 
+DOCTOR_FLAGS_SHOWN = (
+    "peer", "gpu", "config", "socket", "key_file", "label", "bind", "join", "mesh_port", "gossip_port", "http_port",
+    "memory", "huge_pages", "disk", "as_json",
+)  # fmt: skip
+
+
 def doctor(
+    *,
     peer: Peer = None,
-    key_file: KeyFile = None,
-    label: Label = "",
-    agent: AgentSocket = None,
-    mesh_port: MeshPort = str(MESH_PORT_DEFAULT),
-    gossip_port: GossipPort = str(GOSSIP_PORT_DEFAULT),
-    memory: Memory = MEMORY_DEFAULT,
-    huge_pages: HugePages = False,
     gpu: Gpu = False,
-    as_json: AsJson = False,
+    config: Config = None,
+    node: AgentNodeFlags,
+    own: AgentFlags,
+    output: OutputFlags,
 ) -> int:
     """Check this host's setup and suggest fixes.
 
-    Pass the flags that you would pass to the agent: doctor checks whether an agent would work with them.
+    Pass any flags or --config that you would pass to the agent: doctor checks whether an agent would work with them.
     """
     if gpu and peer is not None:
         raise SettingsError("--gpu and --peer are separate checks: give one of them")
     if gpu:
         findings = _gpus()
     elif peer is not None:
-        findings = [*_probe(peer, key_file, label), *_speed(peer, agent)]
+        findings = [*_probe(peer, node.key_file, node.label), *_speed(peer, own.socket)]
     else:
-        from kvmesh.cli.doctor.checks import examine
-
-        findings = examine(
-            agent or socket_default(),
-            LOOPBACK_HOSTS[0],
-            parse_port(mesh_port),
-            parse_port(gossip_port, flag="--gossip-port"),
-            parse_size(memory),
-            options.open_mesh,
-            huge_pages,
-        )
+        findings = _host(node, own, output.log_level)
     counts = {status: sum(one.status == status for one in findings) for status in ("problem", "warning")}
-    if as_json:
+    if output.as_json:
         found = [asdict(finding) for finding in findings]
         print_json({"findings": found, "problems": counts["problem"], "warnings": counts["warning"]})
     else:
         _print_findings(findings)
         print_line(f"{counted(counts['problem'], 'problem')}, {counted(counts['warning'], 'warning')}")
     return 1 if counts["problem"] else 0
+
+
+def _host(node: AgentNodeFlags, own: AgentFlags, log_level: str) -> list[Finding]:
+    from kvmesh.cli.doctor.agent_settings import check_settings
+    from kvmesh.cli.doctor.checks import Finding, examine
+    from kvmesh.node.addresses import bind_address
+
+    ports = parse_port(node.mesh_port), parse_port(node.gossip_port, flag="--gossip-port")
+    socket, memory_bytes = own.socket or socket_default(), parse_size(own.memory)
+    findings = examine(socket, bind_address(node.bind), *ports, memory_bytes, options.open_mesh, own.huge_pages)
+    try:
+        settings = own.settings(node, log_level)
+    except SettingsError as error:
+        return [*findings, Finding("settings", "problem", str(error))]
+    agent_runs = any((one.name, one.status) == ("agent", "ok") for one in findings)
+    if not (agent_runs or is_loopback(bind_address(node.bind))):
+        findings = [one for one in findings if one.name != "other machines"]
+    return [*findings, *check_settings(settings, agent_runs=agent_runs)]
 
 
 def _gpus() -> list[Finding]:

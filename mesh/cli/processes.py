@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from typing import Annotated
@@ -31,12 +32,12 @@ HugePages = Annotated[
 ]
 
 
-def agent(
-    *,
-    config: Config = None,
-    node: AgentNodeFlags,
-    memory: Memory = MEMORY_DEFAULT,
-    huge_pages: HugePages = False,
+@dataclass(frozen=True)
+class AgentFlags:
+    """The settings that only an agent has."""
+
+    memory: Memory = MEMORY_DEFAULT
+    huge_pages: HugePages = False
     socket: Annotated[
         Path | None,
         flag(
@@ -47,7 +48,7 @@ def agent(
             show_default="$XDG_RUNTIME_DIR/kvmesh/agent.sock or /tmp/kvmesh-UID/agent.sock",
             help="The Unix socket on which local engines and commands reach the agent.",
         ),
-    ] = None,
+    ] = None
     socket_group: Annotated[
         str,
         flag(
@@ -56,7 +57,7 @@ def agent(
             show_default="only the agent's own user",
             help="A Unix group whose members may also use the agent.",
         ),
-    ] = "",
+    ] = ""
     transports: Annotated[
         str,
         flag(
@@ -65,10 +66,10 @@ def agent(
             show_default="shm,zmq; with RDMA shm,nixl,zmq",
             help=f"Data plane transports in order of preference; {TRANSPORTS[-1]} (TCP) is always the fallback.",
         ),
-    ] = "",
+    ] = ""
     nixl_plugin: Annotated[
         str, flag("--nixl-plugin", metavar="NAME", help="NIXL backend between hosts: ucx, or libfabric for AWS EFA.")
-    ] = NIXL_PLUGINS[0],
+    ] = NIXL_PLUGINS[0]
     nixl_devices: Annotated[
         str,
         flag(
@@ -77,10 +78,10 @@ def agent(
             show_default="all",
             help="The RDMA NICs that UCX may use between hosts, for example mlx5_0:1,mlx5_1:1.",
         ),
-    ] = "",
+    ] = ""
     nixl_rails: Annotated[
         int, flag("--nixl-rails", metavar="N", show_default="2", help="How many RDMA NICs UCX may use for one read.")
-    ] = 0,
+    ] = 0
     engine_events: Annotated[
         list[str] | None,
         flag(
@@ -89,7 +90,7 @@ def agent(
             help="An engine's KV events endpoint, to index its GPU prefix cache. URL,URL adds its replay endpoint. "
             "Repeatable; in the environment variable, separate engines with spaces.",
         ),
-    ] = None,
+    ] = None
     engine_space: Annotated[
         Path | None,
         flag(
@@ -98,11 +99,11 @@ def agent(
             show_default="reported by the connector",
             help="A JSON file with the namespace of the --engine-events engines.",
         ),
-    ] = None,
+    ] = None
     engine: Annotated[
         list[str] | None,
         flag("--engine", metavar="URL", help="URL of an engine that uses this agent, for routers. Repeatable."),
-    ] = None,
+    ] = None
     keep_share: Annotated[
         float,
         flag(
@@ -110,7 +111,7 @@ def agent(
             metavar="SHARE",
             help="Largest fraction of the cache that retention hints (keep_s) may protect from eviction.",
         ),
-    ] = 0.5,
+    ] = 0.5
     disk: Annotated[
         list[str] | None,
         flag(
@@ -119,7 +120,7 @@ def agent(
             help="Offload KV cache to a directory on a fast disk, such as /mnt/nvme:800GiB. Chunks are written ahead "
             "of eviction (see --disk-write); those evicted first are lost. Repeatable, once per device.",
         ),
-    ] = None,
+    ] = None
     disk_write: Annotated[
         str,
         flag(
@@ -127,7 +128,7 @@ def agent(
             metavar="asked|all",
             help="Which chunks to write to --disk: asked (requested twice), or all (more hits, more drive wear).",
         ),
-    ] = "asked",
+    ] = "asked"
     shutdown_s: Annotated[
         float,
         flag(
@@ -135,27 +136,32 @@ def agent(
             metavar="SECONDS",
             help="Time limit at shutdown for flushing the cache to --disk, or without one to peers.",
         ),
-    ] = 20.0,
-    output: OutputFlags,
-) -> int:
+    ] = 20.0
+
+    def settings(self, node: NodeFlags, log_level: str) -> AgentSettings:
+        """Raises `SettingsError`."""
+        return AgentSettings(
+            **node.settings(),
+            log_level=log_level,
+            memory_bytes=parse_size(self.memory),
+            huge_pages=self.huge_pages,
+            socket=self.socket or socket_default(),
+            socket_group=self.socket_group,
+            transports=parse_transports(self.transports) if self.transports else transports_default(),
+            nixl=NixlSettings(self.nixl_plugin, self.nixl_devices, self.nixl_rails),
+            engine_events=tuple(self.engine_events or ()),
+            engine_space=self.engine_space,
+            engines=split_addresses(self.engine),
+            keep_share=self.keep_share,
+            disks=tuple(self.disk or ()),
+            disk_write=self.disk_write,
+            shutdown_s=self.shutdown_s,
+        )
+
+
+def agent(*, config: Config = None, node: AgentNodeFlags, own: AgentFlags, output: OutputFlags) -> int:
     """Run this host's cache node. It keeps KV cache in host memory and shares it peer-to-peer."""
-    settings = AgentSettings(
-        **node.settings(),
-        log_level=output.log_level,
-        memory_bytes=parse_size(memory),
-        huge_pages=huge_pages,
-        socket=socket or socket_default(),
-        socket_group=socket_group,
-        transports=parse_transports(transports) if transports else transports_default(),
-        nixl=NixlSettings(nixl_plugin, nixl_devices, nixl_rails),
-        engine_events=tuple(engine_events or ()),
-        engine_space=engine_space,
-        engines=split_addresses(engine),
-        keep_share=keep_share,
-        disks=tuple(disk or ()),
-        disk_write=disk_write,
-        shutdown_s=shutdown_s,
-    )
+    settings = own.settings(node, output.log_level)
     from kvmesh.node.agent import run
 
     return output.run(run, settings)

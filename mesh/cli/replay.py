@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -63,7 +64,15 @@ def replay(
             show_default="the trace's own rate",
         ),
     ] = None,
-    model: Annotated[str, typer.Option(metavar="NAME", help=f"Model, for the KV size: {', '.join(MODELS)}.")] = MODEL,
+    model: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME|PATH", help=f"For the KV size: a config.json or its folder, or {', '.join(MODELS)}."
+        ),
+    ] = MODEL,
+    kv_cache_dtype: Annotated[
+        str, typer.Option(metavar="NAME", help="fp8, bfloat16, float16 or float32; auto follows the config.json.")
+    ] = "auto",
     prefill: Annotated[
         float, typer.Option(metavar="TOKENS/S", help="Prefill throughput per node.")
     ] = PREFILL_TOKENS_PER_S,
@@ -106,8 +115,7 @@ def replay(
 
     if policy not in POLICIES:
         raise SettingsError(f"--policy {policy!r}: use one of {', '.join(POLICIES)}")
-    if model not in MODELS:
-        raise SettingsError(f"--model {model!r}: use one of {', '.join(MODELS)}")
+    token_bytes = _token_bytes(model, kv_cache_dtype)
     if disk_write not in DISK_WRITES:
         raise SettingsError(f"--disk-write {disk_write!r}: use one of {', '.join(DISK_WRITES)}")
     for flag, value in (
@@ -120,7 +128,7 @@ def replay(
             raise SettingsError(f"{flag} {value}: give a number above 0")
     given = {name for name in ("chunk_tokens", "time_unit") if _is_given(context, name)}
     requests, chunk_tokens = _understand(trace, chunk_tokens, time_unit, given)
-    chunk_bytes = chunk_tokens * MODELS[model].kv_bytes_per_token
+    chunk_bytes = chunk_tokens * token_bytes
     machine = Machine(
         prefill,
         output_token_ms / 1000,
@@ -154,6 +162,18 @@ def replay(
     else:
         print_table((Column("metric"), Column("value", number=True)), _rows(document))
     return 0
+
+
+def _token_bytes(model: str, kv_dtype: str) -> int:
+    from kvmesh.cli.model_config import VALUE_BYTES, kv_bytes_per_token
+
+    if kv_dtype not in ("auto", *VALUE_BYTES):
+        raise SettingsError(f"--kv-cache-dtype {kv_dtype!r}: use one of auto, {', '.join(VALUE_BYTES)}")
+    if model in MODELS:
+        return MODELS[model].kv_bytes_per_token // 2 * VALUE_BYTES.get(kv_dtype, 2)
+    if not os.path.exists(model):
+        raise SettingsError(f"--model {model!r}: use one of {', '.join(MODELS)}, or the path of a config.json")
+    return kv_bytes_per_token(Path(model), kv_dtype)
 
 
 def _is_given(context: typer.Context, name: str) -> bool:

@@ -183,7 +183,7 @@ class QueryHandler:
             {"name": conflict.name, "address": conflict.address, "other_address": conflict.other_address}
             for conflict in self._discovery.conflicts()
         ]
-        return {"nodes": found, "conflicts": conflicts}
+        return {"nodes": found, "conflicts": conflicts, "join_refusal": self._discovery.join_refusal}
 
     def load(self) -> NodeLoad:
         """How busy the engines of this node are, and how fast it reads from peers."""

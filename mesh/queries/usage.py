@@ -13,13 +13,14 @@ The saved time is the time of computing, less the time that the engine waited. R
 from __future__ import annotations
 
 import heapq
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from kvmesh.fetch.events import FetchRequest
+from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss
 from kvmesh.transport.limits import KEY_BYTES
@@ -122,6 +123,7 @@ class Usage:
         self._missed: Counter[Reason] = Counter()
         self._saved_s = 0.0
         self._prompt_tokens: Counter[str] = Counter()
+        self._tokens_by_model: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._last: deque[GetRecord] = deque(maxlen=GETS_REMEMBERED_MAX)
         self._prefixes: dict[bytes, Prefix] = {}
 
@@ -144,10 +146,10 @@ class Usage:
         counts["fetched_chunks"] += fetched
 
     def count_request(
-        self, request: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, rate: float | None
+        self, request: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, rate: float | None, served_as: str = ""
     ) -> None:
         """The prefill of a request begins. Two kinds are only listed: nobody waits for one of ``kvmesh warm``, and the
-        prefill engine has counted a handover, which is no cache hit."""
+        prefill engine has counted a handover, which is no cache hit. `served_as`: the model's name in requests."""
         self._last.append(request)
         if request.kind != "request":
             return
@@ -155,6 +157,10 @@ class Usage:
         assert tokens is not None
         self._counts.update(("requests", "lookups"))
         self._prompt_tokens.update(tokens)
+        by_model, name = self._tokens_by_model, served_as or request.model
+        by_model[name if name and (name in by_model or len(by_model) < METRICS_MODELS_MAX) else OTHER_MODELS].update(
+            tokens
+        )
         self._miss(request.misses)
         if request.found and (loaded := tokens["memory"] + tokens["disk"] + tokens["peer"]):
             self._save(request, keys, wanted, _saved_s(loaded, request.took_s, rate))
@@ -183,6 +189,7 @@ class Usage:
         return {name: self._counts[name] for name in names} | {
             "missed_chunks": {reason.value: self._missed[reason] for reason in Reason},
             "prompt_tokens": {source: self._prompt_tokens[source] for source in SOURCES},
+            "prompt_tokens_by_model": {name: dict(tokens) for name, tokens in self._tokens_by_model.items()},
             "saved_prefill_s": round(self._saved_s, 6),
         }
 

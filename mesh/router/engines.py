@@ -33,8 +33,6 @@ CHECK_INTERVAL_MIN_S: Final = 0.2
 """The shortest time between two checks, even if many requests fail."""
 CONNECT_TIMEOUT_S: Final = 2.0
 MODELS_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
-TELL_AGAIN_S: Final = 10.0
-"""An engine may need half of that to tell an agent that has started again where it is."""
 UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 """Errors that mean that there is no engine."""
 KEY_HEADERS: Final = ("authorization", "x-api-key")
@@ -82,8 +80,6 @@ class Engine:
     """It tells its models only to those who have an API key."""
     read_at: float = -CHECK_INTERVAL_S
     """When its models were last read with a client's key."""
-    told_at: float = field(default_factory=time.monotonic)
-    """When its agent last told of it, or was gone."""
     role: str = "both"
     """As it last told its agent: see `disaggregation`."""
     health: dict[str, Health] = field(default_factory=dict)
@@ -143,15 +139,11 @@ class EnginePool:
 
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
         """Take over the engines that agents report, by node. An engine works without its agent, so it stays in the pool
-        if the agent is gone, and for `TELL_AGAIN_S` after that is back."""
-        self.loads, now = loads, time.monotonic()
+        for as long as it passes its own check, whether that agent is gone, has restarted or refuses it."""
+        self.loads = loads
         keys = self._backends | dict.fromkeys((node, url) for node, load in loads.items() for url in load.engines)
         urls = {url for _, url in keys}  # an agent that starts again may have another name
-        for engine in self.all():
-            if engine.node not in loads or engine.url in loads[engine.node].engines:
-                engine.told_at = now
-        left = [engine for engine in self.all() if engine.url not in urls and now - engine.told_at < TELL_AGAIN_S]
-        keys |= {(engine.node, engine.url): None for engine in left if engine.is_up}
+        keys |= {(engine.node, engine.url): None for engine in self.all() if engine.url not in urls and engine.is_up}
         if not keys.keys() <= self._known.keys():
             self.check_soon()
         self._known = {key: self._known.get(key) or Engine(*key) for key in keys}

@@ -1,6 +1,7 @@
 """What a router counts of its own work, and its access log. `kvmesh.web.metrics` shows the counts to Prometheus.
 
-Nothing that a client names becomes a label, and the counts of an engine leave with it. No I/O but the log.
+Nothing that a client invents becomes a label: a model counts by name only if an engine lists it. The counts of an
+engine leave with it. No I/O but the log.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import time
 from collections import Counter
 from typing import Any, Final
 
+from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.router.engines import Engine
 
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0, 600.0)
@@ -67,6 +69,7 @@ class Statistics:
         self.retries = 0
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
         self._ttft, self._duration = Histogram(), Histogram()
+        self._by_model: dict[str, tuple[Counter[int], Histogram]] = {}
         self._logs_access = logs_access
         if logs_access:
             access_log.setLevel(logging.INFO)
@@ -79,6 +82,8 @@ class Statistics:
             self._duration.add(took_s)
             if record.ttft_s is not None:
                 self._ttft.add(record.ttft_s)
+        if record.is_inference:
+            self._count_model(record)
         if self._logs_access:
             fields: dict[str, Any] = {
                 "method": method, "path": path, "status": record.status, "duration_s": round(took_s, 4),
@@ -91,6 +96,16 @@ class Statistics:
                 if value not in (None, "")
             }
             access_log.info(" ".join(f"{name}={value!r}" for name, value in fields.items()), extra={"fields": fields})
+
+    def _count_model(self, record: Record) -> None:
+        name, by_model = record.model, self._by_model
+        is_listed = record.engine is not None and name in record.engine.models
+        if name not in by_model and not (is_listed and len(by_model) < METRICS_MODELS_MAX):
+            name = OTHER_MODELS
+        statuses, ttft = by_model.get(name) or by_model.setdefault(name, (Counter(), Histogram()))
+        statuses[record.status] += 1
+        if record.status == 200 and record.ttft_s is not None:
+            ttft.add(record.ttft_s)
 
     def document(self, engines: list[Engine], body_bytes: int) -> dict[str, Any]:
         """For *stats*."""
@@ -107,6 +122,10 @@ class Statistics:
             "body_bytes": body_bytes,
             "ttft": self._ttft.document(),
             "duration": self._duration.document(),
+            "models": {
+                name: {"statuses": _by_text(statuses), "ttft": ttft.document()}
+                for name, (statuses, ttft) in self._by_model.items()
+            },
         }
 
 

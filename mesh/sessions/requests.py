@@ -50,7 +50,8 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
         len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
     )  # fmt: skip
     record.label = queries.label_of(keys)
-    queries.usage.count_request(record, keys, wanted, rate or queries.engines.rate(now))
+    served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
+    queries.usage.count_request(record, keys, wanted, rate or queries.engines.rate(now), served_as)
     return found
 
 

@@ -143,6 +143,10 @@ class Provenance:
             if len(self.served) > SERVED_MAX:
                 del self.served[next(iter(self.served))]
 
+    def name_of(self, model: str, revision: str) -> str:
+        """The newest name in requests of a namespace's model; empty if no engine has told one."""
+        return next((one.name for one in reversed(self.served) if (one.model, one.revision) == (model, revision)), "")
+
     def forget(self, label: str | None) -> None:
         """The chunks of this label are purged everywhere; None: all chunks."""
         if label is None:

@@ -30,9 +30,11 @@ class Health:
         self._learning_until = time.monotonic() + LEARNING_S
 
     def unready(self) -> str:
-        """Why the process should not get requests yet. Once it was ready, new nodes do not change that."""
+        """Why the process should not get requests yet. Once it was ready, other nodes do not change that."""
         if self._is_stopping():
             return "this node is shutting down"
+        if self._learning_until and (refusal := self._discovery.join_refusal):  # this stops a rollout
+            return refusal
         if time.monotonic() < self._learning_until and not self._knows_mesh():
             return "this node is still syncing the cluster index"
         self._learning_until = 0.0

@@ -1,7 +1,7 @@
 """The metrics at ``/metrics`` for Prometheus: the counters of *stats*, and the number of nodes in each state.
 
-One table has all names, their labels, and the paths of their values in the document. Each label has a few fixed values,
-so a scrape is small even in a large mesh. A metric that a process does not have is left out: a controller, for example,
+One table has all names, their labels, and the paths of their values in the document. Each label has few values, so a
+scrape is small even in a large mesh. A metric that a process does not have is left out: a controller, for example,
 has no store. A router has further ones, some with a label for each engine. No I/O.
 """
 
@@ -37,6 +37,7 @@ class MetricSpec(NamedTuple):
 METRICS: Final = (
     MetricSpec("build_info", "Always 1; the label has the version of kvmesh", "build", "version"),
     MetricSpec("nodes", "Cluster members known to this node, by state", "members", "state"),
+    MetricSpec("join_refused", "1 if the cluster at --join refuses this node, as with a wrong key", "join_refused"),
     MetricSpec("start_time_seconds", "Start time of this process, in seconds since the Unix epoch", "started_s"),
     MetricSpec("prompt_tokens_total", "Prompt tokens of requests, by source", "gets.prompt_tokens", "source"),
     MetricSpec("gets_total", "Get requests from this node's engines", "gets.gets"),
@@ -58,6 +59,7 @@ METRICS: Final = (
            "written read corrupt errors lost"),
     MetricSpec("leases_expired_total", "Leases that expired without renewal", "leases.expired"),
     MetricSpec("clients", "Open connections from engines and CLI commands", "clients"),
+    MetricSpec("refused_clients_total", "Connections of engines that were refused", "refused_clients", "reason"),
     MetricSpec("gpu_fallback_engines", "Engines that fell back to pageable GPU copies", "gpu.fallback_engines"),
     MetricSpec("received_bytes_total", "Chunk bytes received from peers", "transport.bytes_read"),
     MetricSpec("sent_bytes_total", "Chunk bytes sent to peers", "transport.bytes_served"),
@@ -73,6 +75,7 @@ METRICS: Final = (
     MetricSpec("gossip_health", "Local health score of gossip; 0 is healthy", "discovery.gossip.health"),
 )  # fmt: skip
 NAMES: Final = tuple(f"kvmesh_{one.name}" for one in METRICS)
+MODEL_TOKENS: Final = "kvmesh_model_prompt_tokens_total"
 ROUTER_METRICS: Final = (
     MetricSpec("router_engines", "Engines that the router knows, by state", "states", "state"),
     MetricSpec("router_decisions_total", "Routing decisions for inference requests", "decisions", "reason"),
@@ -97,7 +100,13 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     Prometheus accepts."""
     members = {state: states.get(state, 0) for state in MemberState}
     stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
+    stats["join_refused"] = int(bool(stats.get("discovery", {}).get("join_refusal")))
     families = [_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS]
+    by_model = CounterMetricFamily(MODEL_TOKENS, "Prompt tokens by model and source", labels=["model", "source"])
+    for model, tokens in stats.get("gets", {}).get("prompt_tokens_by_model", {}).items():
+        for source, count in tokens.items():
+            by_model.add_metric([model, source], count)
+    families.append(by_model)
     families += _router_families(stats["router"]) if "router" in stats else ()
     encode, content_type = exposition.choose_encoder(accept)
     return encode(_Families([family for family in families if family.samples])), content_type
@@ -126,9 +135,22 @@ def _router_families(router: Document) -> Iterator[Metric]:
             running.add_metric(names, engine["open_requests"])
     yield from (requests, up, running)
     for name, text in (("ttft", "Time to the first bytes of streams"), ("duration", "Duration of inference requests")):
-        bounds, counts = [*map(str, router[name]["bounds_s"]), "+Inf"], itertools.accumulate(router[name]["counts"])
-        buckets = list(zip(bounds, counts, strict=True))
-        yield HistogramMetricFamily(f"kvmesh_router_{name}_seconds", text, buckets, router[name]["sum_s"])
+        yield HistogramMetricFamily(
+            f"kvmesh_router_{name}_seconds", text, _buckets(router[name]), router[name]["sum_s"]
+        )
+    by_model = CounterMetricFamily(
+        "kvmesh_router_model_requests_total", "Inference requests that have ended", labels=["model", "status"]
+    )
+    ttft = HistogramMetricFamily("kvmesh_router_model_ttft_seconds", "TTFT of streams by model", labels=["model"])
+    for model, counts in router.get("models", {}).items():
+        for status, count in counts["statuses"].items():
+            by_model.add_metric([model, status], count)
+        ttft.add_metric([model], _buckets(counts["ttft"]), counts["ttft"]["sum_s"])
+    yield from (by_model, ttft)
+
+
+def _buckets(histogram: Document) -> list[tuple[str, float]]:
+    return list(zip([*map(str, histogram["bounds_s"]), "+Inf"], itertools.accumulate(histogram["counts"]), strict=True))
 
 
 def _values(metric: MetricSpec, stats: Document) -> Mapping[str, float]:

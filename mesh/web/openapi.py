@@ -44,7 +44,10 @@ _MAP: Final = _object(
 )
 _CHUNKS: Final = _list(texts="does", numbers="copies prefill_s", unsure="fetch_s", reason=_TEXT, node=_TEXT)
 ANSWERS: Final = {
-    "nodes": ("The cluster's members", _object(nodes=_MEMBERS, conflicts=_list(texts="name address other_address"))),
+    "nodes": (
+        "The cluster's members",
+        _object(texts="join_refusal", nodes=_MEMBERS, conflicts=_list(texts="name address other_address")),
+    ),
     "map": ("The cluster index: totals by namespace and node", _MAP),
     "stats": ("The counters of this process", _object(texts="node", numbers="epoch")),
     "top": (

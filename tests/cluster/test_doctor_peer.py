@@ -47,7 +47,7 @@ def test_each_way_is_tried_and_named(cluster: Cluster) -> None:
 
     found = doctor(cluster, node.gossip_address)
     assert found["gossip, TCP"][1:] == ("the peer has a cluster key, but none was given here", "give --key-file")
-    assert found["mesh port"][0] == "problem"
+    assert found["mesh port"][0] == "note", "the default port may be a stranger's"
 
     assert doctor(cluster, node.gossip_address, "other", "--label", "blue")["gossip, TCP"][1] == probe.KEY_OR_LABEL
     found = doctor(cluster, node.address, "cluster")
@@ -90,8 +90,29 @@ def test_another_label_is_told_from_another_key(cluster: Cluster, monkeypatch: p
     node = agent(cluster, "--label", "blue")
     monkeypatch.setattr(probe, "MESH_PORT_DEFAULT", int(node.address.rpartition(":")[2]))
     host, _, port = node.gossip_address.rpartition(":")
+    monkeypatch.setattr(probe, "GOSSIP_PORT_DEFAULT", int(port))
     first, *_ = probe.probe(host, int(port), Keyring.load(cluster.folder / "cluster.key"), "red")
     assert first.what == "label mismatch; the cluster key matches"
+
+
+def test_the_doctor_takes_the_agents_flags_and_file(cluster: Cluster) -> None:
+    seed, folder = agent(cluster).gossip_address, cluster.folder
+
+    def statuses(*flags: str) -> dict[str, list[str]]:
+        ran = cluster.command("doctor", "--json", "--socket", str(folder / "none"), "--memory", "1Mi", *flags)
+        findings = json.loads(ran.stdout)["findings"]
+        names = ("settings", "cluster key", "http port", "disk", "join")
+        return {name: some for name in names if (some := [one["status"] for one in findings if one["name"] == name])}
+
+    (folder / "a.toml").write_text(f'key-file = "{folder}/cluster.key"\n[agent]\njoin = ["{seed}", "127.0.0.1:1"]')
+    disks = [f"--disk={path}" for path in (f"{folder}:1M", f"{folder}/absent:1M", f"{cluster._sockets}:9000T")]
+    assert statuses("--config", str(folder / "a.toml"), "--http-port", seed.rpartition(":")[2], *disks) == {
+        "cluster key": ["ok"], "http port": ["problem"], "disk": ["ok", "problem", "problem"],
+        "join": ["ok", "warning"],
+    }  # fmt: skip
+    assert statuses("--key-file", str(folder / "other.key"), "--join", seed)["join"] == ["problem"]
+    assert statuses("--key-file", str(folder / "absent.key")) == {"cluster key": ["problem"]}
+    assert list(statuses("--bind", "0.0.0.0").values()) == [["problem"]]
 
 
 def test_clocks_that_are_apart() -> None:

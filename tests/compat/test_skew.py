@@ -1,14 +1,20 @@
 """Real clients and agents of the released commit beside today's."""
 
+import itertools
 import json
 import os
 import subprocess
 import sys
+import threading
+import time
+import urllib.request
+from contextlib import ExitStack
 
 import pytest
 
 import kvmesh
 from kvmesh.client import engine_client
+from kvmesh.client.controller_client import open_cluster_client
 from tests.compat import old
 from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
@@ -93,3 +99,86 @@ def test_a_disk_survives_a_rollback_and_no_purge_claims_too_much(tmp_path, relea
     assert not run(released, lambda mesh: put(mesh, chain(2), label="y") and mesh.purge(label="x")["complete"])
     got, done = run({}, lambda mesh: (content.get(mesh, SPACE, chain(1), 10)[0], mesh.purge(label="y")))
     assert (got, done["chunks"], done["nodes"][0]["unattributed"]) == (4, 4, 4)
+
+
+ENGINE = """
+import http.server, json, sys, threading, time, kvmesh
+from tests.support import content
+space, mesh = content.space_of(8192), kvmesh.connect(sys.argv[1])
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def reply(self, document, status=200):
+        self.send_response(status)
+        self.end_headers()
+        self.wfile.write(json.dumps(document).encode())
+
+    def do_GET(self):
+        self.reply({"data": [{"id": "m"}]}, 200 if self.path == "/v1/models" else 404)
+
+    def do_POST(self):
+        keys = space.chain(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["prompt"])
+        try:
+            cached = content.get(mesh, space, keys, 5)[0]
+            content.put(mesh, space, keys)
+        except kvmesh.KVMeshError:
+            cached = 0
+        self.reply({"cached": cached})
+
+    log_message = lambda *_: None
+
+server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+print(url := f"http://127.0.0.1:{server.server_port}", flush=True)
+while True:
+    try:
+        mesh.tell_load(0, serves={"m": space}, url=url)
+    except kvmesh.KVMeshError:
+        pass
+    time.sleep(0.2)
+"""
+
+
+def test_all_agents_are_upgraded_under_load_and_no_engine_restarts(tmp_path, released):
+    numbers, failures, is_over = itertools.count(), [], threading.Event()
+
+    def complete(url, number):
+        body = json.dumps({"model": "m", "prompt": [number] * 16}).encode()
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            f"{url}/v1/completions", body, 30
+        ) as got:
+            return json.load(got)["cached"]
+
+    def load():
+        while not is_over.wait(0.02):
+            try:
+                complete(proxy, next(numbers))
+            except (OSError, ValueError) as error:
+                failures.append(error)
+
+    def shares(first, second):
+        complete(first, number := next(numbers))
+        time.sleep(0.2)
+        return complete(second, number) == 4
+
+    with Cluster(tmp_path, released) as earlier, Cluster(tmp_path) as today, ExitStack() as stack:
+        router = today.router("r", flags=["--port", "0"])
+        proxy, join = f"http://{router.ready['proxy_address']}", [router.gossip_address]
+        agents, urls = [earlier.agent(name, join=join) for name in "ab"], []
+        for agent in agents:
+            command = [sys.executable, "-c", ENGINE, agent.socket]
+            engine = subprocess.Popen(
+                command, env=os.environ | released, cwd=old.ROOT, stdout=subprocess.PIPE, text=True
+            )
+            stack.callback(stack.enter_context(engine).kill)
+            urls.append(engine.stdout.readline().strip())
+        with open_cluster_client(None, router.address, None) as client:
+            wait_until(lambda: len(client.stats()["router"]["engines"]) == 2, 30, "the router knows both engines")
+        (thread := threading.Thread(target=load)).start()
+        stack.callback(thread.join)
+        stack.callback(is_over.set)
+        for agent in agents:
+            agent.stop()
+            today.agent(agent.name, join=join, flags=["--socket", str(agent.socket)])
+            for pair in (urls, urls[::-1]):
+                wait_until(lambda pair=pair: shares(*pair), 30, "the engines share again")
+    assert (failures, next(numbers) > 20) == ([], True)

@@ -49,6 +49,7 @@ tests:
       - {series: 'kvmesh_map_refused_chunks_total{job="kvmesh", instance="a"}', values: 0+1x180}
       - {series: 'kvmesh_store_chunks_total{job="kvmesh", instance="a", event="corrupt"}', values: 0x60 1x120}
       - {series: 'kvmesh_gossip_health{job="kvmesh", instance="a"}', values: 2x180}
+      - {series: 'kvmesh_join_refused{job="kvmesh", instance="a"}', values: 1x180}
       - {series: 'kvmesh_disks{job="kvmesh", instance="a", state="out_of_use"}', values: 0x60 1x120}
       - {series: 'kvmesh_router_engines{job="kvmesh", instance="r", state="up"}', values: 0x180}
       - {series: 'kvmesh_router_requests_total{job="kvmesh", instance="r", status="502"}', values: 0+6x180}
@@ -67,6 +68,7 @@ tests:
           - {labels: '{alertname="KvmeshMemorySmall"}', value: 1}
           - {labels: '{alertname="KvmeshMapFull"}', value: 1}
           - {labels: '{alertname="KvmeshChunksDamaged"}', value: 1}
+          - {labels: '{alertname="KvmeshJoinRefused"}', value: 1}
           - {labels: '{alertname="KvmeshDiskUnusable"}', value: 1}
           - {labels: '{alertname="KvmeshHostBusy"}', value: 1}
           - {labels: '{alertname="KvmeshRouterNoEngine"}', value: 1}

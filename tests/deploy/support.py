@@ -28,7 +28,8 @@ def stages() -> dict[str, list[tuple[str, str]]]:
         if instruction == "FROM":
             name = rest.partition(" AS ")[2] or "image"
             found[name] = []
-        found[name].append((instruction, rest))
+        if found:  # an ARG may stand before the first stage
+            found[name].append((instruction, rest))
     return found
 
 

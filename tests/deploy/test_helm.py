@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from kvmesh.engines.vllm import identity
 from kvmesh.node import prefault
 from kvmesh.node.memory import Memory
+from tests.compat import old
 from tests.deploy.support import DEPLOY
 from tests.deploy.test_kubernetes import settings
 from tests.support.ports import free_port
@@ -30,6 +31,7 @@ EVERYTHING = {
         "seLinuxOptions": {"type": "spc_t"},
     },
     "router": {"enabled": True, "accessLog": True, "extraArgs": ["--max-wait=5"]},
+    "networkPolicy": {"enabled": True, "clientsFrom": [{"ipBlock": {"cidr": "10.9.0.0/16"}}]},
     "monitoring": {"serviceMonitor": True, "dashboard": True, "labels": {"release": "ours"}},
 }  # fmt: skip
 
@@ -54,7 +56,62 @@ def test_the_manifests_are_those_of_the_chart():
     files = [
         one for name in ("kubernetes", "router") for one in yaml.safe_load_all((DEPLOY / f"{name}.yaml").read_text())
     ]
-    assert {(one["kind"], one["metadata"]["name"]): one for one in files} == rendered({"router": {"enabled": True}})
+    found = {
+        key: one for key, one in rendered({"router": {"enabled": True}}).items() if key[0] != "PodDisruptionBudget"
+    }
+    for one in found.values():
+        del one["metadata"]["labels"]["helm.sh/chart"], one["metadata"]["labels"]["app.kubernetes.io/managed-by"]
+    assert {(one["kind"], one["metadata"]["name"]): one for one in files} == found
+
+
+@pytest.mark.parametrize("role", ["agent", "controller", "router"])
+def test_each_workload_takes_the_usual_pod_settings(role):
+    same = {
+        "affinity": {"nodeAffinity": {}}, "tolerations": [{"operator": "Exists"}], "priorityClassName": "high",
+        "nodeSelector": {"nvidia.com/gpu.present": "true", "pool": "a"},
+    }  # fmt: skip
+    env, volume, mount = {"name": "A", "value": "1"}, {"name": "ca", "emptyDir": {}}, {"name": "ca", "mountPath": "/ca"}
+    own = {"enabled": True, "podLabels": {"team": "x", "app": "ignored"}, "podAnnotations": {"note": "y"}, **same}
+    own |= {"extraEnv": [env], "extraVolumes": [volume], "extraVolumeMounts": [mount]}
+    found = rendered({role: own, "commonLabels": {"cost": "z"}, "imagePullPolicy": "Always"})
+    workload = found["DaemonSet" if role == "agent" else "Deployment", f"kvmesh-{role}"]["spec"]
+    pod, metadata = workload["template"]["spec"], workload["template"]["metadata"]
+    (container,) = pod["containers"]
+    assert ({name: pod[name] for name in same}, container["imagePullPolicy"]) == (same, "Always")
+    assert (env in container["env"], volume in pod["volumes"], mount in container["volumeMounts"]) == (True,) * 3
+    labels = {"team": "x", "cost": "z", "app.kubernetes.io/component": role, **workload["selector"]["matchLabels"]}
+    assert (labels.items() <= metadata["labels"].items(), metadata["annotations"]) == (True, {"note": "y"})
+    standard = {"app.kubernetes.io/name": "kvmesh", "app.kubernetes.io/instance": "kvmesh", "cost": "z"}
+    assert all(standard.items() <= one["metadata"]["labels"].items() for one in found.values())
+
+
+def test_budgets_and_the_network_policy_select_their_pods():
+    found = rendered(EVERYTHING | {"agent": {"updateStrategy": {"type": "OnDelete"}}})
+    assert found["DaemonSet", "kvmesh-agent"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
+    for name in ("kvmesh-controller", "kvmesh-router"):
+        assert found["PodDisruptionBudget", name]["spec"]["selector"] == found["Deployment", name]["spec"]["selector"]
+    policy = found["NetworkPolicy", "kvmesh"]["spec"]
+    assert policy["podSelector"]["matchExpressions"][0]["values"] == ["kvmesh", "kvmesh-router"]
+    assert {one["ports"][0]["port"]: one["from"] for one in policy["ingress"]} == {
+        7950: [{"podSelector": policy["podSelector"]}],
+        7952: [{"podSelector": {}}],
+        8000: EVERYTHING["networkPolicy"]["clientsFrom"],
+    }
+
+
+def test_it_works_as_a_subchart_under_another_name(tmp_path):
+    shutil.copytree(CHART, tmp_path / "charts/kvmesh", symlinks=True)
+    dependencies = [{"name": "kvmesh", "version": "*", "condition": "kvmesh.enabled"}]
+    chart = {"apiVersion": "v2", "name": "stack", "version": "1.0.0", "dependencies": dependencies}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(chart))
+    values = {"kvmesh": EVERYTHING | {"enabled": True, "fullnameOverride": "cache"}}
+    values["global"] = {"imageRegistry": "registry.example", "imagePullSecrets": ["pull"]}
+    text = run("helm", "template", "prod", tmp_path, "--values", "-", given=json.dumps(values)).stdout
+    found = [one for one in yaml.safe_load_all(text) if one]
+    assert all(one["metadata"]["name"].startswith("cache") for one in found)
+    (pod,) = (one["spec"]["template"]["spec"] for one in found if one["kind"] == "DaemonSet")
+    assert (pod["containers"][0]["image"], pod["imagePullSecrets"]) == ("registry.example/kvmesh", [{"name": "pull"}])
+    assert {"name": "KVMESH_JOIN", "value": "cache:7951"} in pod["containers"][0]["env"]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +139,7 @@ def test_all_values_reach_the_processes(monkeypatch):
     assert found["PrometheusRule", "kvmesh"]["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
     assert found["ConfigMap", "kvmesh-dashboard"]["data"]["kvmesh.json"] == (DEPLOY / "dashboard.json").read_text()
     wanted = found["ServiceMonitor", "kvmesh"]["spec"]["selector"]["matchLabels"]
-    scraped = [one["spec"]["selector"] for one in found.values() if one["metadata"].get("labels") == wanted]
+    scraped = [one["spec"]["selector"] for one in found.values() if wanted.items() <= one["metadata"]["labels"].items()]
     assert sorted(one["app"] for one in scraped) == ["kvmesh", "kvmesh-router"]
 
 
@@ -143,7 +200,7 @@ def custom_resource(kind):
 
 
 @pytest.mark.timeout(600)
-def test_install_upgrade_and_uninstall(apiserver):
+def test_install_upgrade_and_uninstall(apiserver, tmp_path):
     def create(document, *flags, check=True):
         return run("kubectl", "create", "--filename", "-", *flags, given=json.dumps(document), check=check)
 
@@ -162,6 +219,20 @@ def test_install_upgrade_and_uninstall(apiserver):
     for level in ("restricted", "privileged"):
         metadata = {"name": level, "labels": {"pod-security.kubernetes.io/enforce": level}}
         create({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
+    released = old.extract(tmp_path / "released", "deploy") / "deploy/helm"
+    run(
+        "helm",
+        "install",
+        "earlier",
+        released,
+        "--namespace",
+        "old",
+        "--create-namespace",
+        "--set",
+        "router.enabled=true",
+    )
+    for flag in ("--reuse-values", "--reset-then-reuse-values"):  # selectors are immutable
+        run("helm", "upgrade", "earlier", CHART, "--namespace", "old", flag)
     notes = run("helm", "install", "kvmesh", CHART, "--namespace", "gpu", "--create-namespace").stdout
     assert len(names()) == 3
     run("helm", "upgrade", "kvmesh", CHART, "--namespace", "gpu", "--values", "-", given=json.dumps(EVERYTHING))

@@ -43,7 +43,7 @@ def test_processes_find_each_other_and_can_be_probed(workload: Any, monkeypatch:
     pod, labels = template["spec"], template["metadata"]["labels"]
     (container,) = pod["containers"]
     found = settings(monkeypatch, pod)
-    assert workload["spec"]["selector"]["matchLabels"] == labels
+    assert workload["spec"]["selector"]["matchLabels"].items() <= labels.items()
     assert found.join == (f"{SERVICE['metadata']['name']}:{found.gossip_port}",)
     assert found.bind == FIELDS["status.podIP"]
     assert {(one["port"], one.get("protocol")) for one in SERVICE["spec"]["ports"]} == {
@@ -70,7 +70,7 @@ def test_routers_learn_where_engines_are(monkeypatch: pytest.MonkeyPatch) -> Non
     assert waits_s + router.shutdown_s < template["spec"]["terminationGracePeriodSeconds"]
     for port, number in zip(FRONT["spec"]["ports"], (router.port, router.gateway_port), strict=True):
         assert {"name": port["targetPort"], "containerPort": number} in template["spec"]["containers"][0]["ports"]
-    assert FRONT["spec"]["selector"] == template["metadata"]["labels"]
+    assert FRONT["spec"]["selector"].items() <= template["metadata"]["labels"].items()
     (engine,) = ENGINE["spec"]["containers"]
     (name,) = (one["name"] for one in engine["env"] if one["valueFrom"]["fieldRef"]["fieldPath"] == "status.podIP")
     for address, url in (("10.1.0.5", "http://10.1.0.5:8000"), ("fd00::5", "http://[fd00::5]:8000")):
@@ -98,3 +98,9 @@ def test_engines_reach_the_agent_of_their_node(monkeypatch: pytest.MonkeyPatch) 
 def test_an_engine_can_start_before_the_agent_has_made_the_socket_folder():
     for path in (DEPLOY / "engine-pod.yaml", DEPLOY / "helm/templates/NOTES.txt"):
         assert re.findall(r"hostPath: .*type: (\w+)", path.read_text()) == ["DirectoryOrCreate"]
+
+
+def test_the_chart_has_copies_of_the_alerts_and_the_dashboard():
+    assert not any(path.is_symlink() for path in (DEPLOY / "helm").rglob("*"))
+    for name in ("alerts.yaml", "dashboard.json"):
+        assert (DEPLOY / "helm/files" / name).read_text() == (DEPLOY / name).read_text(), "run `make manifests`"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 from typing import Any
 
@@ -249,6 +250,22 @@ def test_what_another_node_cannot_do_is_its_error():
     assert [(node.name, node.status) for node in result.nodes] == [("a", "ok"), ("b", "silent"), ("c", "failed")]
     assert "remove one" in result.nodes[2].error
     assert nodes.managers[2].counters.refused == 1
+
+
+def test_a_rotation_works_by_fingerprint_and_with_read_only_key_files(tmp_path, monkeypatch):
+    def read_only(*_):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr("kvmesh.discovery.gossip.wire.keyring.replace_private", read_only)
+    nodes = Nodes((OLD,), (OLD,))
+    for manager in nodes.managers:
+        manager._save = lambda: Keyring([OLD]).save(tmp_path / "cluster.key")
+    new, old = (bytes.fromhex(key_fingerprint(key)) for key in (NEW, OLD))
+    assert "has no key" in nodes.ask("use", new).error
+    for operation, key in (("install", NEW), ("use", new), ("remove", old)):
+        result = nodes.ask(operation, key)
+        assert (result.is_done, {node.error for node in result.nodes}) == (True, {"its key file is read-only"})
+    assert nodes.keys() == ["n", "n"]
 
 
 def test_a_key_file_that_cannot_be_written_is_said():

@@ -1,1 +1,113 @@
-../../alerts.yaml
+# Alerts for Prometheus; docs/monitoring.md says what to do. The job that scrapes the nodes is called kvmesh.
+groups:
+  - name: kvmesh
+    rules:
+      - alert: KvmeshNodeDown
+        expr: up{job="kvmesh"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is down"
+
+      - alert: KvmeshRestarts
+        expr: changes(kvmesh_start_time_seconds[1h]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in an hour"
+
+      - alert: KvmeshSplit
+        expr: kvmesh_nodes{state="alive"} < on (job) group_left () count by (job) (up{job="kvmesh"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} sees only {{ $value }} nodes"
+
+      - alert: KvmeshJoinRefused
+        expr: kvmesh_join_refused > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster refuses {{ $labels.instance }}: its key or label differs"
+
+      - alert: KvmeshConnectionsRefused
+        expr: rate(kvmesh_refused_connections_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections: {{ $labels.reason }}"
+
+      - alert: KvmeshNoEngine
+        expr: kvmesh_clients == 0
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "No engine is connected to {{ $labels.instance }}"
+
+      - alert: KvmeshEnginesDiffer
+        expr: rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The engines at {{ $labels.instance }} cannot reuse their peers' KV cache: the namespaces differ"
+
+      - alert: KvmeshMemorySmall
+        expr: >
+          sum by (job) (rate(kvmesh_missed_chunks_total{reason=~"evicted|no_room"}[1h]))
+          > 0.2 * (sum by (job) (rate(kvmesh_found_chunks_total[1h]))
+          + sum by (job) (rate(kvmesh_missed_chunks_total[1h])))
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "More than 20% of requested chunks miss because of eviction or a full cache"
+
+      - alert: KvmeshMapFull
+        expr: rate(kvmesh_map_refused_chunks_total[15m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster index of {{ $labels.instance }} is full"
+
+      - alert: KvmeshChunksDamaged
+        expr: increase(kvmesh_store_chunks_total{event="corrupt"}[1d]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Corrupt chunks in the host memory cache of {{ $labels.instance }}"
+
+      - alert: KvmeshDiskUnusable
+        expr: kvmesh_disks{state=~"out_of_use|hangs|read_only|waits"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk of {{ $labels.instance }} takes no chunks: {{ $labels.state }}"
+
+      - alert: KvmeshHostBusy
+        expr: kvmesh_gossip_health > 0
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} is slow in gossip probes: the host may be overloaded"
+
+      - alert: KvmeshRouterNoEngine
+        expr: kvmesh_router_engines{state="up"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The router {{ $labels.instance }} has no engine that is up and awake"
+
+      - alert: KvmeshRouterErrors
+        expr: >
+          sum by (instance) (rate(kvmesh_router_requests_total{status=~"5.."}[5m]))
+          > 0.05 * sum by (instance) (rate(kvmesh_router_requests_total[5m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5% of the requests to the router {{ $labels.instance }} fail"
+
+      - alert: KvmeshRouterBlind
+        expr: >
+          sum by (instance, reason) (rate(kvmesh_router_fallbacks_total{reason!~"no_text|stored_response"}[15m]))
+          > on (instance) group_left () 0.2 * sum by (instance) (rate(kvmesh_router_decisions_total[15m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The router {{ $labels.instance }} routes many prompts without their cache: {{ $labels.reason }}"

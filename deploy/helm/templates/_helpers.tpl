@@ -1,3 +1,73 @@
+{{/* The name of all objects. Selectors have it too, and are immutable, so its default stays the release's name. */}}
+{{- define "kvmesh.fullname" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
+{{- define "kvmesh.image" -}}
+{{ with (.Values.global | default dict).imageRegistry }}{{ . }}/{{ end }}{{ .Values.image }}
+{{- end }}
+
+{{/* The standard labels that do not change with an upgrade. Takes the context and the component. */}}
+{{- define "kvmesh.stableLabels" -}}
+{{- $ := index . 0 -}}
+{{- $own := dict "app.kubernetes.io/name" "kvmesh" "app.kubernetes.io/instance" $.Release.Name "app.kubernetes.io/component" (index . 1) -}}
+{{ merge $own ($.Values.commonLabels | default dict) | toYaml }}
+{{- end }}
+
+{{/* Those of an object. Takes the context, the component, and perhaps more labels, which win. */}}
+{{- define "kvmesh.labels" -}}
+{{- $ := index . 0 -}}
+{{- $chart := printf "%s-%s" $.Chart.Name $.Chart.Version | replace "+" "_" -}}
+{{- $own := dict "helm.sh/chart" $chart "app.kubernetes.io/managed-by" $.Release.Service "app.kubernetes.io/version" ($.Chart.AppVersion | replace "+" "_") -}}
+{{ merge (dict) (ternary (last .) dict (gt (len .) 2)) $own (include "kvmesh.stableLabels" . | fromYaml) | toYaml }}
+{{- end }}
+
+{{/* The labels by which a workload selects its pods. Takes the context and the component. */}}
+{{- define "kvmesh.selector" -}}
+{{- $name := include "kvmesh.fullname" (index . 0) -}}
+{{ ternary (dict "app" (printf "%s-router" $name)) (dict "app" $name "role" (index . 1)) (eq (index . 1) "router") | toJson }}
+{{- end }}
+
+{{/* The metadata of a pod. Takes the context and the component. */}}
+{{- define "kvmesh.podMetadata" -}}
+{{- $own := get (index . 0).Values (index . 1) -}}
+labels:
+  {{- merge (include "kvmesh.selector" . | fromJson) ($own.podLabels | default dict) (include "kvmesh.stableLabels" . | fromYaml) | toYaml | nindent 2 }}
+{{- with $own.podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* Where a pod runs. Takes the values of its component. */}}
+{{- define "kvmesh.scheduling" -}}
+{{- range $field := list "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+{{- with get $ $field }}
+{{ $field }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Spreads the replicas of a component over hosts, unless its values say how. Takes the context and the component. */}}
+{{- define "kvmesh.spread" -}}
+{{- with (get (index . 0).Values (index . 1)).topologySpreadConstraints -}}
+topologySpreadConstraints: {{ toJson . }}
+{{- else -}}
+topologySpreadConstraints:
+  - topologyKey: kubernetes.io/hostname
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{ include "kvmesh.selector" . }}
+{{- end }}
+{{- end }}
+
+{{/* More items for the list above it. */}}
+{{- define "kvmesh.items" -}}
+{{- range . }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{- define "kvmesh.podSecurity" -}}
 securityContext:
   runAsNonRoot: true
@@ -8,14 +78,17 @@ securityContext:
   {{- with .seLinuxOptions }}
   seLinuxOptions: {{ toJson . }}
   {{- end }}
-{{- with .Values.imagePullSecrets }}
-imagePullSecrets: {{ toJson . }}
+{{- with .Values.imagePullSecrets | default (.Values.global | default dict).imagePullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - {{ ternary (dict "name" .) . (kindIs "string" .) | toJson }}
+  {{- end }}
 {{- end }}
 automountServiceAccountToken: false
 {{- end }}
 
 {{- define "kvmesh.env" -}}
-- {name: KVMESH_JOIN, value: {{ .Values.join | default (printf "%s:7951" .Release.Name) | quote }}}
+- {name: KVMESH_JOIN, value: {{ .Values.join | default (printf "%s:7951" (include "kvmesh.fullname" .)) | quote }}}
 - {name: KVMESH_KEY_FILE, value: /etc/kvmesh/cluster.key}
 - {name: KVMESH_LOG_FORMAT, value: {{ .Values.logFormat }}}
 - {name: KVMESH_HTTP_LOOPBACK, value: "true"} # for kubectl port-forward

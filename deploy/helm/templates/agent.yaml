@@ -1,3 +1,4 @@
+{{- $name := include "kvmesh.fullname" . -}}
 {{- $agent := .Values.agent }}
 {{- if $agent.enabled }}
 {{- $memory := int $agent.memoryGiB }}
@@ -6,26 +7,21 @@
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ .Release.Name }}-agent
+  name: {{ $name }}-agent
+  labels:
+    {{- include "kvmesh.labels" (list . "agent") | nindent 4 }}
 spec:
   selector:
-    matchLabels: {app: {{ .Release.Name | quote }}, role: agent}
-  updateStrategy: # one at a time: the others take its cache
-    rollingUpdate: {maxUnavailable: 1}
+    matchLabels: {{ include "kvmesh.selector" (list . "agent") }}
+  {{- $strategy := $agent.updateStrategy | default (dict "rollingUpdate" (dict "maxUnavailable" 1)) }}
+  updateStrategy: {{ toJson $strategy }} # by default one at a time: the others take its cache
   minReadySeconds: 10
   template:
     metadata:
-      labels: {app: {{ .Release.Name | quote }}, role: agent}
-      {{- with $agent.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+      {{- include "kvmesh.podMetadata" (list . "agent") | nindent 6 }}
     spec:
       terminationGracePeriodSeconds: {{ add (include "kvmesh.shutdownSeconds" .) 60 }}
-      nodeSelector: {{ toJson ($agent.nodeSelector | default dict) }}
-      tolerations: {{ toJson $agent.tolerations }}
-      {{- with $agent.priorityClassName }}
-      priorityClassName: {{ quote . }}
-      {{- end }}
+      {{- include "kvmesh.scheduling" .Values.agent | indent 6 }}
       {{- if $agent.hostNetwork }}
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -33,7 +29,10 @@ spec:
       {{- include "kvmesh.podSecurity" (merge (dict "seLinuxOptions" $agent.seLinuxOptions) .) | nindent 6 }}
       initContainers:
         - name: socket-folder # Kubernetes creates host directories owned by root
-          image: {{ .Values.image | quote }}
+          image: {{ include "kvmesh.image" . | quote }}
+          {{- with .Values.imagePullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh
             {{- range $index, $_ := $agent.disks }}, /mnt/disk{{ $index }}{{ end }}]
           securityContext:
@@ -47,7 +46,10 @@ spec:
             {{- end }}
       containers:
         - name: agent
-          image: {{ .Values.image | quote }}
+          image: {{ include "kvmesh.image" . | quote }}
+          {{- with .Values.imagePullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args:
             - agent
             {{- range $index, $disk := $agent.disks }}
@@ -68,6 +70,7 @@ spec:
             {{- include "kvmesh.env" . | nindent 12 }}
             - name: KVMESH_NAME # stable across pod restarts on this node
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- include "kvmesh.items" .Values.agent.extraEnv | indent 12 }}
           ports: [{name: http, containerPort: 7952}]
           {{- include "kvmesh.probes" . | nindent 10 }}
           resources:
@@ -84,13 +87,15 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
             {{- include "kvmesh.mounts" . | nindent 12 }}
+            {{- include "kvmesh.items" .Values.agent.extraVolumeMounts | indent 12 }}
             {{- range $index, $_ := $agent.disks }}
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
       volumes:
         - name: socket # engines mount it, too
-          hostPath: {path: /run/{{ .Release.Name }}, type: DirectoryOrCreate}
+          hostPath: {path: /run/{{ $name }}, type: DirectoryOrCreate}
         {{- include "kvmesh.volumes" . | nindent 8 }}
+        {{- include "kvmesh.items" .Values.agent.extraVolumes | indent 8 }}
         {{- range $index, $disk := $agent.disks }}
         - name: disk{{ $index }}
           hostPath: {path: {{ quote $disk.path }}, type: DirectoryOrCreate}

@@ -1,26 +1,29 @@
+{{- $name := include "kvmesh.fullname" . -}}
 {{- if .Values.monitoring.serviceMonitor }}
 {{- if .Values.router.enabled }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-router-metrics
-  labels: {kvmesh-metrics: {{ .Release.Name | quote }}}
+  name: {{ $name }}-router-metrics
+  labels:
+    {{- include "kvmesh.labels" (list . "router" (dict "kvmesh-metrics" $name)) | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app: {{ .Release.Name }}-router}
+  selector: {app: {{ $name }}-router}
   ports: [{name: http, port: 7952}]
 {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{ toJson .Values.monitoring.labels }}
+  name: {{ $name }}
+  labels:
+    {{- include "kvmesh.labels" (list . "monitoring" .Values.monitoring.labels) | nindent 4 }}
 spec:
   selector:
-    matchLabels: {kvmesh-metrics: {{ .Release.Name | quote }}}
+    matchLabels: {kvmesh-metrics: {{ $name | quote }}}
   endpoints:
     - port: http
       authorization:
@@ -31,8 +34,9 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{ toJson .Values.monitoring.labels }}
+  name: {{ $name }}
+  labels:
+    {{- include "kvmesh.labels" (list . "monitoring" .Values.monitoring.labels) | nindent 4 }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
 {{- end }}
@@ -41,8 +45,9 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-dashboard
-  labels: {{ merge (dict "grafana_dashboard" "1") .Values.monitoring.labels | toJson }}
+  name: {{ $name }}-dashboard
+  labels:
+    {{- include "kvmesh.labels" (list . "monitoring" (merge (dict "grafana_dashboard" "1") .Values.monitoring.labels)) | nindent 4 }}
 data:
   kvmesh.json: {{ .Files.Get "files/dashboard.json" | quote }}
 {{- end }}

@@ -14,12 +14,13 @@ from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
 
 _log = logging.getLogger("kvmesh.discovery")
-_ADVICE: Final = {
+ADVICE: Final = {
     Cause.UNDECRYPTABLE: "is encrypted with an unknown cluster key: check --key-file and --label",
     Cause.PLAINTEXT: "is not encrypted, but this node has a cluster key: check the peer's --key-file",
     Cause.ENCRYPTED: "is encrypted, but this node has no cluster key: check --key-file",
     Cause.WRONG_LABEL: "is from a cluster with a different --label",
 }
+"""For the causes that mean another cluster's settings."""
 _BUFFER_FULL: Final = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS, errno.ENOMEM})
 _NO_ROUTE: Final = frozenset({errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL})
 
@@ -75,7 +76,7 @@ class FaultLog:
     def refuse(self, error: WireError, what: str) -> None:
         """`what` could not be read."""
         self.refusals[error.cause] += 1
-        advice, now = _ADVICE.get(error.cause), time.monotonic()
+        advice, now = ADVICE.get(error.cause), time.monotonic()
         if advice is None:
             _log.debug("%s was dropped: %s", what, error)
         elif now - self._warned_at.get(error.cause, -NEVER) >= WIRE_WARNING_INTERVAL_S:

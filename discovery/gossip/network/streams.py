@@ -18,7 +18,7 @@ from typing import Final
 
 from kvmesh.discovery.events import GossipEvent
 from kvmesh.discovery.gossip.network.addresses import printable_endpoint
-from kvmesh.discovery.gossip.network.counters import FaultLog
+from kvmesh.discovery.gossip.network.counters import ADVICE, FaultLog
 from kvmesh.discovery.gossip.network.sockets import StreamConnection
 from kvmesh.discovery.gossip.swim.events import (
     AnswerPushPull,
@@ -170,19 +170,19 @@ class Streams:
 
     async def _use(self, action: StartPushPull | SendStreamPing | SendUserMessage) -> None:
         event: GossipEvent | None = None
-        reason = ""
+        reason, is_refused = "", False
         try:
             async with asyncio.timeout(action.timeout_s):
                 event = await self._exchange(action)
         except _RefusedError as refused:
-            reason = str(refused)
+            reason, is_refused = str(refused), True
         except TimeoutError:
             reason = f"no response within {action.timeout_s:g} s"
         except EOFError:
             reason = "the stream was closed without a response"
         except WireError as error:
             self._faults.refuse(error, f"the response from {printable_endpoint(action.target)}")
-            reason = f"its response could not be decoded: {error}"
+            reason, is_refused = f"its response could not be decoded: {error}", error.cause in ADVICE
             if error.cause is Cause.UNKNOWN_KIND:
                 reason += "; that port does not speak gossip: give the gossip port, not the mesh port"
         except _NoRoomError:
@@ -193,7 +193,7 @@ class Streams:
             self._faults.unexpected(error, "an outgoing stream")
             reason = "internal error"
         if reason:
-            self._fail(StreamFailed(action.number, f"{printable_endpoint(action.target)}: {reason}"))
+            self._fail(StreamFailed(action.number, f"{printable_endpoint(action.target)}: {reason}", is_refused))
         elif event is not None:
             self._tell(event)
 

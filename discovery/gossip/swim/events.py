@@ -56,6 +56,8 @@ class StreamFailed(GossipEvent, frozen=True):
 
     number: int
     reason: str
+    is_refused: bool = False
+    """The peer is there, but will not talk to this node: most often their keys differ."""
 
 
 class SeedResolved(GossipEvent, frozen=True):

@@ -105,6 +105,11 @@ class Swim:
         return self._push_pull.is_joining
 
     @property
+    def join_refusal(self) -> str:
+        """See `PushPullSync.join_refusal`."""
+        return self._push_pull.join_refusal
+
+    @property
     def health(self) -> int:
         """How badly this node itself does: 0 is well."""
         return self._context.awareness.score
@@ -159,8 +164,8 @@ class Swim:
                 self._push_pull.on_exchanged(number, state, now)
             case StreamPingAnswered(number):
                 self._prober.on_stream_pinged(number)
-            case StreamFailed(number, reason):
-                self._push_pull.on_failed(number, reason)
+            case StreamFailed(number, reason, is_refused):
+                self._push_pull.on_failed(number, reason, is_refused=is_refused)
             case SeedResolved():
                 self._push_pull.on_resolved(event, now)
             case UserMessageReceived(_, payload):

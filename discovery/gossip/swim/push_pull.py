@@ -80,6 +80,8 @@ class PushPullSync:
         self._resolving: set[str] = set()
         self._reasons: list[str] = []
         """What went wrong in this round of joining."""
+        self._refusals: dict[Endpoint, str] = {}
+        """The addresses of seeds that have refused their last exchange."""
         self._retry_s = JOIN_RETRY_S
         self._repairing = False
         beliefs.on_namesake = self._repair_soon
@@ -107,6 +109,16 @@ class PushPullSync:
         own = self._context.own.endpoint
         is_first = all(set(self._seed_endpoints.get(seed, ())) == {own} for seed in self._seeds)
         return not is_first and all(node.endpoint == own for node in self._context.table)
+
+    @property
+    def join_refusal(self) -> str:
+        """Why seeds refuse this node, if they are more than the live members that it has found; else empty. So a
+        stranger does not count against a cluster, and a few nodes with the same wrong key are none."""
+        if not self._refusals:
+            return ""
+        members = {node.endpoint for node in self._context.table if not node.is_gone}
+        reasons = [reason for endpoint, reason in self._refusals.items() if endpoint not in members]
+        return reasons[-1] if len(reasons) >= len(members) else ""
 
     def _is_alone(self) -> bool:
         return self._context.table.live_count <= 1
@@ -168,6 +180,8 @@ class PushPullSync:
         if event.error:
             self._note(f"{event.seed}: {event.error}")
         self._seed_endpoints[event.seed] = event.endpoints
+        named = {endpoint for endpoints in self._seed_endpoints.values() for endpoint in endpoints}
+        self._refusals = {endpoint: reason for endpoint, reason in self._refusals.items() if endpoint in named}
         self._had_seed |= self._has_seed() and not self._is_alone()
         own = self._context.own.endpoint
         members = {node.endpoint for node in self._context.table if not node.is_gone}
@@ -261,6 +275,7 @@ class PushPullSync:
         under_way = self._under_way.pop(number, None)
         if under_way is None:
             return
+        self._refusals.pop(under_way.target, None)
         problem = self._merger.problem_with(state)
         if problem is not None:
             self._context.counters.incompatible += 1
@@ -270,12 +285,15 @@ class PushPullSync:
         if self._merger.merge(state, now):
             self._context.actions.append(SendPacket(under_way.target, (self._context.own.alive(),)))
 
-    def on_failed(self, number: int, reason: str) -> bool:
+    def on_failed(self, number: int, reason: str, *, is_refused: bool = False) -> bool:
         """An exchange of ours got nowhere. False when the number is not one of an exchange."""
         under_way = self._under_way.pop(number, None)
         if under_way is None:
             return False
         self._context.counters.exchanges_failed += 1
+        self._refusals.pop(under_way.target, None)
+        if is_refused and under_way.seed:
+            self._refusals[under_way.target] = reason
         if under_way.join:
             of_seed = under_way.seed and not reason.startswith(under_way.seed)
             self._note(f"{under_way.seed}: {reason}" if of_seed else reason)

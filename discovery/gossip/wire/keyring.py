@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import errno
 import hashlib
 import os
 import secrets
@@ -37,6 +38,10 @@ KEY_FILE_BYTES_MAX: Final = 16 * KIB
 KEY_SIZES: Final = (16, 24, 32)
 """AES-128, AES-192 and AES-256."""
 FINGERPRINT_BYTES: Final = 8
+
+
+class ReadOnlyKeyFileError(SettingsError):
+    """Somebody else manages the key file, as with a Kubernetes Secret or systemd's credentials."""
 
 
 def generate_key() -> bytes:
@@ -149,7 +154,9 @@ class Keyring:
         try:
             replace_private(Path(path), "".join(lines).encode())
         except OSError as error:
-            raise SettingsError(f"cannot write the cluster key file: {error}") from None
+            is_managed = error.errno in (errno.EROFS, errno.EACCES, errno.EPERM, errno.EBUSY)
+            kind = ReadOnlyKeyFileError if is_managed else SettingsError
+            raise kind(f"cannot write the cluster key file: {error}") from None
 
 
 def read_private(path: Path) -> str:

@@ -19,7 +19,7 @@ import shutil
 import socket
 import stat
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -217,7 +217,7 @@ def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]
     try:
         mesh = connect(path)
     except VersionMismatchError as error:
-        return Finding("agent", "problem", str(error), "use one version of kvmesh for the agent and its clients"), None
+        return Finding("agent", "problem", str(error), "upgrade the older one of the two"), None
     except AgentUnavailableError as error:
         if found.st_uid != uid:
             what = f"{path} belongs to user {found.st_uid}; user {uid} is denied access"
@@ -234,7 +234,8 @@ def check_agent(path: Path, uid: int, connect: Callable[[Path], AgentConnection]
 
 
 def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> list[Finding]:
-    """Whether the disks of a running agent work, and last, and whether its engines have their fast GPU copies."""
+    """Whether a running agent has joined and serves its clients, whether its disks work and last, and whether its
+    engines have their fast GPU copies."""
     try:
         mesh = connect(path)
         try:
@@ -245,7 +246,15 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
         return []  # it has just ended
     disks, fallbacks = stats.get("disk", {}).get("disks", []), stats.get("gpu", {}).get("fallbacks", [])
     notes = filter(None, (check_file_system(disk["path"]) for disk in disks))
-    return [*map(_check_disk, disks), *notes, *map(_check_fallback, fallbacks)]
+    return [*_refusals(stats), *map(_check_disk, disks), *notes, *map(_check_fallback, fallbacks)]
+
+
+def _refusals(stats: dict[str, Any]) -> Iterator[Finding]:
+    if refusal := stats.get("discovery", {}).get("join_refusal"):
+        yield Finding("join", "problem", refusal, "copy the key file of a member, and restart the agent")
+    for reason, advice in (("version", "upgrade kvmesh in these engines"), ("user", "set --socket-group")):
+        if count := stats.get("refused_clients", {}).get(reason):
+            yield Finding("clients", "warning", f"{count:,} connections were refused for their {reason}", advice)
 
 
 def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Finding | None:
@@ -292,7 +301,7 @@ def check_mesh_port(host: str, port: int, agent: Addresses | None) -> Finding:
     name = "mesh port"
     if agent is not None:
         return Finding(name, "ok", f"{agent.mesh} is in use by the agent")
-    if (why := _taken(host, port, socket.SOCK_STREAM)) is not None:
+    if (why := why_taken(host, port, socket.SOCK_STREAM)) is not None:
         what = f"{host}:{port} cannot be used: {why}"
         return Finding(name, "warning", what, "start the agent with --mesh-port 0, which picks a free port")
     return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
@@ -306,7 +315,7 @@ def check_gossip_port(host: str, port: int, agent: Addresses | None) -> Finding:
             return Finding(name, "ok", "none: the agent's membership is static")
         return Finding(name, "ok", f"{agent.gossip} is in use by the agent")
     for kind, called in ((socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")):
-        if (why := _taken(host, port, kind)) is not None:
+        if (why := why_taken(host, port, kind)) is not None:
             what = f"{host}:{port} cannot be used for {called}: {why}"
             return Finding(name, "warning", what, "start the agent with --gossip-port 0, which picks a free port")
     return Finding(name, "ok", f"{host}:{port} is free" if port else "any free port")
@@ -321,7 +330,7 @@ def check_other_hosts(agent: Addresses | None) -> Finding:
     return Finding(name, "note", what, "to share between hosts, give --bind and --key-file on each of them")
 
 
-def _taken(host: str, port: int, kind: socket.SocketKind) -> str | None:
+def why_taken(host: str, port: int, kind: socket.SocketKind) -> str | None:
     """Why an agent cannot use the port. None: it can."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, kind) as probe:

@@ -11,6 +11,7 @@ import functools
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final
 
@@ -22,7 +23,7 @@ from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Mes
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 from kvmesh.node.addresses import join_host_port
-from kvmesh.settings import MESH_PORT_DEFAULT
+from kvmesh.settings import GOSSIP_PORT_DEFAULT, MESH_PORT_DEFAULT
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MESH_PROTOCOL_VERSION
@@ -43,6 +44,7 @@ COPY: Final = "copy the cluster key file from that host"
 NO_KEY_THERE: Final = "the peer has no cluster key, but one was given here"
 GIVE_OR_LEAVE: Final = "leave out --key-file here, or start all nodes there with it"
 ROUTE: Final = "check the route to that host"
+RESOLVE: Final = "use the peer's IP address, or fix DNS"
 KEY_OR_LABEL: Final = "cluster key or label mismatch"
 NOTHING_KNOWN: Final = PushPull(False, ())
 ZMTP: Final = b"\xff"
@@ -51,21 +53,39 @@ ZMTP: Final = b"\xff"
 
 def probe(host: str, port: int, keyring: Keyring | None, label: str = "") -> list[Finding]:
     """The findings about the peer with the gossip address (host, port)."""
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError) as error:
-        what = f"cannot resolve {host}: {getattr(error, 'strerror', None) or error}"
-        return [Finding("name", "problem", what, "use the peer's IP address, or fix DNS")]
-    family, _, _, _, address = found[0]
+    if isinstance(found := _resolve(host, port), Finding):
+        return [found]
+    family, address = found
     stream, peer = _stream(family, address, keyring, label)
     findings = [stream, _packets(family, address, keyring, label, has_answered=peer is not None)]
     if peer is not None:
         findings += [_clock(peer.epoch / 1000, time.time()), _versions(peer)]
+    if peer is None and port != GOSSIP_PORT_DEFAULT:  # the default mesh port may be a stranger's
+        return [*findings, Finding("mesh port", "note", "not checked: only the peer's gossip tells its number")]
     mesh = (address[0], peer.mesh_port if peer is not None else MESH_PORT_DEFAULT)
     port_finding = _mesh_port(mesh, keyring)
     if port_finding.status == "ok" and stream.what == KEY_OR_LABEL:
         findings[0] = Finding(stream.name, "problem", "label mismatch; the cluster key matches", "use the same --label")
+    if peer is None:
+        port_finding = replace(port_finding, what=f"{port_finding.what} (if the peer has the default port)")
     return [*findings, port_finding]
+
+
+def probe_seed(host: str, port: int, keyring: Keyring | None, label: str) -> Finding:
+    """Whether a node could join there. A seed that is down is only a warning: some node must be the first."""
+    found = _resolve(host, port)
+    finding = found if isinstance(found, Finding) else _stream(*found, keyring, label)[0]
+    return replace(finding, status="warning") if finding.advice in (START, OPEN, ROUTE, RESOLVE) else finding
+
+
+def _resolve(host: str, port: int) -> tuple[int, tuple[object, ...]] | Finding:
+    try:
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    except (OSError, UnicodeError) as error:
+        return Finding(
+            "name", "problem", f"cannot resolve {host}: {getattr(error, 'strerror', None) or error}", RESOLVE
+        )
+    return family, address
 
 
 # --- gossip --------------------------------------------------------------------------------------------------------

@@ -217,7 +217,8 @@ function describe(cell) {
   put($("cell"), `${node.name} ${said}.`);
 }
 
-function lacks({ map_complete, nodes_total, namespaces_total }) {
+function lacks({ join_refusal, map_complete, nodes_total, namespaces_total }) {
+  if (join_refusal) return `; ${join_refusal}`;
   if (!map_complete) return "; its cluster index is still incomplete";
   if (!nodes_total) return "; no agent has joined yet";
   return namespaces_total ? "" : "; no engine has stored a chunk yet";
@@ -234,7 +235,8 @@ async function refresh() {
       const wrong = [...shown.nodes, ...shown.others].filter(problemOf);
       const first = wrong.slice(0, 3).map((node) => `${cut(node.name, NAME_CHARS)}: ${problemOf(node)}; `).join("");
       const problems = `${first}${wrong.length > 3 ? `${count(wrong.length - 3)} more; ` : ""}`;
-      put($("state"), `${problems}as seen by node ${shown.node}${lacks(shown)}`, wrong.length ? "dot wrong" : "dot");
+      const state = wrong.length || shown.join_refusal ? "dot wrong" : "dot";
+      put($("state"), `${problems}as seen by node ${shown.node}${lacks(shown)}`, state);
     } catch (error) {
       put($("state"), `${error.message}${shown ? ` Showing data from ${shown.at}.` : ""}`, "bad");
     }

@@ -247,7 +247,7 @@ def test_gateways_need_an_extra(monkeypatch: pytest.MonkeyPatch) -> None:
         asyncio.run(run())
 
 
-def test_an_engine_outlives_its_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_outlives_its_agent() -> None:
     engines = EnginePool(None, [("a", "http://1")])  # type: ignore[arg-type]
     engines.update_from_agents({"a": NodeLoad(engines=("http://1", "http://2")), "b": NodeLoad(engines=("http://3",))})
     assert {(engine.node, engine.url[-1]) for engine in engines.all()} == {("a", "1"), ("a", "2"), ("b", "3")}
@@ -256,8 +256,8 @@ def test_an_engine_outlives_its_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     assert engines.candidates("")["a"].url == "http://1"
     engines.update_from_agents({"a": NodeLoad()})  # it may have started again, and b does not answer
     assert [engine.url[-1] for engine in engines.all()] == ["1", "2", "3"]
-    monkeypatch.setattr("kvmesh.router.engines.TELL_AGAIN_S", 1e-9)
-    engines.update_from_agents({"a": NodeLoad()})  # it now has another engine
+    busy.is_up = False
+    engines.update_from_agents({"a": NodeLoad()})
     assert [engine.url for engine in engines.all()] == ["http://1", "http://3"]
     engines.update_from_agents({"c": NodeLoad(engines=("http://3",))})  # b has started again, and has another name
     assert {(engine.node, engine.url) for engine in engines.all()} == {("a", "http://1"), ("c", "http://3")}

@@ -7,6 +7,7 @@ the agents' threads. After each rule the cluster settles, and the invariants are
 import contextlib
 import itertools
 import shutil
+import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -53,7 +54,11 @@ class Cluster(RuleBasedStateMachine):
         self.settled()
 
     def teardown(self):
-        self.stack.close()
+        with self.stack:
+            if sys.exception() is None:  # so that a label that was lost shows in every run
+                for label in "xy":
+                    self.purge_label(0, label)
+                self.settled()
 
     # --- traffic ---------------------------------------------------------------------------------------------------
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x", "y"]), ttl_s=st.sampled_from([None, TTL_S]))
@@ -67,11 +72,15 @@ class Cluster(RuleBasedStateMachine):
             others -= new  # this copy is another customer's own
         self._label(keys, label)
 
-    @rule(at=number, which=prompt, label=label, reader=number)
-    def share(self, at, which, label, reader):
+    @rule(at=number, which=prompt, label=label, reader=number, moves=st.booleans())
+    def share(self, at, which, label, reader, moves):
         self.put(at, which, label, None)
         self.settled()
         self.get(at + 1 + reader % 2, which)
+        node, keys = self._node(at), PROMPTS[which][1]
+        if moves and not (self.retained[node] or self.pinned[node]):
+            self.settled()
+            node.mesh.delete(keys)
 
     @rule(at=number, which=prompt)
     def get(self, at, which):
@@ -92,6 +101,12 @@ class Cluster(RuleBasedStateMachine):
             if node.mesh.keep(keys, KEEP_S, label=label) == len(keys):
                 self.retained[node].update(keys)
             self._label(keys, label)
+
+    @rule(first=prompt)
+    def keep_everywhere(self, first):
+        for at, offset in itertools.product(range(len(self.live)), (0, 2)):
+            self.keep(at, (first + at + offset) % len(PROMPTS), "", None)
+            self.settled()
 
     @rule(at=number, which=prompt, pins=st.booleans())
     def pin(self, at, which, pins):

@@ -14,6 +14,7 @@ from kvmesh.store.label_table import pack_labels
 from kvmesh.store.retention import RetentionTable
 from kvmesh.tiers.peer_labels import PeerLabels
 from kvmesh.tiers.roster import Roster
+from kvmesh.transport.errors import CallerError
 from tests.mesh.tiers.cluster_model import Cluster
 
 EXAMPLES = int(os.environ.get("KVMESH_MODEL_EXAMPLES", "0"))
@@ -22,7 +23,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120 + 10 * EXAMPLES)]
 
 def run():
     # Threads make a run differ from its replay, so a failure is shown as it was found.
-    how = settings(max_examples=EXAMPLES or 15, stateful_step_count=30, phases=[Phase.generate])
+    how = settings(
+        max_examples=EXAMPLES or 12, stateful_step_count=30, phases=[Phase.generate], report_multiple_bugs=False
+    )
     run_state_machine_as_test(Cluster, settings=how)
 
 
@@ -34,6 +37,10 @@ async def nothing(*_):
     pass
 
 
+def with_disks(name, epoch, *_):
+    return KnownAgent(name, epoch, has_disks=True)
+
+
 def keep_without_prolonging(table, chain, keep, real=RetentionTable.keep):
     before = dict(table.expiring)
     count = real(table, chain, keep)
@@ -42,23 +49,21 @@ def keep_without_prolonging(table, chain, keep, real=RetentionTable.keep):
 
 
 FAULTS = {
-    "a fetch carries no labels": [(PeerLabels, "reading", lambda *_: lambda _key: None)],
-    "a record has no labels": [(terms, "pack_labels", lambda _: pack_labels(0))],
-    "absent nodes are forgotten": [(Roster, "_note_members", lambda _: [])],
-    "a node without disks is missed": [
-        (KnownAgent, "of_member", lambda name, epoch, *_: KnownAgent(name, epoch, True))
-    ],
-    "a TTL ends a retention": [(RetentionTable, "keep", keep_without_prolonging)],
-    "a drain overruns the share": [(Adopter, "_within_shares", lambda _, chunks, __: chunks)],
-    "a drain reports what was once accepted": [(Drain, "_verify", nothing)],
+    "a fetch carries no labels": ("purged chunk", PeerLabels, "reading", lambda *_: lambda _key: None),
+    "a record has no labels": ("purged chunk", terms, "pack_labels", lambda _: pack_labels(0)),
+    "absent nodes are forgotten": ("purged chunk|no node knows it", Roster, "_note_members", lambda _: []),
+    "a node without disks is a doubt": ("all disks present", KnownAgent, "of_member", with_disks),
+    "a TTL ends a retention": ("lost a retained", RetentionTable, "keep", keep_without_prolonging),
+    "a drain overruns the share": ("ended a retention", Adopter, "_within_shares", lambda _, chunks, __: chunks),
+    "a drain reports what was once accepted": ("reports more", Drain, "_verify", nothing),
 }
+"""What the model says, and the patch."""
 
 
 @pytest.mark.skipif(not EXAMPLES, reason="it takes minutes: make test-model")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_model_finds_a_fault_whose_fix_is_taken_out(monkeypatch, fault):
-    for patch in FAULTS[fault]:
-        monkeypatch.setattr(*patch)
-    with pytest.raises((AssertionError, ExceptionGroup)) as raised:
+    finding, *patch = FAULTS[fault]
+    monkeypatch.setattr(*patch)
+    with pytest.raises((AssertionError, CallerError), match=finding):
         run()
-    assert "within" not in str(raised.value), "it has only timed out"

@@ -81,6 +81,7 @@ class Mesh:
         self.map = self
         self.unread = 0
         self.others = 0
+        self.join_refusal = ""
 
     def members(self) -> range:
         return range(1 + self.others)
@@ -99,6 +100,14 @@ def test_a_process_is_ready_when_it_knows_the_mesh_and_stays_so() -> None:
     faults[0] = "no socket"
     assert health.unready() == "no socket"
     assert not Health(Mesh(), str, joins=False).unready()  # type: ignore[arg-type]
+
+
+def test_a_refused_process_stays_unready_but_a_ready_one_stays_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvmesh.web.health.LEARNING_S", 0.0)
+    health = Health(mesh := Mesh(), str, joins=True)  # type: ignore[arg-type]
+    for refusal, expected in (("another key", "another key"), ("", ""), ("another key", "")):
+        mesh.join_refusal = refusal
+        assert health.unready() == expected
 
 
 def test_a_lonely_process_is_ready_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:

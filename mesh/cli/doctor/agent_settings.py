@@ -1,0 +1,57 @@
+"""The checks of ``kvmesh doctor`` that follow from an agent's flags: its key file, HTTP port, disks and seeds."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from kvmesh.cli.doctor import probe
+from kvmesh.cli.doctor.checks import Finding, check_file_system, why_taken
+from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
+from kvmesh.disk.volume import FOLDER
+from kvmesh.node.addresses import bind_address
+from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, parse_address, parse_disk
+from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.limits import GIB
+
+SEEDS_PROBED_MAX: Final = 3
+
+
+def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Finding]:
+    """An agent that runs reports on its ports, disks and seeds itself."""
+    keyring, host = None, bind_address(settings.bind)
+    try:
+        settings.check_bind(host)
+        if settings.key_file is not None:
+            keyring = Keyring.load(settings.key_file)
+            yield Finding("cluster key", "ok", f"{settings.key_file}: {key_fingerprint(keyring.primary)}")
+    except SettingsError as error:
+        yield Finding("cluster key", "problem", str(error))
+        return
+    if agent_runs:
+        return
+    if isinstance(port := settings.http_port, int) and (why := why_taken(host, port, socket.SOCK_STREAM)):
+        yield Finding("http port", "problem", f"{host}:{port} cannot be used: {why}", "use another --http-port, or off")
+    for path, size_bytes in map(parse_disk, settings.disks):
+        yield _check_disk(path, size_bytes)
+        yield from filter(None, [check_file_system(str(path))])
+    for seed in settings.join[:SEEDS_PROBED_MAX] if settings.membership == "gossip" else ():
+        found = probe.probe_seed(*parse_address(seed, flag="--join", port=GOSSIP_PORT_DEFAULT), keyring, settings.label)
+        yield Finding("join", found.status, found.what, found.advice)
+
+
+def _check_disk(path: Path, size_bytes: int) -> Finding:
+    if not os.path.isdir(path):
+        return Finding("disk", "problem", f"{path} is not a directory", "create it, or mount the disk first")
+    if not os.access(path / FOLDER if os.path.isdir(path / FOLDER) else path, os.W_OK | os.X_OK):
+        return Finding("disk", "problem", f"this user cannot write to {path}", "give it to the agent's user")
+    data = path / FOLDER / "data"
+    room_bytes = shutil.disk_usage(path).free + (os.path.getsize(data) if os.path.isfile(data) else 0)
+    what = f"{path} has room for {room_bytes / GIB:.1f} GiB"
+    if room_bytes < size_bytes:
+        return Finding("disk", "problem", f"{what}, not {size_bytes / GIB:.1f}", "use a smaller size")
+    return Finding("disk", "ok", what)

@@ -1,0 +1,67 @@
+"""``make image`` and ``make dist``. The image's base comes from debootstrap, since no registry may be reachable."""
+
+import json
+import os
+import shutil
+import ssl
+import subprocess
+import tarfile
+import zipfile
+
+import pytest
+
+from tests.deploy.support import ROOT
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(not os.environ.get("KVMESH_TEST_IMAGE"), reason="it takes minutes: make test-image"),
+]
+PACKAGES = "python3,python3-dev,python3-venv,python3-pip,python-is-python3,ca-certificates"
+START = "kvmesh agent --memory 16Mi --mesh-port 0 --gossip-port 0 --http-port off --json"
+
+
+def run(*command):
+    return subprocess.run(
+        list(map(str, command)), cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True
+    ).stdout.strip()
+
+
+def test_all_files_of_a_release_have_one_version():
+    version = run("make", "--silent", "version")
+    wheel, chart, sdist = sorted((ROOT / name for name in run("make", "--silent", "dist").split()), key=kind)
+    assert (sdist.name, wheel.name.split("-")[1]) == (f"kvmesh-{version}.tar.gz", version)
+    with zipfile.ZipFile(wheel) as archive:
+        assert {"kvmesh/web/page/index.html", "kvmesh/transport/errors.py"} <= set(archive.namelist())
+    with tarfile.open(chart) as archive:
+        assert f"appVersion: {version}" in archive.extractfile("kvmesh/Chart.yaml").read().decode()
+
+
+def kind(path):
+    return [".whl", ".tgz", ".gz"].index(path.suffix)
+
+
+@pytest.mark.skipif(
+    os.geteuid() or not (shutil.which("buildah") and shutil.which("debootstrap")),
+    reason="it needs root, and Debian's buildah and debootstrap",
+)
+def test_an_agent_starts_from_the_image(tmp_path, monkeypatch):
+    storage = f'[storage]\ndriver = "vfs"\ngraphroot = "{tmp_path}/graph"\nrunroot = "{tmp_path}/run"\n'
+    (tmp_path / "storage.conf").write_text(storage)
+    monkeypatch.setenv("CONTAINERS_STORAGE_CONF", str(tmp_path / "storage.conf"))
+    monkeypatch.setenv("BUILDAH_ISOLATION", "chroot")
+    root = tmp_path / "root"
+    run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", root)
+    # The build trusts what this host trusts, as behind a company's package cache.
+    shutil.copy(ssl.get_default_verify_paths().cafile, root / "etc/ssl/certs/ca-certificates.crt")
+    (root / "etc/pip.conf").write_text("[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n")
+    base = run("buildah", "from", "scratch")
+    run("buildah", "add", base, root, "/")
+    run("buildah", "config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", base)
+    run("buildah", "commit", "--rm", base, "localhost/base")
+    image = run("make", "--silent", "image", "BUILDER=buildah", "ARGS=--build-arg BASE=localhost/base --pull=never")
+    script = f"{START} >/tmp/ready & until test -s /tmp/ready; do kill -0 $! || exit 1; sleep 0.2; done; "
+    script += "kvmesh nodes --json; test $(id -u) = 7950 && kill $! && wait $!"
+    (node,) = json.loads(run("buildah", "run", run("buildah", "from", image), "--", "sh", "-c", script))["nodes"]
+    assert (node["state"], node["version"]) == ("alive", run("make", "--silent", "version"))
+    shutil.rmtree(tmp_path)  # gigabytes

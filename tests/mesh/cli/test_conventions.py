@@ -1,0 +1,81 @@
+"""What people expect from other tools: sizes as in Kubernetes, ``-h``, a model's own file, and a log of JSON alone."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from kvmesh.cli.model_config import kv_bytes_per_token
+from kvmesh.settings import parse_size
+from kvmesh.transport.errors import SettingsError
+from tests.mesh.cli.fakes import Cli
+from tests.support.cluster import Cluster
+
+LLAMA_8B = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "hidden_size": 4096}
+DEEPSEEK_V3 = {"num_hidden_layers": 61, "num_attention_heads": 128, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
+
+
+@pytest.fixture
+def cli(capsys, monkeypatch):
+    return Cli(capsys, monkeypatch)
+
+
+def test_sizes_as_in_kubernetes():
+    assert [parse_size(text) for text in ("64Gi", "64G", "512Mi", "2k")] == [64 << 30, 64 * 10**9, 512 << 20, 2000]
+
+
+@pytest.mark.parametrize("command", [(), ("agent",), ("bench", "wire")])
+def test_h_is_help(cli, command):
+    short, long = cli(*command, "-h"), cli(*command, "--help")
+    assert (short.code, short.out) == (0, long.out)
+
+
+@pytest.mark.parametrize(
+    ("config", "dtype", "expected"),
+    [
+        (LLAMA_8B, "auto", 128 << 10),
+        (LLAMA_8B, "fp8", 64 << 10),
+        (LLAMA_8B | {"quantization_config": {"quant_method": "fp8"}}, "auto", 128 << 10),
+        (LLAMA_8B | {"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}, "auto", 64 << 10),
+        ({"text_config": LLAMA_8B | {"head_dim": 256}}, "auto", 256 << 10),
+        (LLAMA_8B | {"layer_types": [*["linear_attention"] * 3, "full_attention"] * 8}, "auto", 32 << 10),
+        (DEEPSEEK_V3, "auto", 70_272),
+        (DEEPSEEK_V3 | {"index_head_dim": 128}, "fp8", 61 * (576 + 132)),
+    ],
+)
+def test_the_kv_size_from_a_models_config(tmp_path, config, dtype, expected):
+    (tmp_path / "config.json").write_text(json.dumps(config), encoding="utf-8-sig")
+    assert kv_bytes_per_token(tmp_path, dtype) == expected
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"num_hidden_layers": "many"}', '{"num_hidden_layers": 2}'])
+def test_what_is_no_models_config_is_refused(tmp_path, text):
+    (tmp_path / "config.json").write_text(text)
+    with pytest.raises(SettingsError, match="--model"):
+        kv_bytes_per_token(tmp_path / "config.json", "auto")
+
+
+def test_replay_reads_a_models_config(cli, tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps(DEEPSEEK_V3))
+    rows = [{"timestamp": n * 1000, "input_length": 1024, "output_length": 1, "hash_ids": [1, 2]} for n in range(3)]
+    (tmp_path / "trace").write_text("\n".join(map(json.dumps, rows)))
+    ran = cli("replay", tmp_path / "trace", "--model", tmp_path, "--kv-cache-dtype", "fp8", "--json")
+    assert json.loads(ran.out)["capacity_bytes"] == 8000 * 512 * 61 * 576
+
+
+@pytest.mark.slow  # a process
+def test_a_failed_start_is_a_line_of_json(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        ran = cluster.command("agent", "--log-format", "json", "--memory", "9000Ti", "--socket", str(tmp_path / "s"))
+    (line,) = map(json.loads, ran.stderr.splitlines())
+    assert (ran.returncode, line["level"], "--memory" in line["message"]) == (2, "critical", True)
+
+
+def test_every_vllm_command_that_we_show_reports_cached_tokens():
+    root = Path(__file__).parents[3]
+    for path in (root / "README.md", *root.glob("docs/*.md"), *root.glob("examples/*.sh")):
+        for command in re.findall(r"vllm serve .*--kv-.*", path.read_text()):
+            assert "--enable-prompt-tokens-details" in command, path
+    for name in ("compose.yaml", "engine-pod.yaml", "helm/templates/NOTES.txt"):
+        assert "--enable-prompt-tokens-details" in (root / "deploy" / name).read_text()
