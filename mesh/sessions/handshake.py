@@ -37,7 +37,7 @@ def refusal(context: AgentContext, version: int, refused_user: int | None) -> KV
     else:
         return None
     context.refused_clients[reason] += 1
-    if (now := time.monotonic()) >= context.warns_of_refusal_at:
+    if reason == "version" and (now := time.monotonic()) >= context.warns_of_refusal_at:
         context.warns_of_refusal_at = now + WARNING_INTERVAL_S
         log.warning("a client was refused: %s", error)
     return error

@@ -62,7 +62,7 @@ def test_the_command_drains_and_the_agent_leaves(tmp_path):
         assert home.get(SPACE, keys, 5).count == 8
         other.mesh.pin(other.put(SPACE, chain_of(SPACE, 2, 12)))
         done = plane.cluster.command("drain", "--json", "--agent", str(home.process.socket))
-        assert (done.returncode, json.loads(done.stdout)["lost"]["pinned"]) == (1, 4)
+        assert (done.returncode, json.loads(done.stdout)["lost"]["pinned"]) == (1, 8)  # pins get half the memory
         home.process.wait_ended()
         done = plane.cluster.command("drain", "--agent", str(other.process.socket))
         assert (done.returncode, other.process.alive) == (2, True)

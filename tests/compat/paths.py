@@ -114,6 +114,7 @@ def answered(answers, address, method, path, body):
 
 def metrics_in(text):
     """{name with its label: type}"""
+    text = re.sub(r'(kvmesh_build_info\{version=)"[^"]*"', r'\1"*"', text)
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
     for name in [name for name, kind in kinds.items() if kind == "histogram"]:
         kinds |= {f"{name}_{part}": "histogram" for part in ("bucket", "sum", "count")}

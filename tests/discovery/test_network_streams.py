@@ -351,7 +351,9 @@ def test_an_answer_that_is_none_is_a_failure(answer: bytes, reason: str) -> None
         await peer.receive()
         await peer.send(answer)
         peer.socket.shutdown(socket.SHUT_WR)
-        assert await world.a.hears(StreamFailed) == [StreamFailed(1, f"127.0.0.1:{endpoint.port}: {reason}")]
+        is_refused = reason.startswith(("it refused", "the response is not"))
+        failed = StreamFailed(1, f"127.0.0.1:{endpoint.port}: {reason}", is_refused)
+        assert await world.a.hears(StreamFailed) == [failed]
         assert world.a.told(PushPullAnswered) == []
 
     run(scene)

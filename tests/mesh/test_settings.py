@@ -47,7 +47,7 @@ def test_sizes(text: str, size: int):
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "GiB", "-1GiB", "8G", "8 GiB x", "1e9", "8,5GiB"])
+@pytest.mark.parametrize("text", ["", "GiB", "-1GiB", "8X", "8 GiB x", "1e9", "8,5GiB"])
 def test_what_is_not_a_size_is_said_with_an_example(text: str):
     with pytest.raises(SettingsError, match=r"--memory .* is not a size: write for example 8GiB"):
         parse_size(text)

@@ -63,7 +63,7 @@ def releases():
     if folders := os.environ.get("KVMESH_RELEASES", "").split():
         return [Release(Path(folder)) for folder in folders]
     specs = filter(None, map(importlib.util.find_spec, ("vllm", "sglang")))
-    return [Release(Path(spec.origin).parent) for spec in specs]
+    return [Release(Path(spec.origin).parent) for spec in specs if spec.origin]  # tests/vllm has no origin
 
 
 def every_release(*engines):

@@ -28,7 +28,7 @@ class Recorder:
     def lookup(self, *_: Any, **__: Any) -> Lookup:
         return Lookup(0, 0)
 
-    def put(self, space: Namespace, chunks: Mapping[bytes, torch.Tensor]) -> PutResult:
+    def put(self, space: Namespace, chunks: Mapping[bytes, torch.Tensor], label: str = "") -> PutResult:
         for key, tensor in chunks.items():
             assert tensor.nbytes == space.chunk_bytes
             content = sha256(tensor.view(torch.uint8).numpy().tobytes()).hexdigest()

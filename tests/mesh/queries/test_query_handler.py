@@ -44,6 +44,7 @@ class FakeDiscovery:
     """What `Queries` asks of discovery."""
 
     identity = Identity("a", "agent", EPOCH, "127.0.0.1:1")
+    join_refusal = ""
 
     def __init__(self, *members: Member) -> None:
         self._members = members

@@ -79,6 +79,7 @@ def test_metrics_count_requests_decisions_and_engines():
 def test_the_manual_lists_the_metrics_and_the_causes_of_fallbacks():
     stats = {"epoch": 0, "router": statistics.Statistics().document([], 0)}
     stats["router"]["engines"] = [{"node": "a", "url": "u", "state": "up", "open_requests": 0, "statuses": {}}]
+    stats["router"]["models"] = {"m": {"statuses": {"200": 1}, "ttft": statistics.Histogram().document()}}
     names = re.findall(r"^# TYPE (kvmesh_router\w+)", metrics.exposition_text(stats, {}, "")[0].decode(), re.MULTILINE)
     manual = (DOCS / "metrics.md").read_text()
     assert sorted(re.findall(r"^\| `(kvmesh_router\w+)", manual, re.MULTILINE)) == sorted(names)

@@ -6,6 +6,7 @@ import os
 import shutil
 import socket
 import stat
+from collections import Counter
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -73,7 +74,8 @@ def test_a_client_of_another_user_is_told_why_it_is_refused(
     monkeypatch.setattr(listening, "_other_user", lambda _connection: 4321)
 
     async def use() -> None:
-        listener = Listener(tmp_path / "agent.sock", Mock(node="n1", numbers=itertools.count()))
+        context = Mock(node="n1", numbers=itertools.count(), refused_clients=Counter(), warns_of_refusal_at=0.0)
+        listener = Listener(tmp_path / "agent.sock", context)
         listener.start()
         for _ in range(2):
             with pytest.raises(

@@ -106,7 +106,7 @@ class Model:
             assert self.node.mesh.unpin([self.pinned.popitem()[0]]) == 1
 
     def keep(self, keys: list[bytes]) -> None:
-        self.node.mesh.keep(keys, self.rng.choice([0, 10 * TTL_S]), until_used=self.rng.random() < 0.5)
+        self.node.mesh.keep(keys, self.rng.choice([0, TTL_S]), until_used=self.rng.random() < 0.5)
 
     def delete(self, keys: list[bytes]) -> None:
         keys = keys[self.rng.randrange(len(keys)) :]
