@@ -108,5 +108,6 @@ def arrives(command, name, value):
 
 def refused(command, *flags):
     """The flag that the error is about."""
-    said = re.search(r"^kvmesh: --([a-z-]+)", kvmesh_command(command, *flags, *STOP).stderr, re.MULTILINE)
+    errors = kvmesh_command(command, *flags, *STOP).stderr  # a log record under --log-format json
+    said = re.search(r'(?:^kvmesh: |"message": ")--([a-z-]+)', errors, re.MULTILINE)
     return said and said[1]
