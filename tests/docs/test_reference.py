@@ -20,13 +20,17 @@ def docs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+def has_flag(section: str, flag: str) -> bool:
+    return f"`{flag}" in section or f" / {flag} " in section  # the second name of a flag follows the first
+
+
 def test_every_released_flag_is_in_the_section_of_its_command(docs: Path) -> None:
     parts = (docs / "cli.md").read_text().split("\n## kvmesh ")
     sections = dict(part.split("\n", 1) for part in parts[1:])
     released = json.loads((Path(__file__).parents[1] / "compat/released.json").read_text())["flags"]
     flags = [(name, flag) for name in released if name for flag in released[name] if flag.startswith("--")]
     assert len(flags) > 100
-    assert {flag for name, flag in flags if f"`{flag}" not in sections[name]} <= {"--json", "--help"}
+    assert {flag for name, flag in flags if not has_flag(sections[name], flag)} <= {"--json", "--help"}
     assert "| `4GiB` | `KVMESH_MEMORY` | `memory` |" in sections["agent"]
 
 
