@@ -110,6 +110,7 @@ def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
 def test_what_the_mesh_still_has_is_not_saved_again(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
     a = start(kinds=kinds, blocks=200, shares=False)
     a.planner._clock = lambda: 0.0  # no lookup gets stale, however slow the machine is
+    a.planner._wait_for = lambda lookup: lookup.done.wait(10)  # and none is given up as late
     preempt_when_saved(a, shelf)
     a.run()
     assert a.planner.take_counts()["computed_chunks"] == len(shelf.puts) == 79 // CHUNK * len(kinds)
