@@ -165,7 +165,7 @@ def test_the_thread_that_saves_chooses_the_gpu_of_the_output(agents, monkeypatch
     try:
         output = late_gpu.GpuTensor(torch.ones(ROWS, WIDTH), 1)
         engine.worker._savers.submit(
-            engine.worker._save, "r", "n", output, "", late_gpu.default.record_event()
+            engine.worker._save, "r", "n", output, "", "", late_gpu.default.record_event()
         ).result()
     finally:
         engine.scheduler.shutdown()
