@@ -25,6 +25,14 @@ FLAGS = (
 )  # fmt: skip
 
 
+NAVIGATED = ("Inspected target navigated", "Execution context was destroyed", "Cannot find default execution context")
+"""How Chromium refuses a call that meets a navigation."""
+
+
+class NavigatedError(Exception):
+    """The page was replaced during a call."""
+
+
 class Page:
     """One tab."""
 
@@ -41,6 +49,8 @@ class Page:
         while True:
             said = await self._socket.receive_json(timeout=20)
             if said.get("id") == number:
+                if said.get("error", {}).get("message", "").startswith(NAVIGATED):
+                    raise NavigatedError(said["error"]["message"])
                 assert "error" not in said, said["error"]
                 return said["result"]
             entry = said["params"].get("entry", {"level": ""})
@@ -64,8 +74,13 @@ class Page:
         return found["result"].get("value")
 
     async def until(self, expression: str) -> Any:
-        """Its value, as soon as that is true."""
-        return await wait_until_async(lambda: self.run(expression), 20, expression)
+        """Its value, as soon as that is true. The page may load or reload meanwhile."""
+
+        async def value() -> Any:
+            with contextlib.suppress(NavigatedError):
+                return await self.run(expression)
+
+        return await wait_until_async(value, 20, expression)
 
     async def go_offline(self, *, is_offline: bool = True) -> None:
         """As when a cable is pulled out, or back in."""
