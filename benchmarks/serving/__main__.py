@@ -100,7 +100,7 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
     if told.out and any(run.testbed != testbed for run in load_runs(told.out)):
         parser.error(f"--out: {told.out} has runs with other engines, or another pace or model: use a new folder")
     if not (runs := plan_runs(systems, workloads, seeds, told.scale, testbed)):
-        parser.error("the workload kill needs the system kvmesh-router; disaggregated goes with kvmesh-pd and nixl-pd")
+        parser.error("the workload kill needs kvmesh-router, drain kvmesh-pd, and disaggregated kvmesh-pd or nixl-pd")
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
     model = Path()
     if python.is_file():

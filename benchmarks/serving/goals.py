@@ -9,7 +9,7 @@ from benchmarks.figures import Figure
 from benchmarks.serving import sweep
 from benchmarks.serving.results import DISAGGREGATING, SYSTEMS
 from benchmarks.serving.sweep import Row
-from benchmarks.serving.workloads import DISAGGREGATED
+from benchmarks.serving.workloads import DISAGGREGATED, DRAIN
 
 OURS = ROUND_ROBIN, ROUTER = ("kvmesh", "kvmesh-router")
 RIVALS = ("lmcache", "mooncake")
@@ -88,10 +88,13 @@ def results_of(rows: Sequence[Row]) -> dict[tuple[str, int], Results]:
 
 def goal_figures(rows: Sequence[Row]) -> list[Figure]:
     """The goals of the workloads that were chosen, for each seed."""
+    runs = results_of(rows)
     figures = [
         replace(figure, name=f"{workload}, seed {seed}: {figure.name}")
-        for (workload, seed), results in results_of(rows).items()
-        for figure in _goals(workload, results)
+        for (workload, seed), results in runs.items()
+        for figure in (
+            _drain_goals(results, runs.get((DISAGGREGATED, seed))) if workload == DRAIN else _goals(workload, results)
+        )
     ]
     return figures + [
         _top_error(seed, [row for row in rows if row["seed"] == seed]) for seed in sorted({row["seed"] for row in rows})
@@ -123,12 +126,23 @@ def _goals(workload: str, results: Results) -> Iterator[Figure]:
         yield results.alone("its engine's share of later requests", ROUTER, "killed_node_percent", "%", goal=25)
 
 
+def _drain_goals(results: Results, undisturbed: Results | None) -> Iterator[Figure]:
+    system = DISAGGREGATING[0]
+    yield results.alone("failed requests", system, "failed", "lost", goal=0)
+    figure = results.alone("p99 TTFT of first turns", system, "ttft_p99_ms", "ms")
+    if isinstance(usual := (undisturbed or Results([])).value(system, "ttft_p99_ms"), float):
+        figure = replace(figure, baseline=f"{DISAGGREGATED}, times 3", baseline_value=usual, goal=round(3 * usual, 2))
+    yield figure
+
+
 def _top_error(seed: int, rows: Sequence[Row]) -> Figure:
     """The run in which ``top`` is farthest from the client. A killed agent takes its counts along, and a
     disaggregated prompt is counted at two engines."""
     name = f"any, seed {seed}: error of top per 100 prompt tokens"
     counted = [
-        row for row in rows if row.get("top_percent") is not None and row["workload"] not in ("kill", DISAGGREGATED)
+        row
+        for row in rows
+        if row.get("top_percent") is not None and row["workload"] not in ("kill", DISAGGREGATED, DRAIN)
     ]
     if not counted:
         return Figure(name, None, "tokens", goal=2, skipped="no run has prompt_tokens in top")

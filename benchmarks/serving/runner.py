@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,7 @@ from benchmarks.serving.systems import (
     UnlimitedDeployment,
 )
 from benchmarks.serving.testbed import Testbed
-from benchmarks.serving.workloads import DISAGGREGATED, WORKLOADS, ClientPlan, client_plan
+from benchmarks.serving.workloads import DISAGGREGATED, DRAIN, WORKLOADS, ClientPlan, client_plan
 from kvmesh import KVMeshError
 
 TOP_TIMEOUT_S = 3.0
@@ -96,7 +97,8 @@ def plan_runs(
         for workload in workloads
         for system in systems
         if workload != "kill" or system == "kvmesh-router"
-        if (workload == DISAGGREGATED) == (system in DISAGGREGATING)
+        if workload != DRAIN or system == "kvmesh-pd"
+        if (workload in (DISAGGREGATED, DRAIN)) == (system in DISAGGREGATING)
     ]
 
 
@@ -182,6 +184,7 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
     run.killed_after = plan.requests // 2 if run.workload == "kill" else None
     cpu_before_s: dict[str, float] = {}
     later_before: dict[str, float] = {}
+    restarts: list[Future[None]] = []
 
     def on_request(sent: int) -> None:
         if sent == 0:  # not before: the client takes seconds to make its prompts
@@ -191,10 +194,16 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
             later_before.update(deployment.counters())
         if sent == run.killed_after:
             processes.kill("agent0")
+        if run.workload == DRAIN and sent == plan.first_turns // 3:
+            assert isinstance(deployment, DisaggregatedDeployment)
+            restarts.append(beside.submit(deployment.drain_and_restart, 0))
 
     engine, is_sticky = deployment.engines[0], run.system == "limit"
     proxy = Proxy(targets, engine, plan.previous_turns, on_request, plan.first_turns, is_sticky=is_sticky)
-    run.client = asyncio.run(client.run(proxy, plan))
+    with ThreadPoolExecutor(1) as beside:
+        run.client = asyncio.run(client.run(proxy, plan))
+    for restart in restarts:
+        restart.result()
     run.busy_share = psutil.cpu_percent() / 100
     run.cpu_s = {name: seconds - cpu_before_s.get(name, 0.0) for name, seconds in processes.cpu_s().items()}
     run.requests = parse_exchanges(proxy.exchanges)

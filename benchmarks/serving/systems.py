@@ -254,10 +254,13 @@ class KVMeshDeployment(Deployment):
 
     def _start_agents(self, *, joins: bool) -> None:
         self._seeds = [f"{self._hosts.address(node)}:{free_port()}" for node in self._nodes]
-        for node, own in enumerate(self._seeds):
-            command = [*KVMESH, "agent", *self._node_flags(f"n{node}", own, self._seeds * joins), "--transports=zmq"]
-            command += [f"--memory={self._pool_bytes}", f"--socket={self._scratch}/agent{node}.sock", "--shutdown-s=0"]
-            self._start_on(node, "agent", [*command, "--engine", self.engines[node]])
+        for node in self._nodes:
+            self._start_agent(node, self._seeds * joins)
+
+    def _start_agent(self, node: int, seeds: list[str]) -> None:
+        command = [*KVMESH, "agent", *self._node_flags(f"n{node}", self._seeds[node], seeds), "--transports=zmq"]
+        command += [f"--memory={self._pool_bytes}", f"--socket={self._scratch}/agent{node}.sock", "--shutdown-s=0"]
+        self._start_on(node, "agent", [*command, "--engine", self.engines[node]])
 
     def _node_flags(self, name: str, gossip: str, seeds: list[str]) -> list[str]:
         host, _, port = gossip.partition(":")
@@ -291,8 +294,21 @@ class DisaggregatedDeployment(KVMeshDeployment):
     def prepare(self, system: str, pool_tokens: int) -> list[str]:
         super().prepare(system, pool_tokens)
         router = self._start_router()
-        self.processes.wait_until(lambda: complete(router, new_prompt())[0], "it disaggregates", WARM_UP_TIMEOUT_S)
+
+        def disaggregates() -> bool:
+            _, headers = fetch(f"{router}/v1/completions", {"model": "m", "prompt": new_prompt(), "max_tokens": 8})
+            return "x-kvmesh-prefill-node" in headers
+
+        self.processes.wait_until(disaggregates, "it disaggregates", WARM_UP_TIMEOUT_S)
         return [router]
+
+    def drain_and_restart(self, node: int) -> None:
+        """Drain an agent, and start it again, as an upgrade does. Its engine runs on."""
+        with kvmesh.connect(self._scratch / f"agent{node}.sock") as mesh:
+            mesh.drain()
+        self.processes.running[f"agent{node}"].wait(WARM_UP_TIMEOUT_S)
+        self._start_agent(node, self._seeds)
+        self._wait_for_agents()
 
     def _start_cache(self) -> list[Connector]:
         connectors = super()._start_cache()

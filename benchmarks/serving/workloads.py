@@ -11,6 +11,7 @@ from benchmarks.serving.traces import OUTPUT_TOKENS, chat_trace, read_trace
 CHAT_TURNS = 6
 SUFFIX_TOKENS = 100
 DISAGGREGATED = "disaggregated"
+DRAIN = "drain"
 DISAGGREGATED_TURNS = 3
 
 
@@ -37,6 +38,7 @@ WORKLOADS = {
         Workload("wide", "more prefixes than one node holds", 96, 8, prefixes=16, pool_tokens=12_288),
         Workload("chat", "conversations of 6 turns", 144, 12),
         Workload(DISAGGREGATED, "long first turns of chats, then two short ones", 48, 3),
+        Workload(DRAIN, "the same, while a prefill node is drained and restarted", 48, 3),
         Workload("random", "no reuse", 32, 4),
         Workload("agent", "the start of a trace", 120, 4),
         Workload("kill", "an agent is killed in the middle", 72, 8, prefixes=6),
@@ -84,7 +86,7 @@ def client_plan(
     else:
         if workload.name == "chat":
             trace = chat_trace(max(1, requests // CHAT_TURNS), CHAT_TURNS)
-        elif workload.name == DISAGGREGATED:
+        elif workload.name in (DISAGGREGATED, DRAIN):
             first_turns = max(1, requests // DISAGGREGATED_TURNS)
             trace = chat_trace(first_turns, DISAGGREGATED_TURNS, first_ids=5, output_tokens=96)
         else:

@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+import msgspec
+
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.connection import AgentSocket, Mappings
 from kvmesh.keys import descriptions as spaces
@@ -17,7 +19,7 @@ from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
-from kvmesh.protocol.handover import ROLES, Role
+from kvmesh.protocol.handover import ROLES, PrefillEnd, Role
 from kvmesh.transport.errors import (
     AgentUnavailableError,
     CallerError,
@@ -116,9 +118,24 @@ class EngineClient(ClusterClient):
     ) -> list[int] | None:
         """Which of the chunk keys `keys` the agent `node` holds (by index), as soon as they are more than `known`, or
         after `wait_s` (at most 2). Gets here then find them at once, before the cluster index has them. None if `node`
-        is no live agent or does not respond."""
+        is no live agent, does not respond, or is draining and has no more."""
         held: list[int] | None = self._ask(queries.AwaitQuery(node, pack_keys(keys), known, wait_s))["held"]
         return held
+
+    def _end_handover(self, node: str, handover_id: str, end: PrefillEnd) -> None:
+        """Tell the agent `node` that a prefill has ended. Decode engines behind an older agent have their timeouts."""
+        if self._has_signals():
+            self._ask(queries.EndHandoverQuery(node, handover_id, end))
+
+    def _handover_signals(self, node: str, cursor: int, wait_s: float) -> queries.Signals:
+        """See `SignalsQuery`."""
+        if not self._has_signals():
+            return queries.Signals("unsupported")
+        return msgspec.convert(self._ask(queries.SignalsQuery(node, cursor, wait_s)), queries.Signals)
+
+    def _has_signals(self) -> bool:
+        with self._connection() as connection:
+            return connection.welcome.version >= protocol.SIGNALS_VERSION
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",

@@ -263,6 +263,7 @@ class Agent:
             lambda: Drain(node.discovery, node.transport.call, self.held, self.journal.descriptions),
             lambda: [chunk for disk in self.disk.disks for chunk in disk.index.hottest()],
         )
+        self.leaving.on_draining = self.held.handovers.drain
         return LocalNode(
             self.held, self.journal, self.fetcher, labels, urls, self._prefetch, self._paths, self._directory, relays,
             adopter.adopt, self.leaving.drain, purger, self.roster,

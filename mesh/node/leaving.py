@@ -35,6 +35,8 @@ class Leaving:
     ) -> None:
         self.on_drained: Callable[[], None] = lambda: None
         """Called when ``kvmesh drain`` is done: the process is to end."""
+        self.on_draining: Callable[[], None] = lambda: None
+        """Called when the store begins to refuse chunks."""
         self._store = store
         self._fetcher = fetcher
         self._adopter = adopter
@@ -85,6 +87,7 @@ class Leaving:
 
     async def _run(self, drain: Drain, deadline: float) -> None:
         self._store.is_draining = True
+        self.on_draining()
         try:
             await self._adopter.stop()
             self._fetcher.is_closed = True

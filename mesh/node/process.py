@@ -41,6 +41,7 @@ from kvmesh.protocol.queries import (
     LABELS_FEATURE,
     PURGE_FEATURE,
     RELAY_FEATURE,
+    SIGNALS_FEATURE,
     ExplainQuery,
     LastGetsQuery,
     LoadQuery,
@@ -181,7 +182,9 @@ async def open_node(
     own_host, _, own_port = node.transport.address.rpartition(":")
     host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
     meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__, PURGE_FEATURE: "1"}
-    meta[FEATURES] = f"{SLOW_POLL_FEATURE},{RELAY_FEATURE},{DRAIN_FEATURE},{HANDOVER_FEATURE},{LABELS_FEATURE}"
+    meta[FEATURES] = ",".join(
+        (SLOW_POLL_FEATURE, RELAY_FEATURE, DRAIN_FEATURE, HANDOVER_FEATURE, LABELS_FEATURE, SIGNALS_FEATURE)
+    )
     if isinstance(settings, AgentSettings):
         meta[DISKS_META] = str(len(settings.disks))
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)

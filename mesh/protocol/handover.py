@@ -6,16 +6,25 @@ Engines and routers exchange them in JSON, through clients and other proxies: so
 
 from __future__ import annotations
 
+import secrets
 from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
 
 FIELD: Final = "kvmesh_handover"
+ID_FIELD: Final = f"{FIELD}_id"
+"""In the request to the prefill engine: the `Handover.id` that its decode engine waits for."""
+ID_CHARS_MAX: Final = 32
+SIGNALS_MAX: Final = 4096
+"""Ended handovers that an agent or an engine remembers."""
 CHAINS_MAX: Final = 256
 PREFILL_WAIT_S_MAX: Final = 60.0
 
 Role = Literal["prefill", "decode", "both"]
 ROLES: Final = get_args(Role)
+PrefillEnd = Literal["saved", "failed"]
+"""The signal that no more chunks will come. "saved": all saves have ended, whether they found room or not."""
+HandoverId = Annotated[str, msgspec.Meta(max_length=ID_CHARS_MAX)]
 _Node = Annotated[str, msgspec.Meta(max_length=253)]
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -43,10 +52,18 @@ class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
     """How long that prefill may go without a new chunk."""
     has_media: bool = False
     """The prompt has images, audio or video, which its chunk keys cover."""
+    id: HandoverId = ""
+    """Names this prefill in its signal; chunk keys cannot tell a retry from an earlier failure. Older releases send
+    none."""
 
     def params(self) -> dict[str, Any]:
         """For a decode engine."""
         return {"do_remote_prefill": True, "do_remote_decode": False, FIELD: msgspec.to_builtins(self)}
+
+
+def new_handover_id() -> str:
+    """Random, so that no client can end the handover of another."""
+    return secrets.token_hex(ID_CHARS_MAX // 2)
 
 
 def handover_in(params: Any) -> Handover | None:

@@ -43,6 +43,8 @@ from kvmesh.transport.limits import DEADLINE_MAX_S
 
 LABELS_VERSION: Final = 12
 """Has added the `label` of `ReserveRequest` and `RequestReport`."""
+SIGNALS_VERSION: Final = 12
+"""Has added the queries `EndHandoverQuery` and `SignalsQuery`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500

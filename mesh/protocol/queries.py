@@ -15,6 +15,7 @@ from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.handover import HandoverId, PrefillEnd
 from kvmesh.protocol.messages import check_fields, plain
 from kvmesh.transport.errors import PeerError, ProtocolError
 from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S, KEY_BYTES
@@ -30,6 +31,8 @@ DRAIN_FEATURE: Final = "drain"
 """The same for `AdoptQuery`."""
 HANDOVER_FEATURE: Final = "handover"
 """The same for `AwaitQuery`."""
+SIGNALS_FEATURE: Final = "signals"
+"""The same for `EndHandoverQuery` and `SignalsQuery`."""
 LABELS_FEATURE: Final = "labels"
 """The same for `LabelsQuery` and `RosterQuery`."""
 DISKS_META: Final = "disks"
@@ -330,9 +333,35 @@ class AwaitQuery(_Query, frozen=True, tag="await"):
 
 
 class Awaited(msgspec.Struct):
-    """The indexes of the held chunks. None: the node is no live member, or does not answer."""
+    """The indexes of the held chunks. None: the node is no live member, does not answer, or is draining."""
 
     held: list[Annotated[int, msgspec.Meta(ge=0)]] | None = None
+
+
+class EndHandoverQuery(_Query, frozen=True, tag="end_handover"):
+    """Tell the agent `node` that a prefill has ended. A client's own agent passes it on; empty: it is meant itself."""
+
+    node: Annotated[str, msgspec.Meta(max_length=256)]
+    id: HandoverId
+    end: PrefillEnd
+
+
+class SignalsQuery(_Query, frozen=True, tag="signals"):
+    """The handovers that have ended on the agent `node` since `cursor`, as soon as there is one, or after `wait_s`. A
+    client's own agent passes it on."""
+
+    node: Annotated[str, msgspec.Meta(max_length=256)]
+    cursor: Annotated[int, msgspec.Meta(ge=0)]
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=AWAIT_S_MAX)]
+
+
+class Signals(msgspec.Struct):
+    """The answer to a `SignalsQuery`. "unsupported": an agent on the way is of an older release."""
+
+    state: Literal["up", "draining", "lost", "unsupported"]
+    cursor: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
+    """For the next query."""
+    ended: dict[HandoverId, PrefillEnd] = {}
 
 
 ClusterQuery = (
@@ -360,6 +389,8 @@ ClusterQuery = (
     | AdoptQuery
     | DrainQuery
     | AwaitQuery
+    | EndHandoverQuery
+    | SignalsQuery
 )
 _decoder: msgspec.msgpack.Decoder[ClusterQuery] = msgspec.msgpack.Decoder(ClusterQuery)
 

@@ -33,6 +33,8 @@ class Reason(enum.StrEnum):
     """Its bytes did not match its checksum."""
     LATE = "late"
     """It was stored after the engine's last lookup, or that was not answered in time. Never the reason of a get."""
+    HANDOVER_FAILED = "handover_failed"
+    """A prefill engine was to hand it over, and did not. Never the reason of a get, and never sent by an engine."""
 
 
 _OLDER: dict[str, str] = {

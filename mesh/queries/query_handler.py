@@ -29,6 +29,7 @@ from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.queries.explain import Explainer
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
+from kvmesh.queries.signals import ask_prefill_node
 from kvmesh.queries.top import Top
 from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage, Usage
 from kvmesh.routing.loads import EngineLoads, NodeLoad
@@ -122,6 +123,8 @@ class QueryHandler:
                 return functools.partial(_document, functools.partial(self._agent().adopt, query))
             case queries.AwaitQuery():
                 return functools.partial(_document, functools.partial(self._await, query, is_local=is_local))
+            case queries.EndHandoverQuery() | queries.SignalsQuery():
+                return functools.partial(_document, functools.partial(self._signals, query, is_local=is_local))
             case queries.DrainQuery():
                 if not is_local:
                     raise CallerError("run `kvmesh drain` on the node that is to leave")
@@ -189,7 +192,8 @@ class QueryHandler:
         """How busy the engines of this node are, and how fast it reads from peers."""
         paths = self._paths(with_peer_disks=False)  # the rate of a peer's disk is not that of its memory
         rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
-        return self.engines.load(time.monotonic(), rates)
+        is_draining = self._local is not None and self._local.held.handovers.is_draining
+        return self.engines.load(time.monotonic(), rates, is_draining=is_draining)
 
     async def _all_models(self) -> bytes:
         """A process without engines tells the models of all others."""
@@ -269,6 +273,15 @@ class QueryHandler:
         if query.node == self._discovery.identity.name:
             return queries.Awaited(await local.held.wait_for(unpack_keys(query.keys), query.known, query.wait_s))
         return await local.directory.await_peer(query) if is_local else queries.Awaited()
+
+    async def _signals(self, query: queries.EndHandoverQuery | queries.SignalsQuery, *, is_local: bool) -> object:
+        handovers = self._agent().held.handovers
+        if query.node not in ("", self._discovery.identity.name):
+            return await ask_prefill_node(self._discovery, self._call, query) if is_local else queries.Signals("lost")
+        if isinstance(query, queries.SignalsQuery):
+            return await handovers.signals(query.cursor, query.wait_s)
+        handovers.end(query.id, query.end)
+        return queries.Signals("up")
 
     async def _keys(self, query: queries.KeysQuery) -> dict[str, Any]:
         return keys_document(await self._discovery.keys(query.operation, query.key))

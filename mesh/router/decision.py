@@ -7,23 +7,22 @@ from __future__ import annotations
 
 import logging
 import random
-import time
 from collections.abc import Callable, Collection
 from math import inf
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from aiohttp import web
 
 from kvmesh.limits import PREFILL_TOKENS_MIN_DEFAULT
-from kvmesh.router.disaggregation import Prefill, choose_prefiller
+from kvmesh.router.affinity import EngineAffinity
 from kvmesh.router.engines import Engine, EnginePool
+from kvmesh.router.prefill_choice import Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
 from kvmesh.router.statistics import Statistics
 from kvmesh.router.stored_responses import StoredResponses
+from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
-from kvmesh.routing.route import PromptRouter, loads_of, prompts_of, reason
-
-WARNING_INTERVAL_S: Final = 60.0
+from kvmesh.routing.route import PromptRouter, loads_of, prompt_maker, prompts_of, reason
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +53,9 @@ class EngineSelector:
         self.stored = StoredResponses()
         self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
         self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
-        self._warn_at: dict[str, float] = {}
+        self._affinity = EngineAffinity(engines)
+        self._prefills = PrefillChooser(engines, routes, self._affinity, max_wait_s)
+        self._warnings = ThrottledLog(log)
 
     def select(
         self, request: InferenceRequest, excluded: Collection[Engine], *, disaggregates: bool = False
@@ -63,15 +64,15 @@ class EngineSelector:
         decisions count on the request being sent there. `disaggregates`: the caller can send it to two engines."""
         holder = self.holder_of(request)
         if holder is None or holder in excluded:
-            holder, candidates = None, self._engines.candidates(request.model, excluded)
+            holder, engines = None, self._engines.eligible(request.model, excluded)
         else:
-            candidates = {holder.node: holder}
-        if not candidates:
+            engines = [holder]
+        if not engines:
             return None
-        if request.is_inference and any(node in self._engines.loads for node in candidates):
-            decision, kind, fallback = self._weigh(request, candidates, disaggregates=disaggregates)
+        if request.is_inference and any(engine.node in self._engines.loads for engine in engines):
+            decision, kind, fallback = self._weigh(request, engines, excluded, disaggregates=disaggregates)
         else:
-            decision, kind, fallback = _least_busy(candidates), "load_only", "no_agent"
+            decision, kind, fallback = _least_busy(engines), "load_only", "no_agent"
         if isinstance(decision, Decision) and holder is not None:
             decision, kind, fallback = decision._replace(reason="it has the stored response"), "stored_response", ""
         if kind and request.is_inference:
@@ -86,35 +87,39 @@ class EngineSelector:
         return next((engine for engine in self._engines.all() if engine.url == url), None) if url else None
 
     def _weigh(
-        self, request: InferenceRequest, candidates: dict[str, Engine], *, disaggregates: bool
+        self, request: InferenceRequest, engines: list[Engine], excluded: Collection[Engine], *, disaggregates: bool
     ) -> tuple[Decision | web.Response, str, str]:
         """The decision, its kind, and why the cache did not count, if so."""
-        running = {node: engine.running_requests for node, engine in candidates.items()}
         length = max(len(request.tokens or ()) + request.more_tokens, 1)
-        prompts = prompts_of(request, length, loads_of(running, self._engines.loads))
+        prompt_for = prompt_maker(request, length)
+        candidates = self._affinity.by_node(engines, prompt_for, self._max_wait_s)
+        running = {node: engine.running_requests for node, engine in candidates.items()}
+        loads = loads_of(running, self._engines.loads_of(candidates))
+        prompts = prompts_of(prompt_for, loads)
         waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
         prompt, best, costs = self._routes.weigh(
             prompts, waiting, running, will_send=False, max_wait_s=self._max_wait_s
         )
         if best.queue_s > self._max_wait_s:
-            wait_s = min(cost.queue_s for cost in costs) - self._max_wait_s
-            why = "every engine has too many requests waiting: try again later"
-            return refusal(429, why, retry_after_s=wait_s), "", ""
+            return self._too_busy("engine", min(cost.queue_s for cost in costs)), "", ""
+        engine, note, prefill = candidates[best.node], "", None
+        may_split = disaggregates and self._engines.has_roles and request.may_disaggregate
+        if may_split and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min:
+            prefill = self._prefills.choose(request.model, prompt_for, engine, excluded)
+            if not isinstance(prefill, Prefill) and prefill.why:
+                if prefill.queue_s > self._max_wait_s and engine.role == "decode":
+                    return self._too_busy("prefill engine", prefill.queue_s), "", ""
+                note = f"; not disaggregated: {prefill.why}"
+                self._warnings.warn(f"a decode engine prefills a long prompt{note}")
         if best.fetch_chunks:
             self._prefetch(best.node, prompt)
-        engine, note = candidates[best.node], ""
-        if (
-            disaggregates and self._engines.has_roles and request.may_disaggregate
-            and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min
-        ):  # fmt: skip
-            prefill = choose_prefiller(self._engines, self._routes, request, prompt, engine)
-            if isinstance(prefill, Prefill):
-                if prefill.cost.fetch_chunks:
-                    self._prefetch(prefill.engine.node, prefill.prompt)
-                why = f"{uncached} uncached tokens; disaggregated"
-                return Decision(engine, why, prefill.cost.total_s, prefill), "disaggregated", ""
-            note = self._note_not_disaggregated(prefill) if prefill else ""
-        self._routes.sent(prompt, best, next(group[best.node] for _, group in prompts if best.node in group))
+        self._affinity.sent(engine, prompt.keys)
+        if isinstance(prefill, Prefill):
+            if prefill.cost.fetch_chunks:
+                self._prefetch(prefill.engine.node, prefill.prompt)
+            why = f"{uncached} uncached tokens; disaggregated"
+            return Decision(engine, why, prefill.cost.total_s, prefill), "disaggregated", ""
+        self._routes.sent(prompt, best, loads[best.node])
         if request.tokens is None or all(one.space is None for one, _ in prompts):
             fallback = "no_namespace" if request.tokens is not None else request.fallback or "no_text"
             why = f"load only; {fallback.replace('_', ' ')}{note}"
@@ -122,15 +127,12 @@ class EngineSelector:
         kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks else "uncached"
         return Decision(engine, reason(best) + note, best.total_s), kind, ""
 
-    def _note_not_disaggregated(self, why: str) -> str:
-        """Log why a long prompt goes to its decode engine alone. Returns the same for the decision's reason."""
-        if (now := time.monotonic()) >= self._warn_at.get(why, now):
-            self._warn_at[why] = now + WARNING_INTERVAL_S
-            log.warning("a long prompt is not disaggregated, so its decode engine prefills it: %s", why)
-        return f"; not disaggregated: {why}"
+    def _too_busy(self, kind: str, queue_s: float) -> web.Response:
+        why = f"every {kind} has too many requests waiting: try again later"
+        return refusal(429, why, retry_after_s=queue_s - self._max_wait_s)
 
 
-def _least_busy(candidates: dict[str, Engine]) -> Decision:
-    fewest = min(engine.running_requests for engine in candidates.values())
-    engine = random.choice([one for one in candidates.values() if one.running_requests == fewest])  # noqa: S311
+def _least_busy(engines: list[Engine]) -> Decision:
+    fewest = min(engine.running_requests for engine in engines)
+    engine = random.choice([one for one in engines if one.running_requests == fewest])  # noqa: S311
     return Decision(engine, f"load only; fewest open requests: {fewest}")

@@ -2,8 +2,9 @@
 
 A request goes through a prefill engine only if it has many tokens that no node has cached. Both engines get it at once,
 so chunks travel while later ones are computed. The decode engine is told which node to expect them from
-(`kvmesh.engines.vllm.handover`). If the prefill engine fails, or its response names other nodes, the request to the
-decode engine is cancelled and sent again with what is known by then. Runs on the loop.
+(`kvmesh.engines.vllm.handover`). If the prefill engine fails, or its response names other nodes, the router signals
+that to the node, which ends the wait. If the decode engine's response has not begun, its request is also cancelled and
+sent again with what is known by then, for engines and agents of older releases. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -13,25 +14,22 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import aiohttp
 import msgspec
 
-from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol.handover import CHAINS_MAX, FIELD, PREFILL_WAIT_S_MAX, Handover, handover_in
-from kvmesh.router.engines import UNREACHABLE, Engine, EnginePool, is_own_fault
+from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
+from kvmesh.router.engines import UNREACHABLE, is_own_fault
+from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
-from kvmesh.routing.node_selector import Cost
-from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
-from kvmesh.routing.route import PromptRouter, prompts_of
+from kvmesh.router.throttled_log import ThrottledLog
 
 PARAMS: Final = "kv_transfer_params"
-WAIT_S_MIN: Final = 10.0
-WAIT_FACTOR: Final = 3.0
-"""A decode engine waits for a chunk so many times the expected TTFT of the prefill engine, which is rough."""
-QUEUE_S_MAX: Final = PREFILL_WAIT_S_MAX / 2
-"""A prefill engine with a longer queue gets no request: the decode engine might give up before its turn."""
+USAGE_WAIT_S: Final = 1.0
+"""How long the usage of a short response waits for that of the prefill engine, which takes one more step."""
+_PREFILL_CACHED: Final = "remote_prefill_cached_tokens"
+"""vLLM adds it to the parameters in a prefill engine's response (``vllm/v1/core/sched/scheduler.py``)."""
 _ONE_TOKEN: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 _DECODING_ONLY: Final = (
     "stream_options", "min_tokens", "n", "best_of", "logprobs", "top_logprobs", "return_token_ids", "store", *_ONE_TOKEN
@@ -41,49 +39,13 @@ _INVALID: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 Begun = tuple[aiohttp.ClientResponse, bytes]
 """A response that has begun, and its first bytes."""
 Send = Callable[[bytes], Awaitable[Begun]]
+SignalFailure = Callable[[str, str], None]
+"""Tells a node that the prefill of a handover, by its id, has failed."""
 Fields = dict[str, Any]
 """A request. Its values stay undecoded JSON, so that they reach the engine as they came."""
 
 log = logging.getLogger(__name__)
 _fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
-
-
-class Prefill(NamedTuple):
-    """The engine that prefills a request, and the handover that is expected of it."""
-
-    engine: Engine
-    expected: Handover
-    prompt: ChunkedPrompt
-    cost: Cost
-
-
-def choose_prefiller(
-    engines: EnginePool, routes: PromptRouter, request: InferenceRequest, prompt: ChunkedPrompt, decoder: Engine
-) -> Prefill | str:
-    """The engine that should prefill `prompt` for `decoder`, or why there is none. Empty: by their roles, none may."""
-    prefillers, ours = engines.prefillers(request.model, decoder), prompt.space
-    if not prefillers:
-        is_expected = decoder.role == "decode" or (decoder.role == "both" and engines.has_prefiller(request.model))
-        return "no prefill engine is available" if is_expected else ""
-    if ours is None:
-        return "its chunk keys are unknown"
-    groups = prompts_of(request, prompt.tokens, {node: engines.loads[node] for node in prefillers})
-    groups = [(own, loads) for own, loads in groups if own.space and _reads(ours, own.space)]
-    if not groups:
-        return "the prefill engines have other weights or settings, or have not reported them"
-    waiting = {node: engine.running_requests * prompt.tokens for node, engine in prefillers.items()}
-    own, best, _ = routes.weigh(groups, waiting, max_wait_s=QUEUE_S_MAX)
-    if best.queue_s > QUEUE_S_MAX or own.space is None:
-        return f"the prefill engines have queues of over {QUEUE_S_MAX:.0f} s"
-    wait_s = min(max(WAIT_FACTOR * best.total_s, WAIT_S_MIN), PREFILL_WAIT_S_MAX)
-    expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=round(wait_s, 1))
-    return Prefill(prefillers[best.node], expected, own, best)
-
-
-def _reads(ours: Namespace, theirs: Namespace) -> bool:
-    """Whether two namespaces differ at most in the tensor-parallel size."""
-    names = ("model", "revision", "dtype", "layers", "layout", "chunk_tokens", "tenant", "lookahead_tokens")
-    return all(getattr(ours, name) == getattr(theirs, name) for name in names)
 
 
 def without_handover(body: bytes, *, has_roles: bool) -> bytes:
@@ -102,34 +64,51 @@ def without_handover(body: bytes, *, has_roles: bool) -> bytes:
 class DisaggregatedRequest:
     """One request at both engines. The prefill is cancelled when `scope` ends."""
 
-    def __init__(self, scope: ExitStack, prefill: Prefill, model: str, path: str) -> None:
-        self._scope, self._prefill, self._model, self._path = scope, prefill, model, path
+    def __init__(
+        self, scope: ExitStack, prefill: Prefill, model: str, signal: SignalFailure, warnings: ThrottledLog
+    ) -> None:
+        self._scope, self._prefill, self._model = scope, prefill, model
+        self._signal, self._warnings = signal, warnings
         self.has_failed = False
         """The prefill engine has handed over nothing."""
-        self._is_in_time = False
-        """The decode engine began a successful response before it would have given up the prefill."""
+        self._prefilling: asyncio.Future[Handover | None]
+        self._late_at = time.monotonic() + prefill.expected.wait_s
+        self._is_decoding = False
+        """The decode engine has begun a successful response."""
+        self._refusal = 0
+        """The status of the prefill engine, if it is 4xx."""
+        self._cached_tokens, self._has_waited = prefill.cached_tokens, False
 
-    async def begin(self, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
+    async def begin(self, path: str, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
         """The response of the decode engine. Raises as `to_decoder`."""
         expected, fields = self._prefill.expected, dict[str, Any](_fields.decode(body))
-        prefilling = asyncio.ensure_future(self._ask_prefiller(to_prefiller, _prefill_body(fields, self._path)))
+        prefill_body = _prefill_body(fields, path, expected.id)
+        prefilling = self._prefilling = asyncio.ensure_future(self._ask_prefiller(to_prefiller, prefill_body))
         self._scope.callback(prefilling.cancel)
+        self._scope.callback(self._log_refusal)
         decoding = asyncio.ensure_future(to_decoder(_with_params(fields, expected.params())))
-        late_at = time.monotonic() + expected.wait_s
         try:
             await asyncio.wait((prefilling, decoding), return_when=asyncio.FIRST_COMPLETED)
-            if decoding.done() or _is_expected(handover := prefilling.result(), expected):
-                begun = await decoding
-                self._is_in_time = begun[0].ok and time.monotonic() < late_at
-                return begun
+            if not decoding.done() and not _is_expected(handover := prefilling.result(), expected):
+                _abandon(decoding)
+                again = body if handover is None else _with_params(fields, handover.params())
+                decoding = asyncio.ensure_future(to_decoder(again))
+            begun = await decoding
         except BaseException:
             _abandon(decoding)
             raise
-        _abandon(decoding)
-        return await to_decoder(body if handover is None else _with_params(fields, handover.params()))
+        self._is_decoding = begun[0].ok
+        return begun
+
+    async def cached_tokens(self) -> int:
+        """The tokens that were cached before the request: by the prefill engine's count, else by the cluster index."""
+        if not self._prefilling.done() and not self._has_waited:
+            self._has_waited = True
+            await asyncio.wait([self._prefilling], timeout=USAGE_WAIT_S)
+        return self._cached_tokens
 
     async def _ask_prefiller(self, send: Send, body: bytes) -> Handover | None:
-        engine, handover = self._prefill.engine, None
+        engine, expected, handover = self._prefill.engine, self._prefill.expected, None
         with engine.request(self._model) as attempt:
             try:
                 answer, data = await send(body)
@@ -137,11 +116,13 @@ class DisaggregatedRequest:
                     attempt.answer(answer.status, time.monotonic())
                     data += await answer.content.read()
                 fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
-                handover = handover_in(_params(_fields.decode(data))) if answer.ok else None
+                handover = self._read_response(data) if answer.ok else None
             except asyncio.CancelledError:
-                # A short response may end before that of the prefill engine, which waits for one more step.
-                if self._is_in_time and not attempt.status:
-                    attempt.answer(200, time.monotonic())
+                # A short response may end before that of the prefill engine. A client that leaves proves nothing.
+                if self._is_decoding and not attempt.status:
+                    attempt.is_broken = time.monotonic() >= self._late_at
+                    if not attempt.is_broken:
+                        attempt.answer(200, time.monotonic())
                 raise
             except (aiohttp.ClientError, TimeoutError, *_INVALID) as error:
                 fault = error_text(error)
@@ -149,10 +130,29 @@ class DisaggregatedRequest:
                     attempt.is_broken = True
                     if isinstance(error, UNREACHABLE):
                         engine.note(fault)
+        if not _is_expected(handover, expected):
+            self._signal(expected.node, expected.id)
         self.has_failed = handover is None
-        if self.has_failed and not 400 <= attempt.status < 500:  # the decode engine refuses such a request, too
+        if 400 <= attempt.status < 500:
+            self._refusal = attempt.status
+        elif self.has_failed:
             log.warning("prefill at %s on %s failed, so the decode engine does it: %s", engine.url, engine.node, fault)
         return handover
+
+    def _read_response(self, data: bytes) -> Handover | None:
+        params = _params(_fields.decode(data))
+        if isinstance(cached := params.get(_PREFILL_CACHED), int) and cached >= 0:
+            self._cached_tokens = cached
+        return handover_in(params)
+
+    def _log_refusal(self) -> None:
+        """A request that both engines refuse is the client's fault."""
+        if self._refusal and self._is_decoding:
+            engine = self._prefill.engine
+            self._warnings.warn(
+                f"the prefill engine {engine.url} on {engine.node} refused a request with status {self._refusal}, and "
+                "the decode engine prefilled it: compare their --max-model-len, API keys and LoRA adapters"
+            )
 
 
 def _is_expected(handover: Handover | None, expected: Handover) -> bool:
@@ -166,11 +166,11 @@ def _abandon(decoding: asyncio.Future[Begun]) -> None:
         decoding.result()[0].close()
 
 
-def _prefill_body(fields: Fields, path: str) -> bytes:
+def _prefill_body(fields: Fields, path: str, handover_id: str) -> bytes:
     """The same prompt, for one token."""
     own = {name: value for name, value in fields.items() if name not in _DECODING_ONLY} | {"stream": False}
     own |= {"max_output_tokens": 1, "store": False} if path == "/v1/responses" else {"max_tokens": 1}
-    return _with_params(own, {"do_remote_decode": True, "do_remote_prefill": False})
+    return _with_params(own, {"do_remote_decode": True, "do_remote_prefill": False, ID_FIELD: handover_id})
 
 
 def _with_params(fields: Fields, params: dict[str, Any]) -> bytes:

@@ -133,6 +133,8 @@ class EnginePool:
         """Whether some engine only prefills or only decodes."""
         self._backends = dict.fromkeys(backends)
         self._known = {backend: Engine(*backend) for backend in self._backends}
+        self.shared_nodes = self._shared_nodes()
+        """The nodes with several engines."""
         self._must_check = asyncio.Event()
         self._reading = asyncio.Lock()
         self._sleep = SleepProbe()
@@ -150,13 +152,33 @@ class EnginePool:
         for engine in self.all():
             engine.role = (engine.node in loads and loads[engine.node].role_of(engine.url)) or engine.role
         self.has_roles = any(engine.role != "both" for engine in self.all())
+        self.shared_nodes = self._shared_nodes()
+
+    def _shared_nodes(self) -> set[str]:
+        return {node for node, engines in Counter(node for node, _ in self._known).items() if engines > 1}
+
+    def load_of(self, engine: Engine) -> NodeLoad | None:
+        """What its agent last reported of an engine; None if that agent does not respond."""
+        return None if (load := self.loads.get(engine.node)) is None else load.of(engine.url)
+
+    def loads_of(self, engines: Mapping[str, Engine]) -> dict[str, NodeLoad]:
+        """The same by node, for one engine of each."""
+        return {node: load.of(one.url) for node, one in engines.items() if (load := self.loads.get(node)) is not None}
+
+    def has_working_agent(self, engine: Engine) -> bool:
+        """Whether its agent stores and fetches chunks, as a handover needs at both ends."""
+        return engine.node in self.loads and not self.loads[engine.node].is_draining
 
     def all(self) -> list[Engine]:
         """All engines, in any order."""
         return list(self._known.values())
 
     def candidates(self, model: str, excluded: Collection[Engine] = ()) -> dict[str, Engine]:
-        """The engines that could take a request for `model`: for each node the one with the fewest requests.
+        """For each node the `eligible` engine with the fewest requests."""
+        return {one.node: one for one in sorted(self.eligible(model, excluded), key=lambda one: -one.running_requests)}
+
+    def eligible(self, model: str, excluded: Collection[Engine] = ()) -> list[Engine]:
+        """The engines that could take a request for `model`.
 
         Those that are known to have the model, else those of which it is not known. If there are none, all are
         candidates, and the chosen one gives the error. Engines that do not answer, then those that sleep, and
@@ -170,20 +192,20 @@ class EnginePool:
         found = [engine for engine in found if not (engine.is_asleep or engine.is_released)] or found
         now = time.monotonic()
         found = [engine for engine in found if not (engine.health and engine.health_for(model).rests(now))] or found
-        return _by_node([engine for engine in found if engine.role != "prefill"] or found)
+        return [engine for engine in found if engine.role != "prefill"] or found
 
-    def prefillers(self, model: str, decoder: Engine) -> dict[str, Engine]:
-        """The working engines that could prefill for `decoder`, by node: those with the role "prefill", or else, if
-        `decoder` only decodes, those with "both"."""
+    def prefillers(self, model: str, decoder: Engine, excluded: Collection[Engine] = ()) -> list[Engine]:
+        """The working engines that could prefill for `decoder`: those with the role "prefill", or else, if `decoder`
+        only decodes, those with "both"."""
         now = time.monotonic()
         found = [
             engine
             for engine in self.all()
-            if engine.state == "up" and engine.node in self.loads and not engine.health_for(model).rests(now)
-            if engine.may_have(model)
+            if engine.state == "up" and self.has_working_agent(engine) and not engine.health_for(model).rests(now)
+            if engine.may_have(model) and engine not in excluded
         ]
         roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
-        return _by_node(next(filter(None, ([one for one in found if one.role == role] for role in roles)), []))
+        return next(filter(None, ([one for one in found if one.role == role] for role in roles)), [])
 
     def has_prefiller(self, model: str) -> bool:
         """Whether an engine has the role "prefill" for `model`, working or not."""
@@ -247,11 +269,6 @@ class EnginePool:
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             if not is_own_fault(error):
                 engine.note(error_text(error))
-
-
-def _by_node(engines: list[Engine]) -> dict[str, Engine]:
-    """For each node the engine with the fewest requests."""
-    return {engine.node: engine for engine in sorted(engines, key=lambda engine: -engine.running_requests)}
 
 
 def is_own_fault(error: Exception) -> bool:

@@ -12,6 +12,9 @@ waits for our answer to each part. The gateway decides how it sends the request'
 | buffered | the same, but we answer the headers at once, because the body comes only then | the body |
 | anything else | with the headers, by load alone | the headers |
 
+To disaggregate a request, the picker names the prefill engine in a header. llm-d's sidecar, in front of the decode
+engine, then sends the request there first, and corrects the cached tokens of the response.
+
 The module needs ``kvmesh[gateway]``, so only a router that serves gateways imports it. Runs on the loop.
 """
 
@@ -40,9 +43,10 @@ from kvmesh.router.bodies import BODY_BYTES_MAX, Body
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, control_path
 from kvmesh.router.decision import Decision
 from kvmesh.router.engines import Engine
+from kvmesh.router.headers import PREFILLER, SIDECAR_TARGETS
 from kvmesh.router.health import Attempt
 from kvmesh.router.refusal import refusal
-from kvmesh.router.server import NO_ENGINE, Proxy
+from kvmesh.router.server import NO_ENGINE, UNAVAILABLE, Proxy
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
@@ -77,6 +81,9 @@ class Exchange:
         self.has_begun = False
         """The engine's answer has."""
         self.record = Record()
+        self.attempts: list[Attempt] = []
+        """At the chosen engine, and at the prefill engine."""
+        self.prefilling = ExitStack()
         self._request_mode = self._response_mode = DUPLEX
 
     def add(self, message: Any) -> Any:
@@ -95,6 +102,7 @@ class Exchange:
         getattr(answer, kind).SetInParent()  # parts and their answers have the same names
         if kind == "request_headers":
             self.headers = _read(part.headers)
+            answer.request_headers.response.header_mutation.remove_headers.extend(SIDECAR_TARGETS)
             self.has_body = part.end_of_stream or self.is_buffered or self._request_mode == DUPLEX
             self.is_complete = part.end_of_stream or not self.has_body
         elif kind == "request_body":
@@ -108,6 +116,13 @@ class Exchange:
             streamed.body, streamed.end_of_stream = part.body, part.end_of_stream
         return answer
 
+    def send(self, decision: Decision, running: ExitStack) -> None:
+        """Count the request as running at its engines."""
+        self.record.engine, self.record.reason = decision.engine, decision.reason
+        self.attempts.append(running.enter_context(decision.engine.request(self.model, is_stream=self.is_stream)))
+        if decision.prefill is not None:
+            self.attempts.append(self.prefilling.enter_context(decision.prefill.engine.request(self.model)))
+
 
 class EndpointPicker:
     """Answers gateways: a request goes where `proxy` would send it."""
@@ -119,10 +134,10 @@ class EndpointPicker:
         """Answer a gateway's messages about one request. It counts as running until the gateway ends the stream."""
         exchange, delayed = Exchange(), list[Any]()
         decision: Decision | None = None
-        attempt: Attempt | None = None
         with ExitStack() as running:
             running.callback(self._count, exchange)
             running.callback((share := Body(self._proxy.bodies)).release)
+            running.enter_context(exchange.prefilling)
             async for message in messages:
                 kind = message.WhichOneof("request") or ""
                 if kind != "request_headers" and not (kind and exchange.headers):
@@ -130,9 +145,10 @@ class EndpointPicker:
                 had_bytes = len(exchange.body)
                 answer = exchange.add(message)
                 if decision is not None or kind.startswith("response"):  # a gateway may answer before a request ends
-                    if decision is not None and attempt is not None and kind == "response_headers":
-                        self._add_headers(decision, attempt, message.response_headers, answer.response_headers.response)
-                        exchange.record.status = attempt.status
+                    if decision is not None and kind == "response_headers":
+                        self._add_headers(
+                            exchange, decision, message.response_headers, answer.response_headers.response
+                        )
                     elif decision is not None and kind == "response_body":
                         self._note_body(exchange, decision, message.response_body.body)
                     yield answer
@@ -148,10 +164,9 @@ class EndpointPicker:
                     if isinstance(selected, web.Response):
                         yield _respond(exchange, selected)
                         return
-                    engine, decision = selected.engine, selected
-                    exchange.record.engine, exchange.record.reason = engine, decision.reason
-                    attempt = running.enter_context(engine.request(exchange.model, is_stream=exchange.is_stream))
-                    _add_address(engine.address, delayed[0])
+                    decision = selected
+                    exchange.send(decision, running)
+                    _add_addresses(decision, delayed[0])
                     for answer in delayed:
                         yield answer
                     delayed.clear()
@@ -181,7 +196,7 @@ class EndpointPicker:
         exchange.model, exchange.is_stream = request.model[:LOGGED_CHARS_MAX], request.is_stream
         exchange.record.model, exchange.record.is_inference = exchange.model, request.is_inference
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
-        selected = self._proxy.select(request, excluded)
+        selected = self._proxy.select(request, excluded, disaggregates=True)
         return refusal(503, NO_ANSWER if excluded else NO_ENGINE) if selected is None else selected
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
@@ -198,13 +213,19 @@ class EndpointPicker:
             method, path = headers.get(":method", ""), headers.get(":path", "").partition("?")[0]
             self._proxy.statistics.end(exchange.record, method, path, None, headers.get("x-request-id", ""))
 
-    def _add_headers(self, decision: Decision, attempt: Attempt, part: Any, answer: Any) -> None:
-        """Say in the engine's answer where it came from. The gateway itself answers if the engine is unreachable."""
-        status = _read(part.headers).get(":status", "")
-        attempt.answer(int(status) if status.isdecimal() else 200, time.monotonic())
-        if attempt.status == 503:
+    def _add_headers(self, exchange: Exchange, decision: Decision, part: Any, answer: Any) -> None:
+        """Say in the engine's answer where it came from. The gateway itself answers if the engine is unreachable. A
+        sidecar passes on a prefill engine's error as its own, so the status counts for both engines."""
+        given = _read(part.headers).get(":status", "")
+        status = exchange.record.status = int(given) if given.isdecimal() else 200
+        for attempt in exchange.attempts:
+            attempt.answer(status, time.monotonic())
+        exchange.prefilling.close()
+        if status in UNAVAILABLE:
             self._proxy.engines.check_soon()
         _set(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
+        if decision.prefill is not None:
+            _set(answer.header_mutation, {"x-kvmesh-prefill-node": decision.prefill.engine.node})
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
@@ -221,9 +242,13 @@ def _set(mutation: Any, headers: Mapping[str, str]) -> None:
         mutation.set_headers.add(header=header, append_action=HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD)
 
 
-def _add_address(address: str, answer: Any) -> None:
-    """Add the engine's address in both ways that the protocol has. A gateway knows one of them."""
-    common = getattr(answer, answer.WhichOneof("response")).response
+def _add_addresses(decision: Decision, answer: Any) -> None:
+    """Add the engine's address in both ways that the protocol has, since a gateway knows only one of them."""
+    common, address = getattr(answer, answer.WhichOneof("response")).response, decision.engine.address
+    if decision.prefill is not None:
+        _set(common.header_mutation, {PREFILLER: decision.prefill.engine.address})
+        if PREFILLER in (removed := common.header_mutation.remove_headers):  # a gateway may remove after it sets
+            removed.remove(PREFILLER)
     common.clear_route_cache = True  # a route may depend on the header
     _set(common.header_mutation, {ENDPOINT: address})
     answer.dynamic_metadata.update({"envoy.lb": {ENDPOINT: address}})

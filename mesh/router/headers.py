@@ -14,6 +14,10 @@ LINE_BYTES_MAX: Final = 64 << 10
 """The length of a header, and of the first line. vLLM takes as much; a token of a single sign-on may need 12 KiB."""
 VIA: Final = f"1.1 kvmesh-{secrets.token_hex(4)}"
 """This process, in the header ``Via``."""
+PREFILLER: Final = "x-prefiller-host-port"
+SIDECAR_TARGETS: Final = (PREFILLER, "x-encoder-hosts-ports", "x-kv-cache-source-host-port")
+"""llm-d's sidecar connects to the addresses in these, so no client may set them (llm-d-router at ebab68792,
+``pkg/sidecar/proxy/chat_completions.go``)."""
 _OF_CONNECTION: Final = frozenset(
     ("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
      "transfer-encoding", "upgrade", "host", "content-length", "expect")
@@ -30,6 +34,8 @@ def passed(headers: Mapping[str, str]) -> CIMultiDict[str]:
 def to_engine(headers: Mapping[str, str]) -> CIMultiDict[str]:
     """The headers of a client's request, for an engine."""
     found = passed(headers)
+    for name in SIDECAR_TARGETS:
+        found.popall(name, None)
     found[hdrs.VIA] = ", ".join([*found.popall(hdrs.VIA, ()), VIA])
     return found
 

@@ -1,10 +1,10 @@
 """Whether an engine answers requests, not only whether its port takes connections.
 
-Each answer counts, and each silence. An engine that fails one request after the other rests for a while: it gets none
-as long as another engine can take them. Then it gets one more chance, and after each failure it rests for longer. An
-engine also rests while it begins no answer: its GPU may hang, while its server takes requests and its last load is
-reported again and again. Only streams show that, because other answers begin when they are complete. An engine may fail
-for one of its models alone, so models are counted separately. No I/O.
+Each answer counts; a client that leaves does not. An engine that fails one request after the other rests for a while:
+it gets none as long as another engine can take them. Then it gets one more chance, and after each failure it rests for
+longer. An engine also rests while it begins no answer: its GPU may hang, while its server takes requests and its last
+load is reported again and again. Only streams show that, because other answers begin when they are complete. An engine
+may fail for one of its models alone, so models are counted separately. No I/O.
 """
 
 from __future__ import annotations
@@ -15,10 +15,8 @@ FAILURES_MAX: Final = 3
 """An engine rests after so many failures in a row."""
 REST_S: Final = 5.0
 REST_MAX_S: Final = 60.0
-SILENCE_S: Final = 2.0
-"""If a client leaves after this time without an answer, the engine has failed."""
 STALL_S: Final = 30.0
-"""An engine that has begun no answer for this time hangs, if there are streams to begin."""
+"""An engine that has begun no answer for this time hangs, if there are streams to begin or clients that give up."""
 FAILED: Final = frozenset((500, 502, 503, 504))
 """The statuses of an engine that fails. Others are answers to a wrong request."""
 
@@ -31,6 +29,7 @@ class Health:
         self._rests_until = 0.0
         self._streams_to_begin = 0
         self._silent_since = 0.0
+        self.answered_at = 0.0
 
     def await_stream(self, now: float) -> None:
         """The engine got a request for a stream."""
@@ -44,7 +43,7 @@ class Health:
 
     def answers(self, now: float) -> None:
         """The engine begins to answer a request of any kind."""
-        self._silent_since = now
+        self._silent_since = self.answered_at = now
 
     def add(self, now: float, *, ok: bool) -> None:
         """Count a request."""
@@ -87,7 +86,7 @@ class Attempt:
             self._health.add(now, ok=False)
         elif self.status:
             self._health.add(now, ok=True)
-        elif now - self._began >= SILENCE_S:  # a client that leaves at once says nothing about the engine
+        elif now - max(self._began, self._health.answered_at) >= STALL_S:  # it has answered no other request either
             self._health.add(now, ok=False)
 
     def _end_waiting(self) -> None:

@@ -21,6 +21,7 @@ from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.queries.signals import ask_prefill_node
 from kvmesh.router.connections import open_session
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.headers import LINE_BYTES_MAX
@@ -66,6 +67,13 @@ class RouterTasks:
         """Let the chosen node fetch the chunks that its engine will ask for."""
         if prompt.space is not None and len(self._tasks) < PREFETCHES_MAX:
             self._spawn(self._prefetch(node, descriptions.namespace_to_json(prompt.space), pack_keys(prompt.keys)))
+
+    def signal_failure(self, node: str, handover_id: str) -> None:
+        """End the wait of the decode engine that expects this handover from `node`."""
+        self._spawn(self._signal(queries.EndHandoverQuery(node, handover_id, "failed")))
+
+    async def _signal(self, query: queries.EndHandoverQuery) -> None:
+        await ask_prefill_node(self._node.discovery, self._node.transport.call, query)
 
     async def _prefetch(self, node: str, space: bytes, keys: bytes) -> None:
         route = self._node.discovery.reach(node)
@@ -135,11 +143,18 @@ async def open_router(
         await node.discovery.start()
         tasks.start()
         new_connections = await stack.enter_async_context(open_session(keep=False))
-        routes, limits = node.queries.route.routes, (settings.max_wait_s, settings.prefill_tokens)
         proxy = Proxy(
-            engines, routes, tasks.prefetch, new_connections, *limits, body_bytes_max=settings.body_memory_bytes,
-            controls_all=settings.control_all, logs_access=settings.access_log,
-        )  # fmt: skip
+            engines,
+            node.queries.route.routes,
+            tasks.prefetch,
+            new_connections,
+            max_wait_s=settings.max_wait_s,
+            prefill_tokens_min=settings.prefill_tokens,
+            body_bytes_max=settings.body_memory_bytes,
+            controls_all=settings.control_all,
+            logs_access=settings.access_log,
+            signal_failure=tasks.signal_failure,
+        )
         stack.push_async_callback(proxy.close)
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:

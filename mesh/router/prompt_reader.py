@@ -47,7 +47,7 @@ LEARNING_BYTES_MAX: Final = 16 << 20
 """Of requests that wait to be tokenized after they were routed."""
 WARNING_INTERVAL_S: Final = 60.0
 _ABSENT: Final = msgspec.Raw()
-_SEVERAL: Final = re.compile(rb'\[\s*["\[]')
+_LISTED: Final = re.compile(rb'\[\s*["\[]')
 """A list of texts, or of lists of tokens."""
 
 log = logging.getLogger(__name__)
@@ -71,7 +71,8 @@ class _Head(msgspec.Struct):
     def may_disaggregate(self) -> bool:
         """Not with several prompts, with results for each prompt token, or if the response precedes the work."""
         is_special = self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background
-        return not is_special and not _SEVERAL.match(memoryview(self.prompt))
+        is_list = _LISTED.match(memoryview(self.prompt))
+        return not is_special and not (is_list and len(msgspec.json.decode(self.prompt, type=list[msgspec.Raw])) > 1)
 
 
 class _Tokens(NamedTuple):

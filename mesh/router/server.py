@@ -1,11 +1,11 @@
 """The proxy: takes requests over HTTP, passes each to an engine, and streams the answer back.
 
 It changes only the headers that belong to a connection, the order of documents where a request allows that
-(`documents`), and the parameters of a handover (`disaggregation`). An answer has two more headers: the node that it
-came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its answer has begun, another one
-gets the request, unless the first may have changed something. If it fails later, the client's connection breaks too. If
-a client disconnects, its request is cancelled, as without a proxy. Requests that change an engine take another
-way (`control`). Runs on the loop.
+(`documents`), the parameters of a handover (`disaggregation`) and its cached tokens (`usage`). An answer has two more
+headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its
+answer has begun, another one gets the request, unless the first may have changed something. If it fails later, the
+client's connection breaks too. If a client disconnects, its request is cancelled, as without a proxy. Requests that
+change an engine take another way (`control`). Runs on the loop.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -29,7 +29,7 @@ from kvmesh.router import stored_responses
 from kvmesh.router.bodies import Body, BodyMemory
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
-from kvmesh.router.disaggregation import DisaggregatedRequest, without_handover
+from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.engines import KEY_HEADERS, MODELS_TIMEOUT, UNREACHABLE, Engine, EnginePool, is_own_fault
 from kvmesh.router.headers import VIA, from_engine, to_engine
@@ -38,6 +38,8 @@ from kvmesh.router.model_name import decompressed
 from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import error_text, refusal
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
+from kvmesh.router.throttled_log import ThrottledLog
+from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter
@@ -62,6 +64,15 @@ SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 log = logging.getLogger(__name__)
 
 
+class _Begun(NamedTuple):
+    """An engine's answer that has begun with `data`."""
+
+    answer: aiohttp.ClientResponse
+    data: bytes
+    decision: Decision
+    usage: UsageCorrector | None = None
+
+
 class Proxy:
     """Passes requests to engines."""
 
@@ -77,6 +88,7 @@ class Proxy:
         body_bytes_max: int = BODY_MEMORY_BYTES_DEFAULT,
         controls_all: bool = False,
         logs_access: bool = False,
+        signal_failure: SignalFailure = lambda _node, _handover_id: None,
     ) -> None:
         """`prefetch`: see `EngineSelector`. `new_connections`: a session that uses none twice."""
         self.engines = engines
@@ -88,6 +100,8 @@ class Proxy:
         self._new_connections = new_connections
         self._prompts = PromptReader(engines.session)
         self._orders = DocumentOrders()
+        self._signal_failure = signal_failure
+        self._warnings = ThrottledLog(log)
 
     async def read(self, target: str, body: bytes, headers: Mapping[str, str]) -> InferenceRequest:
         """Read a request to `target`, a path with its query, with the help of an engine that has its model."""
@@ -154,11 +168,12 @@ class Proxy:
                         attempt.status = 101
                         return await pass_websocket(request, self._new_connections, engine.url)
                     session = self.engines.session if tries.is_first else self._new_connections
-                    answer, data, decision = await self._begin(scope, session, decision, request, body, prompt.model)
+                    begun = await self._begin(scope, session, decision, request, body, prompt.model)
                 except (aiohttp.ClientError, TimeoutError) as error:
                     if (refused := tries.broke(engine, attempt, error)) is not None:
                         return refused
                     continue
+                answer, data, decision, _ = begun
                 attempt.answer(answer.status, time.monotonic())
                 if self._should_ask_another(prompt, tries, engine, answer.status):
                     answer.close()
@@ -166,7 +181,7 @@ class Proxy:
                 self._has_begun(request, record, decision, answer.status, data, is_stream=prompt.is_stream)
                 body, prompt = b"", InferenceRequest()  # the answer may take minutes, and they many MiB
                 share.release()
-                return await _pass_on(request, answer, data, decision, attempt, order)
+                return await _pass_on(request, begun, attempt, order)
         return refusal(502 if tries.failed else 503, "; ".join(tries.failed.values()) or NO_ENGINE)
 
     def _next(self, prompt: InferenceRequest, tries: _Tries, *, disaggregates: bool) -> Decision | web.Response | None:
@@ -206,17 +221,19 @@ class Proxy:
         request: web.Request,
         body: bytes,
         model: str,
-    ) -> tuple[aiohttp.ClientResponse, bytes, Decision]:
+    ) -> _Begun:
         """As `_send`, with what has become of the decision."""
         if decision.prefill is None:
-            return *await _send(session, decision.engine, request, body), decision
-        both = DisaggregatedRequest(scope, decision.prefill, model, request.path)
-        # The router reads the prefill engine's response itself.
+            return _Begun(*await _send(session, decision.engine, request, body), decision)
+        both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
+        # The router reads both responses.
         to_prefiller = partial(_send, session, decision.prefill.engine, request, is_plain=True)
-        answer, data = await both.begin(body, to_prefiller, partial(_send, session, decision.engine, request))
+        to_decoder = partial(_send, session, decision.engine, request, is_plain=True)
+        answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
             decision = Decision(decision.engine, "the prefill engine failed; prefilled here")
-        return answer, data, decision
+        usage = UsageCorrector(both.cached_tokens, is_stream=answer.content_type != "application/json")
+        return _Begun(answer, data, decision, usage)
 
     async def _models(self, request: web.Request) -> web.Response | None:
         """The models of all engines, each once, for the web pages that may ask an engine. None: an engine gives the
@@ -300,16 +317,12 @@ async def _send(
         raise
 
 
-async def _pass_on(
-    request: web.Request,
-    answer: aiohttp.ClientResponse,
-    data: bytes,
-    decision: Decision,
-    attempt: Attempt,
-    order: Sequence[int],
-) -> web.StreamResponse:
-    """Stream the engine's answer to the client. `data`: its first bytes. `order`: that of the request's documents."""
+async def _pass_on(request: web.Request, begun: _Begun, attempt: Attempt, order: Sequence[int]) -> web.StreamResponse:
+    """Stream the engine's answer to the client. `order`: that of the request's documents."""
+    answer, data, decision, usage = begun
     headers = from_engine(answer.headers, decision.engine.url)
+    if usage is not None:
+        headers.popall(hdrs.CONTENT_LENGTH, None)
     headers[NODE_HEADER] = decision.engine.node
     headers["x-kvmesh-reason"] = decision.reason
     if decision.prefill is not None:
@@ -321,8 +334,10 @@ async def _pass_on(
         try:
             await response.prepare(request)
             while data:
-                await response.write(data)
+                await response.write(data if usage is None else await usage.feed(data))
                 data = await answer.content.readany()
+            if usage is not None:
+                await response.write(await usage.feed(b""))
         except (aiohttp.ClientError, ConnectionError) as error:  # one end is gone, and the other one must notice
             attempt.is_broken = isinstance(error, aiohttp.ClientPayloadError)
             if request.transport is not None:

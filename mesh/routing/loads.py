@@ -46,7 +46,7 @@ class AgentEndpoints(NamedTuple):
 
 
 class NodeLoad(msgspec.Struct, omit_defaults=True):
-    """What a node reports of its engines: the mean, since a prompt goes to one of them. None: unknown."""
+    """What a node reports of its engines: their mean, and each one's own figures (`of`). None: unknown."""
 
     queue_tokens: Annotated[float, msgspec.Meta(ge=0)] | None = None
     prefill_tokens_per_s: Positive | None = None
@@ -65,6 +65,14 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     this field."""
     roles: dict[str, str] = {}
     """The role of its engines by their URLs; under "" that of those which report none. Empty if all are "both"."""
+    by_engine: dict[str, NodeLoad] = {}
+    """By URL, if the node has several engines that report theirs. `serves` is left out where it equals the node's."""
+    is_draining: bool = False
+    """The agent neither stores nor fetches chunks any more."""
+
+    def of(self, url: str) -> NodeLoad:
+        """The load of the engine at `url`; that of the node, if its engines cannot be told apart."""
+        return self.by_engine.get(url, self)
 
     def role_of(self, url: str) -> str | None:
         """The role of the engine at `url`. None: no engine has reported lately."""
@@ -78,6 +86,9 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     def __post_init__(self) -> None:
         if self.serves_with_lookahead:
             self.serves, self.serves_with_lookahead = self.serves | self.serves_with_lookahead, {}
+        for own in self.by_engine.values():
+            own.paths, own.is_draining, own.serves = self.paths, self.is_draining, own.serves or self.serves
+            own.prefill_tokens_per_s = own.prefill_tokens_per_s or self.prefill_tokens_per_s
 
     def encode(self) -> bytes:
         """As JSON, for other processes."""
@@ -85,6 +96,10 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
         newer = {name: one for name, one in self.serves.items() if '"lookahead_tokens"' in one}
         sent.serves = {name: one for name, one in self.serves.items() if name not in newer}
         sent.serves_with_lookahead = newer
+        sent.by_engine = {
+            url: msgspec.structs.replace(own, paths={}, serves={} if own.serves == self.serves else own.serves)
+            for url, own in self.by_engine.items()
+        }
         return msgspec.json.encode(sent)
 
 
@@ -142,11 +157,8 @@ class EngineLoads:
         if engine in self._serves:
             self._ended.add(engine)
 
-    def load(self, now: float, paths: Mapping[str, float]) -> NodeLoad:
+    def load(self, now: float, paths: Mapping[str, float], *, is_draining: bool = False) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
-        queues = [queue for queue, at in self._queues.values() if now - at < QUEUE_KEPT_S]
-        tokens = fmean(tokens for tokens, _ in queues) if queues else None
-        requests = round(fmean(requests for _, requests in queues)) if queues else 0
         told = {url: None for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S}
         urls = tuple(dict.fromkeys(self.urls) | told)
         roles: dict[str, str] = {}
@@ -155,8 +167,35 @@ class EngineLoads:
                 url = self._told_urls.get(engine, ("",))[0]
                 roles[url] = role if roles.get(url, role) == role else "both"  # a router cannot tell them apart
         roles = roles if set(roles.values()) - {"both"} else {}
+        return msgspec.structs.replace(
+            self._mean_load(self._queues.keys() | self._rates.keys(), now),
+            paths=dict(paths),
+            serves=self.serves(now),
+            engines=urls,
+            roles=roles,
+            by_engine=self._by_engine(now),
+            is_draining=is_draining,
+        )
+
+    def _by_engine(self, now: float) -> dict[str, NodeLoad]:
+        """The ranks of a data-parallel server are processes with one URL."""
+        ranks: dict[str, list[int]] = {}
+        for engine, (_, at) in self._queues.items():
+            if now - at < QUEUE_KEPT_S and engine not in self._ended:
+                ranks.setdefault(self._told_urls.get(engine, ("",))[0], []).append(engine)
+        return {
+            url: msgspec.structs.replace(self._mean_load(own, now), serves=self._serves.get(own[-1], ({},))[0])
+            for url, own in ranks.items()
+            if url and len(ranks) > 1
+        }
+
+    def _mean_load(self, engines: Collection[int], now: float) -> NodeLoad:
+        queues = [queue for one, (queue, at) in self._queues.items() if one in engines and now - at < QUEUE_KEPT_S]
+        rates = [rate for one, (rate, at) in self._rates.items() if one in engines and now - at < RATE_KEPT_S]
         return NodeLoad(
-            tokens, self.rate(now), dict(paths), self.serves(now), urls, open_requests=requests, roles=roles
+            queue_tokens=fmean(tokens for tokens, _ in queues) if queues else None,
+            prefill_tokens_per_s=fmean(rates) if rates else None,
+            open_requests=round(fmean(requests for _, requests in queues)) if queues else 0,
         )
 
     def rate(self, now: float) -> float | None:

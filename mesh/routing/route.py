@@ -79,7 +79,8 @@ class PromptRouter:
                 if not has_agent:
                     queue = min(queue, max(self._busy_until.get(name, now) - now, 0.0) * rate)
                     in_gpu.append(self._cached_run(name, prompt))
-                candidates.append(Candidate(name, queue, rate, load.paths, running.get(name, 0), has_agent))
+                fetches = has_agent and not load.is_draining
+                candidates.append(Candidate(name, queue, rate, load.paths, running.get(name, 0), fetches))
             costs += self._selector.costs(prompt, candidates, runs, now, in_gpu=in_gpu)
         best = self._selector.choose([cost for cost in costs if cost.queue_s <= max_wait_s] or costs)
         prompt, load = next((prompt, loads[best.node]) for prompt, loads in prompts if best.node in loads)
@@ -94,10 +95,13 @@ class PromptRouter:
         load.sent_tokens += max(prompt.tokens - (cost.held_chunks + cost.fetch_chunks) * prompt.chunk_tokens, 1)
         self._remember(prompt.keys, cost, now)
 
+    def cached_tokens(self, prompt: ChunkedPrompt) -> int:
+        """The longest prefix of a prompt that an agent has."""
+        return max((run.run_chunks for run in self._map.runs(prompt.keys)), default=0) * prompt.chunk_tokens
+
     def uncached_tokens(self, prompt: ChunkedPrompt, cost: Cost) -> int:
         """The tokens of a prompt that no agent has, nor the engines of the node of `cost`."""
-        chunks = max([cost.held_chunks, *(run.run_chunks for run in self._map.runs(prompt.keys))])
-        return prompt.tokens - chunks * prompt.chunk_tokens
+        return prompt.tokens - max(cost.held_chunks * prompt.chunk_tokens, self.cached_tokens(prompt))
 
     def _remember(self, keys: Sequence[bytes], cost: Cost, now: float) -> None:
         """For all nodes, since an agent may fail at any time."""
@@ -120,14 +124,27 @@ def loads_of(nodes: Collection[str], reported: Mapping[str, NodeLoad]) -> dict[s
     return {node: reported.get(node) or AssumedLoad(serves=serves) for node in nodes}
 
 
+def prompt_maker(request: InferenceRequest, length: int) -> Callable[[NodeLoad], ChunkedPrompt]:
+    """A function that gives the prompt of a request in the namespace of an engine. It hashes once for each."""
+    made: dict[str, ChunkedPrompt] = {}
+
+    def prompt_for(load: NodeLoad) -> ChunkedPrompt:
+        if (description := description_of(request.model, load.serves)) not in made:
+            made[description] = prompt_of(request, description, length)
+        return made[description]
+
+    return prompt_for
+
+
 def prompts_of(
-    request: InferenceRequest, length: int, loads: Mapping[str, NodeLoad]
+    prompt_for: Callable[[NodeLoad], ChunkedPrompt], loads: Mapping[str, NodeLoad]
 ) -> list[tuple[ChunkedPrompt, dict[str, NodeLoad]]]:
-    """The prompt of a request in each namespace that engines use for its model, with the nodes of these engines."""
-    groups: dict[str, dict[str, NodeLoad]] = {}
+    """The prompt in each namespace that engines use for its model, with the nodes of these engines."""
+    groups: dict[int, tuple[ChunkedPrompt, dict[str, NodeLoad]]] = {}
     for node, load in loads.items():
-        groups.setdefault(description_of(request.model, load.serves), {})[node] = load
-    return [(prompt_of(request, description, length), group) for description, group in groups.items()]
+        prompt = prompt_for(load)
+        groups.setdefault(id(prompt), (prompt, {}))[1][node] = load
+    return list(groups.values())
 
 
 class RouteQueryHandler:
@@ -173,7 +190,7 @@ class RouteQueryHandler:
         loads = await self.loads(reserved)
         if not loads:
             return ChunkedPrompt((), length), NOBODY
-        prompts = prompts_of(request, length, loads_of(_decoding(reserved, loads), loads))
+        prompts = prompts_of(prompt_maker(request, length), loads_of(_decoding(reserved, loads), loads))
         return self._document(prompts, reserved, running, will_send=will_send)
 
     def _document(

@@ -42,6 +42,9 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
     misses = _misses(context.fetcher, queries.misses, keys, found, wanted, report.reason)
+    for miss in misses if report.is_handover else ():
+        if miss.reason in (Reason.ABSENT, Reason.LATE, Reason.HOLDER_GONE, Reason.OTHER_NAMESPACE):
+            miss.reason = Reason.HANDOVER_FAILED
     fetched = -(-tokens["peer"] // wanted.chunk_tokens)
     is_handed_over = report.is_handover and space is not None and not misses
     kind = "warm" if report.is_warm_up else "handover" if is_handed_over else "request"

@@ -9,7 +9,6 @@ Runs on the agent's loop.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Sequence
@@ -21,6 +20,7 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.label_table import label_set
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
+from kvmesh.tiers.handovers import Handovers
 from kvmesh.tiers.peer_labels import PeerLabels
 from kvmesh.tiers.provenance import Provenance
 
@@ -28,8 +28,6 @@ AWAITED_S: Final = 60.0
 """How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
 AWAITED_MAX: Final = 100_000
 """Chunks that hints wait for. Beyond it the oldest are given up."""
-WATCHERS_MAX: Final = 256
-"""Decode engines that wait for chunks at once. Further ones are answered without a wait."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""
 
@@ -50,7 +48,7 @@ class HeldChunks:
         self._awaited: OrderedDict[bytes, tuple[Keep | list[bytes], float]] = OrderedDict()
         """The hint for a chunk that is still to come, and until when it waits. A list: nobody comes back for these."""
         self._arrived: list[bytes] = []
-        self._watchers: dict[asyncio.Event, frozenset[bytes]] = {}
+        self.handovers = Handovers(self.get)
 
     # --- what is here ----------------------------------------------------------------------------------------------
     def get(self, key: bytes) -> Chunk | None:
@@ -61,25 +59,10 @@ class HeldChunks:
         """The index of the first chunk from `start` on that is not here."""
         return next((index for index in range(start, len(keys)) if not self.get(keys[index])), len(keys))
 
-    async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int]:
-        """The indexes of the held ones, as soon as they are more than `known`, or after `wait_s`."""
-        came = asyncio.Event()
+    async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int] | None:
+        """See `Handovers.wait_for`."""
         self._disk.handed_over(keys)
-
-        def held() -> list[int]:
-            return [index for index, key in enumerate(keys) if self.get(key)]
-
-        if wait_s and len(self._watchers) < WATCHERS_MAX:
-            self._watchers[came] = frozenset(keys)
-            try:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s):
-                        while len(held()) <= known:
-                            came.clear()
-                            await came.wait()
-            finally:
-                del self._watchers[came]
-        return held()
+        return await self.handovers.wait_for(keys, known, wait_s)
 
     def copies(self) -> list[Chunk]:
         """Every copy of a chunk or a slice in every tier, and those that are being written."""
@@ -170,9 +153,7 @@ class HeldChunks:
                 asyncio.get_running_loop().call_soon(self._apply_hints)  # before the offloader looks
             self._arrived.append(chunk.key)
         self._disk.admitted(chunk)
-        for came, keys in self._watchers.items():
-            if chunk.key in keys:
-                came.set()
+        self.handovers.admitted(chunk.key)
 
     def unpin(self, keys: Sequence[bytes]) -> int:
         """Let chunks be evicted again. Returns how many of them are here."""

@@ -302,6 +302,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             loads=self._kv_transfer_config.is_kv_consumer,
             saves=self._kv_transfer_config.is_kv_producer,
             handovers=self._is_alone,
+            pauses=config.parallel_config.data_parallel_size == 1,  # ranks may step in lockstep
             deadline_s=settings.get("deadline_s"),
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
             serves=functools.partial(self._spaces.served, identity.served_names(config)),

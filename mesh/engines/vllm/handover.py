@@ -5,10 +5,12 @@
     to the decode engine     what the response had
 
 Our router asks both engines at once. It tells the decode engine which node to expect the prompt from, and how long it
-may take to begin: ``{"kvmesh_handover": {"tp": 1, "node": "p", "wait_s": 10}}``.
+may take to begin: ``{"kvmesh_handover": {"tp": 1, "node": "p", "wait_s": 10, "id": "…"}}``. The prefill engine gets
+that id as ``kvmesh_handover_id``; behind other proxies it makes its own.
 
-The prefill engine responds before its last chunks are saved, and holds their blocks until they are. The decode engine
-asks the named nodes, which answer as the chunks are committed. Whatever does not come is computed.
+The prefill engine responds before its last chunks are saved, and holds their blocks until they are. Then it signals the
+id to its agent, as the router does if the prefill fails. The decode engine waits for the chunks or for that signal
+(`handover_wait`), and computes whatever did not come.
 
 Any client can send these fields. They name no address, block or key: only members of the mesh, which are asked for the
 keys of the request's own prompt. Waits and held blocks are bounded.
@@ -20,24 +22,15 @@ import functools
 import hashlib
 import logging
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
-from kvmesh.client.mesh import Mesh
+from kvmesh.engines.vllm.handover_wait import ExpectedChain
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import FIELD, Chain, Handover, handover_in, parse_handover
-
-HANDOVER_WAIT_S: Final = 1.75
-"""How long a decode engine waits for the next chunk. With the time for an answer, a silent node costs 2 s."""
-HANDOVER_LATE_S: Final = 2.25
-"""The scheduler gives up a handover that has made no progress for so long."""
-HANDOVER_HOLD_S: Final = 10.0
-"""How long a prefill engine holds the blocks of a finished request at most."""
-HANDOVER_HOLD_SHARE: Final = 2
-"""At most this fraction (1/n) of its blocks are held. Further requests are saved as any other."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -93,75 +86,9 @@ def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int
     return [chain for chain in found if chain is not None] if all(found) else []
 
 
-class Patience:
-    """How long a request still waits for its handover. The scheduler and a thread of lookups share it."""
-
-    def __init__(self, handover: Handover) -> None:
-        self.prefill_s = handover.wait_s
-        """How long a chunk may take to be computed, beside being saved."""
-        self._progress_at = time.monotonic()
-        self.is_cancelled = False
-
-    def note_progress(self) -> None:
-        """More chunks are there."""
-        self._progress_at = time.monotonic()
-
-    def left_s(self, saving_s: float = HANDOVER_WAIT_S) -> float:
-        """Until the request gives up, if nothing more comes."""
-        return 0.0 if self.is_cancelled else self._progress_at + self.prefill_s + saving_s - time.monotonic()
-
-
-def await_chain(
-    mesh: Mesh, chain: Chain, whole: HeadSlice, tail: HeadSlice | None, patience: Patience, *, prefetches: bool
-) -> bool:
-    """Wait until the node has saved the chain. False if it is dead or silent, or stops before the end."""
-    keys, known = [*whole.keys, *(tail.keys if tail else ())], 0
-    last = min(chain.saving, len(whole.keys)) - 1
+def expected_chain(chain: Chain, whole: HeadSlice, tail: HeadSlice | None) -> ExpectedChain:
+    """The keys that `chain` stands for in this request."""
+    keys, last = [*whole.keys, *(tail.keys if tail else ())], min(chain.saving, len(whole.keys))
     if chain.tail and len(keys) > len(whole.keys):
-        last = min(len(whole.keys) + chain.tail, len(keys)) - 1
-    while keys:
-        wait_s = min(max(patience.left_s(), 0.0), HANDOVER_WAIT_S) if last >= 0 else 0.0
-        if (held := mesh.await_chunks(chain.node, keys, known=known, wait_s=wait_s)) is None:
-            return False
-        if len(held) > known:
-            patience.note_progress()
-        if last < 0 or last in held:
-            break
-        if patience.left_s() <= 0:
-            return False
-        if prefetches and len(held) > known:  # these travel while the others are computed and saved
-            mesh.prefetch(whole.space, whole.keys)
-        known = len(held)
-    return True
-
-
-class _Held(NamedTuple):
-    blocks: int
-    until_s: float
-    is_saving: Callable[[], bool]
-
-
-class HeldBlocks:
-    """The finished requests of a prefill engine whose blocks vLLM must not reuse yet."""
-
-    def __init__(self, num_blocks: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._room = num_blocks // HANDOVER_HOLD_SHARE
-        self._clock = clock
-        self._held: dict[str, _Held] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._held)
-
-    def hold(self, request_id: str, blocks: int, is_saving: Callable[[], bool]) -> bool:
-        """Whether the request's blocks are held. One request always may, however long it is."""
-        if not is_saving() or (self._held and blocks + sum(one.blocks for one in self._held.values()) > self._room):
-            return False
-        self._held[request_id] = _Held(blocks, self._clock() + HANDOVER_HOLD_S, is_saving)
-        return True
-
-    def take_released(self) -> list[str]:
-        """The requests that are saved, or whose time is over."""
-        released = [name for name, one in self._held.items() if self._clock() >= one.until_s or not one.is_saving()]
-        for name in released:
-            del self._held[name]
-        return released
+        last = min(len(whole.keys) + chain.tail, len(keys))
+    return ExpectedChain(chain.node, keys, keys[last - 1] if last else None)

@@ -6,11 +6,13 @@ its hit. Runs in the scheduler's thread.
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from kvmesh.engines.vllm.lookups import PrefixLookup
+from kvmesh.engines.vllm.request_tracker import RequestTracker
 
 ENGINE_LOOKUP_WAIT_S: Final = 0.001
 """How long the scheduler may wait for the agent between two steps, for all requests together."""
@@ -25,6 +27,10 @@ ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
 ENGINE_LOOKUP_SHARE: Final = 0.1
 """A lookup may take this share of the time that computing the prompt takes, if that is longer than
 `ENGINE_LOOKUP_TIMEOUT_S`."""
+PAUSE_FACTOR: Final = 9.0
+"""An engine that only waits for handovers pauses for this many times the CPU time of its step."""
+PAUSE_S_MAX: Final = 0.1
+"""A pause delays a new request."""
 
 
 class LookupWait:
@@ -38,13 +44,20 @@ class LookupWait:
 
     def step_planned(self) -> None:
         """The time for waiting begins anew."""
-        self._planned_at, self._waited_s = time.monotonic(), 0.0
+        self._planned_at, self._waited_s, self._cpu_s = time.monotonic(), 0.0, time.thread_time()
+
+    def pause(self, answered: threading.Event, requests: Collection[RequestTracker]) -> None:
+        """Sleep if all `requests` of an idle engine wait for handovers. vLLM would take an empty step every
+        millisecond, each over all of them. The pause ends when a lookup is `answered`."""
+        answered.clear()
+        if requests and all(one.awaits_handover and not one.bypass for one in requests):
+            answered.wait(min(PAUSE_FACTOR * (time.thread_time() - self._cpu_s), PAUSE_S_MAX))
 
     def wait_for(self, lookup: PrefixLookup, running: int) -> bool:
         """Wait as long as there is time before the next step of `running` requests. Returns whether it is done."""
         start, share = time.monotonic(), ENGINE_STEP_SHARE
         is_new = self._clock() - lookup.asked_at < ENGINE_LOOKUP_WAIT_S_MAX
-        if is_new and lookup.handover is None and not self._is_agent_hung:
+        if is_new and lookup.wait is None and not self._is_agent_hung:
             share = max(share, ENGINE_NEW_LOOKUP_SHARE / max(running, 1))
         share_s = min(share * (start - self._planned_at - self._waited_s), ENGINE_LOOKUP_WAIT_S_MAX)
         is_done = lookup.done.wait(max(0.0, max(ENGINE_LOOKUP_WAIT_S, share_s) - self._waited_s))

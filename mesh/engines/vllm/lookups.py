@@ -7,6 +7,7 @@ scheduler waits for results only briefly (`lookup_wait`), and looks again at the
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import math
@@ -21,21 +22,20 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media, chain_of, tail_of
-from kvmesh.engines.vllm.handover import Patience, await_chain, chains_of, warn_of_recompute
+from kvmesh.engines.vllm.handover import chains_of, expected_chain, warn_of_recompute
+from kvmesh.engines.vllm.handover_wait import HandoverWait
+from kvmesh.engines.vllm.handover_waiter import HandoverWaiter
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.keys.namespace import Namespace
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S
-from kvmesh.protocol.handover import Handover
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S
 
 ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
-HANDOVER_THREADS: Final = 24
-"""Handovers that are waited for at the same time, the oldest first. They leave connections for other lookups."""
 HANDOVER_LOAD_S_MIN: Final = 2.0
 HANDOVER_LOAD_FACTOR: Final = 2.0
 """A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
@@ -62,9 +62,8 @@ class PrefixLookup:
     asked_at: float
     prefetches: bool = False
     """The agent is to start fetching what can be loaded."""
-    handover: Handover | None = None
-    """Another engine prefills the prompt: the lookup waits for its saves, with this `patience`."""
-    patience: Patience | None = None
+    wait: HandoverWait | None = None
+    """Another engine prefills the prompt: the lookup is answered when this wait has ended."""
     tail_tokens: int = 0
     """The length of the short chunks of a tail (`chains`). 0: no tail is looked for."""
     done: threading.Event = field(default_factory=threading.Event)
@@ -106,46 +105,45 @@ class LookupClient:
         self._tp_sizes: tuple[float, dict[tuple[Any, ...], set[int]]] = (-ENGINE_SHARDINGS_S, {})
         for _ in range(ENGINE_LOOKUP_THREADS):
             threading.Thread(target=self._run, args=(self._queue,), name="kvmesh-lookups", daemon=True).start()
-        self._handovers: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
-        self._handover_threads = 0
+        self.handovers = HandoverWaiter(link)
+        self.answered = threading.Event()
+        """Set whenever a lookup is done."""
 
     def submit(self, lookup: PrefixLookup) -> None:
         """Have a thread answer it."""
-        if lookup.handover is None:
-            self._queue.put(lookup)
-            return
-        if self._handover_threads < HANDOVER_THREADS:
-            threading.Thread(target=self._run, args=(self._handovers,), name="kvmesh-handovers", daemon=True).start()
-            self._handover_threads += 1
-        self._handovers.put(lookup)
+        self._queue.put(lookup)
 
     def close(self) -> None:
         """End the threads. This does not wait for them, since the agent may hang."""
         for _ in range(ENGINE_LOOKUP_THREADS):
             self._queue.put(None)
-        for _ in range(self._handover_threads):
-            self._handovers.put(None)
+        self.handovers.close()
 
     def _run(self, lookups: queue.SimpleQueue[PrefixLookup | None]) -> None:
         while (lookup := lookups.get()) is not None:
             try:
-                self._answer(lookup)
+                if not self._answer(lookup):
+                    continue
             except (KVMeshError, OSError) as error:
                 log.debug("a lookup at the agent failed: %s", error)
             except Exception:
                 log.exception("internal error in kvmesh: a lookup failed; the engine continues without it")
             lookup.done.set()
+            self.answered.set()
 
-    def _answer(self, lookup: PrefixLookup) -> None:
-        spaces = lookup.by_cache or lookup.spaces()
+    def _answer(self, lookup: PrefixLookup) -> bool:
+        """False if the lookup waits for a handover, and will be submitted again."""
+        is_new, spaces = not lookup.by_cache, lookup.by_cache or lookup.spaces()
         length = min((len(_chain(lookup, space)) for space in spaces.values()), default=0)
         lookup.by_cache = spaces  # now that all keys are known
-        if not lookup.wants_load or not (length or lookup.handover):
-            return
+        if not lookup.wants_load or not (length or lookup.wait):
+            return True
+        if lookup.wait is not None and is_new and self._park(lookup, lookup.wait):
+            return False
         with self.link.use() as mesh:
+            if lookup.wait is not None:
+                self._finish_handover(mesh, lookup, lookup.wait)
             tp_size = lookup.writer_tp_size
-            if lookup.handover is not None and lookup.patience is not None:
-                tp_size = self._await(mesh, lookup, lookup.handover, lookup.patience)
             best = self._count_loadable(mesh, lookup, tp_size)
             if best[0] < length:
                 split = [space for which, space in spaces.items() if self._caches[which].shards_max != 1]
@@ -158,30 +156,42 @@ class LookupClient:
                 self._count_tail(mesh, lookup)
             if lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks:
                 self._prefetch(mesh, lookup)
+        return True
 
-    def _await(self, mesh: Mesh, lookup: PrefixLookup, handover: Handover, patience: Patience) -> int | None:
-        """Wait for the saves of a prefill engine. Returns its tensor-parallel size, if that is not ours."""
-        for tp_size in (None, handover.tp):
+    def _park(self, lookup: PrefixLookup, wait: HandoverWait) -> bool:
+        """Begin to wait for the saves of a prefill engine. False if there is nothing to wait for."""
+        for tp_size in (None, wait.handover.tp):
             sources = self._sources(lookup, tp_size)
-            if chains := chains_of(handover, [source for _, source, _ in sources], CHAIN_CHUNKS_MAX):
+            if chains := chains_of(wait.handover, [source for _, source, _ in sources], CHAIN_CHUNKS_MAX):
                 break
         else:
-            warn_of_recompute(
-                "it has other weights, settings or cache layout, or a tensor-parallel size whose cache this engine "
-                "cannot read"
-            )
-            return None
-        for chain, (cache, source, node) in zip(chains, sources, strict=True):
+            why = "it has other weights, settings or cache layout, or a tensor-parallel size that cannot be read here"
+            self.handovers.update(wait, functools.partial(wait.fail, why))
+            return False
+        lookup.writer_tp_size, expected = tp_size, []
+        for chain, (cache, source, _) in zip(chains, sources, strict=True):
             tail = tail_slice(lookup, cache, source, len(source.keys)) if lookup.tail_tokens else None
-            prefetches = cache.reach is None and source.byte_range is None and node in ("", mesh.node)
-            if not await_chain(mesh, chain, source, tail, patience, prefetches=prefetches):
-                warn_of_recompute("its agent is not alive, or did not get the chunks in time")
-                lookup.rate = PrefillRate(deadline_s=ENGINE_DEADLINE_MIN_S)  # the map may still show that agent
-                return tp_size
-            patience.prefill_s = 0.0  # all workers and layers compute a prompt in the same steps
-        deadline_s = HANDOVER_LOAD_FACTOR * lookup.rate.deadline_s(len(lookup.tokens))
-        lookup.rate = PrefillRate(deadline_s=min(max(deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S))
-        return tp_size
+            expected.append(expected_chain(chain, source, tail))
+        self.handovers.update(wait, functools.partial(wait.expect, expected))
+
+        def prefetch(mesh: Mesh, new: set[bytes]) -> None:
+            for cache, source, node in sources:
+                is_whole = cache.reach is None and source.byte_range is None
+                if is_whole and node in ("", mesh.node) and not new.isdisjoint(source.keys):
+                    mesh.prefetch(source.space, source.keys)
+
+        return self.handovers.park(wait, prefetch, functools.partial(self.submit, lookup))
+
+    def _finish_handover(self, mesh: Mesh, lookup: PrefixLookup, wait: HandoverWait) -> None:
+        """End the wait, and set the deadline for loading what has come."""
+        self.handovers.finish(mesh, wait)
+        if wait.why:
+            warn_of_recompute(wait.why)
+        if wait.is_node_silent:
+            lookup.rate = PrefillRate(deadline_s=ENGINE_DEADLINE_MIN_S)
+        elif wait.nodes:
+            deadline_s = HANDOVER_LOAD_FACTOR * lookup.rate.deadline_s(len(lookup.tokens))
+            lookup.rate = PrefillRate(deadline_s=min(max(deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S))
 
     def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Start to fetch what the workers of this node will load. A prefetch takes whole chunks only."""

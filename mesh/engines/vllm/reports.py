@@ -11,7 +11,7 @@ import logging
 import queue
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvmesh.client.mesh import Mesh
@@ -20,7 +20,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol.handover import Role
+from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
@@ -63,7 +63,15 @@ class ScheduledRequest(NamedTuple):
     label: str = ""
 
 
-Report = EngineLoad | Keeping | ScheduledRequest
+class EndedPrefill(NamedTuple):
+    """No more chunks of a handover will be saved. Its decode engine listens to the agents `nodes`."""
+
+    id: str
+    nodes: Collection[str]
+    end: PrefillEnd
+
+
+Report = EngineLoad | Keeping | ScheduledRequest | EndedPrefill
 
 
 class Reporter:
@@ -128,6 +136,9 @@ class Reporter:
                     hint, chains = Hint(label=hint.label), chains if hint.label else ()
             for chain in chains:
                 mesh.keep(chain, hint.keep_s, until_used=hint.until_used, label=hint.label)
+        elif isinstance(report, EndedPrefill):
+            for node in report.nodes:
+                mesh._end_handover(node, report.id, report.end)  # noqa: SLF001 - no public API
         elif isinstance(report, EngineLoad):
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))

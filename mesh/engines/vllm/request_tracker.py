@@ -77,7 +77,7 @@ class RequestTracker:
     @property
     def awaits_handover(self) -> bool:
         """Whether another engine is computing its prompt."""
-        return self.lookup is not None and self.lookup.handover is not None and not self.lookup.done.is_set()
+        return self.lookup is not None and self.lookup.wait is not None and not self.lookup.done.is_set()
 
     def adopt_newer(self) -> None:
         """Use the repeated lookup, if it is done."""

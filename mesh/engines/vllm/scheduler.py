@@ -32,19 +32,21 @@ from typing import Any, Final
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media
-from kvmesh.engines.vllm.handover import HANDOVER_LATE_S, HeldBlocks, Patience, handover_of, is_for_decoder, tag_of
+from kvmesh.engines.vllm.handover import handover_of, is_for_decoder
+from kvmesh.engines.vllm.handover_sender import HandoverSender
+from kvmesh.engines.vllm.handover_wait import HandoverWait
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
-from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
+from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LookupRefresher
 from kvmesh.engines.vllm.reports import EngineLoad, Keeping, Reporter, ScheduledRequest
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
 from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol.handover import Chain, Handover, Role
+from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
 
 ENGINE_ASK_AGAIN_S: Final = 1.0
@@ -82,6 +84,7 @@ class MeshConnectorScheduler:
         loads: bool = True,
         saves: bool = True,
         handovers: bool = True,
+        pauses: bool = True,
         deadline_s: float | None = None,
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
         serves: Callable[[], dict[str, Namespace]] = dict,
@@ -92,8 +95,8 @@ class MeshConnectorScheduler:
         """`tail_tokens`: the length of a tail's short chunks (`chains`); without `tails`, only handovers have one.
         `has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
         `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `handovers`: see
-        `handover`. `add_candidate` gets each chunk of a request: its index and its key.
-        `serves`, `url`, `role`: see `Reporter`."""
+        `handover`. `pauses`: see `LookupWait.pause`. `add_candidate` gets each chunk of a request: its index and its
+        key. `serves`, `url`, `role`: see `Reporter`."""
         self._lookups = lookups
         self._caches = caches
         self._chunk_tokens = chunk_tokens
@@ -110,7 +113,6 @@ class MeshConnectorScheduler:
         """See `stats`."""
         self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens, ahead=ahead)
         self._handovers = handovers
-        self._held = HeldBlocks(num_blocks, clock)
         self._add_candidate = add_candidate
         self._clock = clock
         self._requests: dict[str, RequestTracker] = {}
@@ -130,6 +132,8 @@ class MeshConnectorScheduler:
         self._report_load_at = 0.0
         serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
         self._reporter = Reporter(lookups.link, self._rate, serves, url, role, serves_all=serves_all)
+        self._sender = HandoverSender(self._saves, lookups.nodes, self._reporter.send, num_blocks, clock)
+        self._pauses = pauses
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
@@ -158,11 +162,11 @@ class MeshConnectorScheduler:
             tracker.adopt_newer()
         lookup = tracker.lookup
         assert lookup is not None
-        patience = lookup.patience
-        if patience is not None and not (lookup.done.is_set() if patience.prefill_s else self._wait_for(lookup)):
-            if patience.left_s(HANDOVER_LATE_S) > 0:
+        wait = lookup.wait  # waiting for it here pays only if the prefill has ended
+        if wait is not None and not (lookup.done.is_set() if wait.handover.wait_s else self._wait_for(lookup)):
+            if not wait.is_overdue(time.monotonic()):
                 return None
-            patience.is_cancelled = True
+            self._lookups.handovers.update(wait, wait.time_out)
             tracker.bypass, tracker.load_reason = True, Reason.LATE
             self.counts["late_lookups"] += 1
             return 0
@@ -245,11 +249,16 @@ class MeshConnectorScheduler:
         tracker.newer = None
         handover = handover_of(request) if self._handovers and tracker.lookup is None else None
         has_tail = self._tails or tracker.hands_over or handover is not None
-        patience = None if handover is None else Patience(handover)
         tracker.lookup = PrefixLookup(
-            tokens, tracker.media, tracker.spaces, self._rate, self._wants_loads, now,
-            handover=handover, patience=patience, tail_tokens=self._tail_tokens * has_tail,
-        )  # fmt: skip
+            tokens,
+            tracker.media,
+            tracker.spaces,
+            self._rate,
+            wants_load=self._wants_loads,
+            asked_at=now,
+            wait=None if handover is None else HandoverWait(handover, time.monotonic()),
+            tail_tokens=self._tail_tokens * has_tail,
+        )
         self._lookups.submit(tracker.lookup)
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
@@ -274,8 +283,13 @@ class MeshConnectorScheduler:
         Nothing that was computed before is saved, and nothing more is loaded for the requests that there are.
         """
         for tracker in self._requests.values():
+            self._cancel_wait(tracker)
             tracker.bypass = True
             tracker.lookup = tracker.newer = None
+
+    def _cancel_wait(self, tracker: RequestTracker) -> None:
+        if tracker.lookup is not None and (wait := tracker.lookup.wait) is not None:
+            self._lookups.handovers.update(wait, wait.cancel)
 
     # --- saving ----------------------------------------------------------------------------------------------------
     def build_connector_meta(
@@ -304,13 +318,15 @@ class MeshConnectorScheduler:
             self._report_load()
         self._step += 1
         tokens = sum(scheduled.values())
-        self._is_idle = not tokens
+        was_idle, self._is_idle = self._is_idle, not tokens
         if tokens:
             self._step_timer.planned(self._step, tokens, self._clock(), decoded=decoded)
         plan = StepPlan(
-            self._step, tokens, self._new_loads, *self._saves.take_new(), released=self._held.take_released()
+            self._step, tokens, self._new_loads, *self._saves.take_new(), released=self._sender.take_released()
         )
         self._new_loads = []
+        if self._pauses and was_idle and self._is_idle and not (plan.released or self._loads or self.has_active_saves):
+            self._lookup_wait.pause(self._lookups.answered, self._requests.values())
         self._lookup_wait.step_planned()
         return plan
 
@@ -360,32 +376,16 @@ class MeshConnectorScheduler:
         self._quiet_tokens.pop(request.request_id, None)
         tracker = self._requests.pop(request.request_id, None)
         if tracker is not None:
-            if tracker.lookup is not None and tracker.lookup.patience is not None:
-                tracker.lookup.patience.is_cancelled = True
+            self._cancel_wait(tracker)
             self._save(tracker, lambda: block_ids, is_end=True)
             self._saves.drop_pending_saves(tracker)
             self._keep(tracker)
             if not self._requests:
                 self._report_load()
-            if tracker.hands_over and request.num_output_tokens and request.request_id not in self._loads:
-                return self._hand_over(tracker, block_ids)
+            if tracker.hands_over:
+                is_prefilled = bool(request.num_output_tokens) and request.request_id not in self._loads
+                return self._sender.finish(tracker, block_ids, is_prefilled=is_prefilled)
         return False, None
-
-    def _hand_over(self, tracker: RequestTracker, block_ids: BlockIds) -> tuple[bool, dict[str, Any] | None]:
-        lookup, savers, saving = tracker.lookup, self._saves.savers, self._saves.saving_upto(tracker)
-        if lookup is None or not lookup.done.is_set() or not lookup.by_cache:
-            return False, None
-        chains = [
-            Chain(
-                tag_of(lookup.by_cache[one.id]), self._lookups.nodes.get(one.rank, ""),
-                saving.get((one.kind, False), 0), saving.get((one.kind, True), 0),
-            )
-            for one in savers
-        ]  # fmt: skip
-        params = Handover(max(cache.shard[1] for cache in savers), chains, has_media=bool(tracker.media)).params()
-        blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
-        is_held = self._held.hold(tracker.request.request_id, blocks, lambda: bool(self._saves.saving_upto(tracker)))
-        return is_held, params
 
     def _keep(self, tracker: RequestTracker) -> None:
         """Tell the agent what the request has said of its chunks."""
@@ -452,6 +452,7 @@ class MeshConnectorScheduler:
             self._step_timer.processed(report.step, self._clock())
             self._lookups.nodes.update(report.nodes)
             self._saves.count_completed(report.completed_saves)
+            self._sender.update()
             self.counts += report.counts
             for request_id, took_s in report.load_s.items():
                 if (tracker := self._requests.get(request_id)) is not None:
@@ -474,7 +475,7 @@ class MeshConnectorScheduler:
     @property
     def has_active_saves(self) -> bool:
         """Whether the engine has to take steps, since it learns only with them that saves have ended."""
-        return self._saves.has_active_saves or bool(self._held)
+        return self._saves.has_active_saves or self._sender.is_busy
 
     def take_counts(self) -> Counter[str]:
         """The counts since the last call, for the engine's metrics."""

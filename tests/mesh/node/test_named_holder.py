@@ -14,7 +14,7 @@ def test_chunks_are_told_as_they_come_and_fetched_without_the_map(agents, monkey
     keys = chain(1)
     assert b.mesh.await_chunks("a", keys) == []
     with beside(lambda: b.mesh.await_chunks("a", keys, wait_s=2)) as answer:
-        agents.wait_for(lambda: a.agent.held._watchers)
+        agents.wait_for(lambda: a.agent.held.handovers._watchers)
         put(a, keys[:2])
         assert answer.result() == [0, 1]
     put(a, keys)
@@ -22,7 +22,7 @@ def test_chunks_are_told_as_they_come_and_fetched_without_the_map(agents, monkey
     assert b.mesh.await_chunks("a", keys, known=2, wait_s=2) == [0, 1, 2, 3]
     assert content.get(b.mesh, SPACE, keys, 5)[0] == 4
     assert a.mesh.await_chunks("a", keys, known=4, wait_s=0.01) == [0, 1, 2, 3]
-    assert not a.agent.held._watchers
+    assert not a.agent.held.handovers._watchers
 
 
 @pytest.mark.parametrize("name", ["", "a:1", "127.0.0.1:7950", "gone"])

@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer
 
 from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
-from kvmesh.protocol.handover import FIELD, Chain, Handover
+from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from kvmesh.router.connections import open_session
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.health import FAILURES_MAX
@@ -44,12 +44,14 @@ class Routed:
 
     async def start(self, stack, roles, space):
         self.p, self.d = [await stack.enter_async_context(StubEngine(name)) for name in "pd"]
-        self.p.answer, self.runs = prefilled(), []
+        self.p.answer, self.runs, self.signals = prefilled(), [], []
         self.session = await stack.enter_async_context(open_session())
         self.pool = EnginePool(self.session, ())
         self.pool.update_from_agents({"p": load(roles[0], self.p.url, space), "d": load(roles[1], self.d.url)})
         routes = PromptRouter(SimpleNamespace(runs=lambda keys, **_: self.runs))
-        self.proxy = Proxy(self.pool, routes, lambda *_: None, self.session)
+        self.proxy = Proxy(
+            self.pool, routes, lambda *_: None, self.session, signal_failure=lambda *one: self.signals.append(one)
+        )
         server = await stack.enter_async_context(TestServer(self.proxy.app(), handler_cancellation=True))
         self.url, self.client = str(server.make_url("")), await stack.enter_async_context(aiohttp.ClientSession())
 
@@ -80,12 +82,13 @@ def test_both_engines_are_asked_at_once(roles):
         assert (status, text) == (200, b"data: one\n\ndata: two\n\n")
         assert (headers["x-kvmesh-node"], headers["x-kvmesh-prefill-node"]) == ("d", "p")
         (prefill,), (decode,) = r.got(r.p), r.got(r.d)
+        name = prefill[PARAMS].pop(ID_FIELD)
         assert prefill == {
             "model": "m", "prompt": decode["prompt"], "stream": False, "max_tokens": 1,
             PARAMS: {"kvmesh": {"keep_s": 5}, "do_remote_decode": True, "do_remote_prefill": False},
         }  # fmt: skip
         assert (decode["max_tokens"], decode["n"]) == (99, 2)
-        assert decode[PARAMS] == {"kvmesh": {"keep_s": 5}, **Handover(1, node="p", wait_s=10).params()}
+        assert decode[PARAMS] == {"kvmesh": {"keep_s": 5}, **Handover(1, node="p", wait_s=10, id=name).params()}
         await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
 
     run(work, roles)
@@ -136,8 +139,7 @@ def test_the_log_and_the_response_say_why_a_prefiller_is_not_used(why, caplog):
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is_late(monkeypatch, is_late):
-    monkeypatch.setattr("kvmesh.router.health.SILENCE_S", 0.0)
-    monkeypatch.setattr("kvmesh.router.disaggregation.PREFILL_WAIT_S_MAX", 0.0 if is_late else 60.0)
+    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_MAX", 0.0 if is_late else 60.0)
 
     async def work(r):
         r.p.hangs = True
@@ -198,18 +200,21 @@ def test_the_decoder_is_asked_once_if_all_goes_well():
             return await handle(request)
 
         r.d._stream = after_the_prefill
-        assert ((await r.ask())[0], len(r.got(r.d))) == (200, 1)
+        assert ((await r.ask())[0], len(r.got(r.d)), r.signals) == (200, 1, [])
 
     run(work)
 
 
-def test_a_client_that_leaves_cancels_both_requests():
+def test_a_client_that_leaves_cancels_both_requests_and_counts_against_neither(monkeypatch):
+    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_MAX", 0.0)
+
     async def work(r):
         r.p.hangs = r.d.hangs = True
         asking = asyncio.create_task(r.ask())
         await wait_until_async(lambda: r.got(r.p) and r.got(r.d), 10, "both have it")
         asking.cancel()
         await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        assert [one.health_for("m")._failures for one in r.pool.all()] == [0, 0]
 
     run(work)
 
@@ -242,3 +247,80 @@ def test_roles_are_by_url_and_outlast_an_agent():
         pool.update_from_agents(loads)
         assert {one.url: one.role for one in pool.all()} == {"http://prefill": "prefill", "http://decode": "decode"}
         assert [one.role for one in pool.candidates("m").values()] == ["decode"]
+
+
+@pytest.mark.parametrize("prompt", ["x" * 600, [1] * 600], ids=["text", "tokens"])
+def test_a_list_of_one_prompt_is_disaggregated(prompt):
+    async def work(r):
+        assert (await r.ask(prompt=[prompt]))[2]["x-kvmesh-prefill-node"] == "p"
+
+    run(work)
+
+
+@pytest.mark.parametrize(("node", "why"), [("p", "no prefill engine is available"), ("d", "agent is draining")])
+def test_a_draining_node_takes_no_part_in_a_handover(node, why):
+    async def work(r):
+        r.pool.loads[node].is_draining = True
+        assert why in (await r.ask())[2]["x-kvmesh-reason"]
+        assert r.got(r.p) == []
+
+    run(work)
+
+
+def test_a_failure_after_the_response_has_begun_is_signalled_to_the_prefill_node():
+    async def work(r):
+        r.d.between, has_begun = asyncio.Event(), asyncio.Event()
+
+        async def fails(_request):
+            await has_begun.wait()
+            return web.Response(status=500)
+
+        r.p.answer, r.p._stream = None, fails
+        async with r.client.post(r.url + PATH, json={"model": "m", "prompt": [1] * 600, "stream": True}) as answer:
+            has_begun.set()
+            await wait_until_async(lambda: r.signals, 10, "it is signalled")
+            r.d.between.set()
+            await answer.read()
+        (decode,) = r.got(r.d)
+        assert r.signals == [("p", decode[PARAMS][FIELD]["id"])]
+
+    run(work)
+
+
+@pytest.mark.parametrize(("decoder_status", "lines"), [(200, 1), (400, 0)])
+def test_a_prefill_that_only_the_prefiller_refuses_is_logged_once(decoder_status, lines, caplog):
+    async def work(r):
+        async def after_the_prefill(request):
+            if PARAMS in await request.json():
+                await asyncio.Event().wait()
+            return web.Response(status=decoder_status)
+
+        r.p.status, r.d._stream = 400, after_the_prefill
+        for _ in range(2):
+            assert (await r.ask())[0] == decoder_status
+        await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
+        assert caplog.text.count("refused a request with status 400") == lines
+
+    run(work)
+
+
+@pytest.mark.parametrize(("counted", "expected"), [({"remote_prefill_cached_tokens": 48}, 48), ({}, 16)])
+def test_cached_tokens_are_those_from_before_the_request(counted, expected):
+    async def work(r):
+        r.runs.append(Run("elsewhere", 16 // SPACE.chunk_tokens, "ram", 0))
+        r.p.answer = web.json_response({PARAMS: json.loads(prefilled().text)[PARAMS] | counted})
+        r.d.answer = web.json_response({"usage": {"prompt_tokens_details": {"cached_tokens": 592}}})
+        assert json.loads((await r.ask())[1]) == {"usage": {"prompt_tokens_details": {"cached_tokens": expected}}}
+
+    run(work)
+
+
+def test_a_client_cannot_choose_where_a_sidecar_connects():
+    async def work(r):
+        forged = dict.fromkeys(("X-Prefiller-Host-Port", "x-encoder-hosts-ports", "x-kv-cache-source-host-port"), "x:1")
+        async with r.client.post(r.url + PATH, json={"model": "m", "prompt": [1] * 600}, headers=forged) as answer:
+            await answer.read()
+        await wait_until_async(lambda: r.got(r.p), 10, "both have it")
+        assert not any("x:1" in headers.values() for _, _, headers in r.p.asked + r.d.asked)
+
+    run(work)

@@ -137,7 +137,7 @@ def test_a_buffered_body_comes_after_the_answer_to_the_headers() -> None:
             "request_trailers",
         ]
     )
-    assert not said[1].request_headers.response.HasField("header_mutation")
+    assert not said[1].request_headers.response.header_mutation.set_headers
     assert named(said[3]) == B
     assert not said[3].request_body.response.HasField("body_mutation")
 
@@ -258,4 +258,22 @@ def test_engines_are_judged_as_by_the_proxy() -> None:
     for _ in range(FAILURES_MAX):
         assert named(world.talk(headers(), body(), failed)[2]) == B
     assert named(world.talk(headers(), body())[2]) == A
+    assert world.running() == [0, 0]
+
+
+@pytest.mark.parametrize("mode", ["FULL_DUPLEX_STREAMED", "BUFFERED"])
+@pytest.mark.parametrize(("tokens", "allowed", "prefiller"), [(600, (A, B), A), (64, (A, B), None), (600, (B,), None)])
+def test_only_the_picker_names_the_prefill_engine(mode, tokens, allowed, prefiller) -> None:
+    world = World()
+    world.engines.has_roles, world.engines.loads["a"].queue_tokens = True, 0
+    for engine, role in zip(world.engines.all(), ("prefill", "decode"), strict=True):
+        engine.role = role
+    request = body(json.dumps({"model": "m", "prompt": [*range(tokens)]}).encode())
+    seen = dict.fromkeys(("x-prefiller-host-port", "x-encoder-hosts-ports", "x-kv-cache-source-host-port"), "forged")
+    for answer in world.talk(headers(), request, mode=mode, **subset(*allowed)):
+        if not isinstance(answer, str):
+            change = getattr(answer, answer.WhichOneof("response")).response.header_mutation
+            seen |= {one.header.key: one.header.raw_value.decode() for one in change.set_headers}
+            seen = {name: value for name, value in seen.items() if name not in change.remove_headers}
+    assert seen == {"x-gateway-destination-endpoint": B, **({"x-prefiller-host-port": prefiller} if prefiller else {})}
     assert world.running() == [0, 0]

@@ -10,7 +10,7 @@ import pytest
 
 from kvmesh.router import engines as module
 from kvmesh.router.engines import Engine, EnginePool
-from kvmesh.router.health import FAILURES_MAX, REST_MAX_S, REST_S, SILENCE_S, STALL_S, Attempt, Health
+from kvmesh.router.health import FAILURES_MAX, REST_MAX_S, REST_S, STALL_S, Attempt, Health
 from tests.support.engine import StubEngine
 
 KEY = {"Authorization": "Bearer sk-1"}
@@ -57,7 +57,7 @@ def test_an_engine_rests_after_failures_in_a_row_and_then_for_longer() -> None:
 @pytest.mark.parametrize(
     ("status", "is_broken", "seconds", "failed"),
     [(200, False, 99, False), (404, False, 1, False), (501, False, 1, False), (503, False, 1, True),
-     (200, True, 1, True), (0, True, 1, True), (0, False, SILENCE_S, True), (0, False, 1, False)],
+     (200, True, 1, True), (0, True, 1, True), (0, False, STALL_S, True), (0, False, STALL_S - 1, False)],
 )  # fmt: skip
 def test_what_counts_as_a_failure(status: int, is_broken: bool, seconds: float, failed: bool) -> None:
     health = Health()
@@ -66,6 +66,15 @@ def test_what_counts_as_a_failure(status: int, is_broken: bool, seconds: float, 
         attempt.status, attempt.is_broken = status, is_broken
         attempt.end(seconds)
     assert health.rests(seconds) == failed
+
+
+def test_clients_that_leave_do_not_count_against_an_engine_that_answers_others() -> None:
+    health = Health()
+    attempts = [Attempt(health, 0) for _ in range(FAILURES_MAX)]
+    Attempt(health, 0).answer(200, 99)
+    for attempt in attempts:
+        attempt.end(100)
+    assert not health.rests(100)
 
 
 def test_an_engine_that_begins_no_stream_rests() -> None:

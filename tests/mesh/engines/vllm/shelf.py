@@ -16,6 +16,7 @@ from kvmesh.client.results import Lookup
 from kvmesh.engines.vllm.sharding import PAGES
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
+from kvmesh.protocol.queries import Signals
 from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 
 
@@ -77,13 +78,19 @@ class Shelf:
         counts = {"stored": len(new), "bytes_stored": size, "existed": len(chunks) - len(new), "refused": 0}
         return type("PutResult", (), counts)()
 
-    def await_chunks(self, _node, keys, *, known, wait_s):
+    def await_chunks(self, _node, keys, *, known=0, wait_s):
         until = time.monotonic() + wait_s
         while len(held := [at for at, key in enumerate(keys) if key in self.chunks]) <= known:
             if time.monotonic() >= until:
                 break
             time.sleep(0.001)
         return held
+
+    def _end_handover(self, _node, _handover_id, _end):
+        """As an agent of an older release, it has no signals."""
+
+    def _handover_signals(self, _node, _cursor, _wait_s):
+        return Signals("unsupported")
 
     def keep(self, chain: Sequence[bytes], keep_s: float | None, *, until_used=False, label="") -> int:
         assert until_used or keep_s == 0

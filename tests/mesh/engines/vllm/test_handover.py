@@ -1,12 +1,15 @@
 """What any client may send for a handover, and the bounds on held blocks. `test_families` has whole engines."""
 
 import json
+import threading
 from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.engines.vllm.handover import HANDOVER_HOLD_S, HeldBlocks, _warn_once, handover_of, log_unusable_handover
-from kvmesh.protocol.handover import FIELD, Chain, Handover
+from kvmesh.engines.vllm.handover import _warn_once, handover_of, log_unusable_handover
+from kvmesh.engines.vllm.handover_sender import HANDOVER_HOLD_S, HandoverSender
+from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
+from tests.support.chunks import SPACE
 
 
 @pytest.mark.parametrize(
@@ -42,13 +45,25 @@ def test_a_response_is_what_the_decoder_takes():
     assert handover_of(SimpleNamespace(kv_transfer_params=handover.params())) == handover
 
 
-def test_blocks_are_held_within_a_share_and_a_time():
-    now, saving = [0.0], {"a", "b", "c"}
-    held = HeldBlocks(100, lambda: now[0])
-    wanted = {"saved": 1, "a": 30, "b": 20, "c": 1}
-    taken = [held.hold(name, blocks, lambda name=name: name in saving) for name, blocks in wanted.items()]
-    assert (taken, held.take_released()) == ([False, True, True, False], [])
-    saving.remove("b")
-    assert held.take_released() == ["b"]
+def test_blocks_are_held_within_a_share_and_a_time_and_each_request_is_signalled_once():
+    now, saving, signals = [0.0], {"a", "b", "c"}, []
+    saves = SimpleNamespace(
+        savers=[SimpleNamespace(id=0, rank=0, kind=0, shard=(0, 1))],
+        saving_upto=lambda tracker: {(0, False): 1} if tracker.request.request_id in saving else {},
+    )
+    sender = HandoverSender(saves, {0: "p"}, lambda one: signals.append((one.id, one.end)), 100, lambda: now[0])
+    lookup = SimpleNamespace(done=threading.Event(), by_cache={0: SPACE})
+    lookup.done.set()
+
+    def is_held(name, blocks):
+        request = SimpleNamespace(request_id=name, kv_transfer_params={ID_FIELD: name})
+        tracker = SimpleNamespace(request=request, lookup=lookup, media=())
+        return sender.finish(tracker, [[1] * blocks], is_prefilled=True)[0]
+
+    taken = [is_held(name, blocks) for name, blocks in {"saved": 1, "a": 30, "b": 20, "c": 1}.items()]
+    assert (taken, sender.take_released()) == ([False, True, True, False], [])
+    saving -= {"b", "c"}
+    assert sender.take_released() == ["b"]
     now[0] = HANDOVER_HOLD_S
-    assert (held.take_released(), bool(held)) == (["a"], False)
+    assert (sender.take_released(), sender.is_busy) == (["a"], False)
+    assert signals == [("saved", "saved"), ("b", "saved"), ("c", "saved"), ("a", "failed")]

@@ -48,6 +48,7 @@ def test_a_handed_over_prompt_is_counted_once_and_is_no_hit(pair):
 def test_the_decoder_counts_a_prompt_whose_handover_failed(pair):
     row = pair.answer(pair.b, text(50), kv_transfer_params=Handover(1, node="gone", wait_s=20).params())
     assert (row["kind"], counted(pair, "b")) == ("request", (1, {"computed": 50}, 0))
+    assert [miss["reason"] for miss in row["misses"]] == ["handover_failed"]
 
 
 def test_prompts_that_only_the_prefillers_disk_has_are_handed_over(agents, tmp_path):

@@ -1,0 +1,107 @@
+"""The prefill side of handovers (`handover`): the response, the held blocks, and the signal of the end.
+
+Every request for a decode engine gets exactly one signal: after its last save, or when it is aborted. Runs in the
+scheduler's thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from kvmesh.engines.vllm.handover import tag_of
+from kvmesh.engines.vllm.messages import NULL_BLOCK_ID
+from kvmesh.engines.vllm.reports import EndedPrefill
+from kvmesh.engines.vllm.request_tracker import RequestTracker
+from kvmesh.engines.vllm.saves import BlockIds, SavePlanner
+from kvmesh.protocol.handover import ID_CHARS_MAX, ID_FIELD, Chain, Handover, PrefillEnd, new_handover_id
+
+HANDOVER_HOLD_S: Final = 10.0
+"""How long a prefill engine holds the blocks of a finished request at most."""
+HANDOVER_HOLD_SHARE: Final = 2
+"""At most this fraction (1/n) of its blocks are held. Further requests are saved as any other."""
+
+
+class _Saving(NamedTuple):
+    id: str
+    tracker: RequestTracker
+    held_blocks: int | None
+    """None: vLLM may reuse them."""
+    until_s: float
+
+
+class HandoverSender:
+    """`nodes`: the agent of each worker, by rank. `signal` reports an end to them."""
+
+    def __init__(
+        self,
+        saves: SavePlanner,
+        nodes: Mapping[int, str],
+        signal: Callable[[EndedPrefill], None],
+        num_blocks: int,
+        clock: Callable[[], float],
+    ) -> None:
+        self._saves, self._nodes, self._signal, self._clock = saves, nodes, signal, clock
+        self._room = num_blocks // HANDOVER_HOLD_SHARE
+        self._saving: dict[str, _Saving] = {}
+        """By request."""
+        self._released: list[str] = []
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a signal or a release is still to come, which takes a step."""
+        return bool(self._saving or self._released)
+
+    def finish(
+        self, tracker: RequestTracker, block_ids: BlockIds, *, is_prefilled: bool
+    ) -> tuple[bool, dict[str, Any] | None]:
+        """A request has ended. Returns whether its blocks are held, and the parameters for its decode engine. One
+        request may always hold its blocks, however long it is."""
+        lookup, handover_id = tracker.lookup, _id_of(tracker.request)
+        if not is_prefilled or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
+            self._end(handover_id, "failed")
+            return False, None
+        savers, saving = self._saves.savers, self._saves.saving_upto(tracker)
+        chains = [
+            Chain(
+                space=tag_of(lookup.by_cache[one.id]),
+                node=self._nodes.get(one.rank, ""),
+                saving=saving.get((one.kind, False), 0),
+                tail=saving.get((one.kind, True), 0),
+            )
+            for one in savers
+        ]
+        tp_size = max(cache.shard[1] for cache in savers)
+        params = Handover(tp_size, chains, has_media=bool(tracker.media), id=handover_id).params()
+        if not saving:
+            self._end(handover_id, "saved")
+            return False, params
+        blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
+        held = sum(one.held_blocks or 0 for one in self._saving.values())
+        is_held, until_s = not held or held + blocks <= self._room, self._clock() + HANDOVER_HOLD_S
+        self._saving[tracker.request.request_id] = _Saving(handover_id, tracker, blocks if is_held else None, until_s)
+        return is_held, params
+
+    def update(self) -> None:
+        """Signal the handovers that are saved, or whose time is over."""
+        for request_id, one in list(self._saving.items()):
+            if not (is_saving := self._saves.saving_upto(one.tracker)) or self._clock() >= one.until_s:
+                del self._saving[request_id]
+                self._end(one.id, "failed" if is_saving else "saved")
+                if one.held_blocks is not None:
+                    self._released.append(request_id)
+
+    def take_released(self) -> list[str]:
+        """The requests whose blocks vLLM may reuse."""
+        self.update()
+        released, self._released = self._released, []
+        return released
+
+    def _end(self, handover_id: str, end: PrefillEnd) -> None:
+        self._signal(EndedPrefill(handover_id, set(self._nodes.values()) or {""}, end))
+
+
+def _id_of(request: Any) -> str:
+    given = request.kv_transfer_params.get(ID_FIELD)
+    is_valid = isinstance(given, str) and given.isascii() and 0 < len(given) <= ID_CHARS_MAX
+    return str(given) if is_valid else new_handover_id()

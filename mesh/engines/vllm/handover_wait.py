@@ -1,0 +1,190 @@
+"""The wait of a decode engine for one handed-over prompt: what to poll next, and how the wait ends.
+
+| end | when |
+|---|---|
+| complete | the prefill nodes hold the last chunk of every chain |
+| short | the prefill has ended without that chunk: no room, a cancelled save, or a draining node |
+| failed | the prefill has failed, its node is lost, or this engine cannot read its cache |
+| cancelled | the request has ended |
+| timed out | neither a chunk nor a signal came in time: the prefill engine hangs, or is of an older release |
+
+The first end is final. After a signal, each node is polled once more without waiting: that tells this node's agent
+where the chunks are. No I/O, clock or lock; `handover_waiter` drives it.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from kvmesh.protocol.handover import Handover, PrefillEnd
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+HANDOVER_WAIT_S: Final = 1.75
+"""How long one poll waits, and how long a save may take. With the time for the response, a silent node costs 2 s."""
+HANDOVER_GRACE_S: Final = 0.5
+"""How much longer the scheduler waits for a thread that is blocked by this node's own agent."""
+POLL_INTERVAL_S: Final = 0.25
+"""The least time between polls that bring nothing. An overloaded agent answers them at once."""
+
+
+class End(enum.StrEnum):
+    """How a wait ended: see the table above."""
+
+    COMPLETE = "complete"
+    SHORT = "short"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+    TIMED_OUT = "timed out"
+
+
+class ExpectedChain(NamedTuple):
+    """The chunks of one worker and kind of layers, with the tail, on the node that saves them."""
+
+    node: str
+    keys: Sequence[bytes]
+    last: bytes | None
+    """The last chunk that is being saved. None: all saves have ended."""
+
+
+class Poll(NamedTuple):
+    """Ask `node` which of `keys` it holds, after a pause of `pause_s`. If it has none, it waits for up to `wait_s`."""
+
+    node: str
+    keys: Sequence[bytes]
+    wait_s: float
+    pause_s: float
+    batch: int
+    is_final: bool
+    """It began after the signal."""
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The chains of one node that fit into one query."""
+
+    node: str
+    unseen: dict[bytes, None] = field(default_factory=dict)
+    """Polls name only these, so the eviction of a chunk that was seen hides no progress."""
+    awaited: set[bytes] = field(default_factory=set)
+    is_settled: bool = False
+
+
+class HandoverWait:
+    """One wait, which begins at `now`."""
+
+    def __init__(self, handover: Handover, now: float) -> None:
+        self.handover = handover
+        self.end: End | None = None
+        self.why = ""
+        """Why it did not complete, for the log."""
+        self.is_node_silent = False
+        """The cluster index may still list that node, but a load from it would stall."""
+        self._batches: list[_Batch] = []
+        self._signal: PrefillEnd | None = None
+        self._prefill_s = handover.wait_s
+        self._progress_at = now
+        self._poll_at = now
+
+    @property
+    def nodes(self) -> set[str]:
+        """The nodes that save the prompt."""
+        return {batch.node for batch in self._batches}
+
+    @property
+    def must_wait(self) -> bool:
+        """False once the remaining polls, if any, return at once."""
+        return self.end is None and self._signal is None and any(batch.awaited for batch in self._batches)
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether the scheduler should stop waiting for the lookup of this request."""
+        return self._left_s(now) + HANDOVER_GRACE_S <= 0
+
+    def expect(self, chains: Iterable[ExpectedChain], now: float) -> None:
+        """The chunk keys are known. The wait completes at once if there are none."""
+        batches: dict[str, _Batch] = {}
+        for node, keys, last in chains:
+            if not keys:
+                continue
+            if node not in batches or len(batches[node].unseen) + len(keys) > CHAIN_CHUNKS_MAX:
+                batches[node] = _Batch(node)
+                self._batches.append(batches[node])
+            batches[node].unseen.update(dict.fromkeys(keys[-CHAIN_CHUNKS_MAX:]))
+            if last in batches[node].unseen:
+                batches[node].awaited.add(last)
+        self._settle(now)
+
+    def next_poll(self, now: float) -> Poll | None:
+        """None if the wait has ended."""
+        if self.end is not None:
+            return None
+        index, batch = next((index, one) for index, one in enumerate(self._batches) if not one.is_settled)
+        waits = self._signal is None and bool(batch.awaited)
+        wait_s = min(max(self._left_s(now), 0.0), HANDOVER_WAIT_S) if waits else 0.0
+        pause_s = min(max(self._poll_at - now, 0.0), wait_s)
+        self._poll_at = now + pause_s + POLL_INTERVAL_S
+        return Poll(batch.node, list(batch.unseen), wait_s - pause_s, pause_s, index, self._signal is not None)
+
+    def polled(self, poll: Poll, held: Sequence[int] | None, now: float) -> set[bytes]:
+        """The response to a poll: indexes of its keys, or None if the node gave none. Returns the new chunks."""
+        batch = self._batches[poll.batch]
+        if self.end is not None or batch.is_settled:
+            return set()
+        if held is None:
+            self.node_lost(now)
+            return set()
+        new = {poll.keys[index] for index in held if index < len(poll.keys)} & batch.unseen.keys()
+        for key in new:
+            del batch.unseen[key]
+        batch.awaited -= new
+        batch.is_settled = poll.is_final or not batch.awaited
+        if new:
+            self._progress_at = self._poll_at = now
+        if batch.is_settled:
+            self._prefill_s = 0.0  # all workers and layers compute a prompt in the same steps
+        self._settle(now)
+        if self._signal is None and self._left_s(now) <= 0:
+            self.time_out(now)
+        return new
+
+    def prefill_ended(self, signal: PrefillEnd, now: float) -> None:
+        """The prefill engine, its agent or the router has signalled that no more chunks will come."""
+        if self.end is None and self._signal is None:
+            self._signal, self._progress_at, self._prefill_s = signal, now, 0.0
+
+    def node_lost(self, now: float) -> None:
+        """A prefill node is no live member, or does not respond."""
+        self.is_node_silent |= self.end is None
+        self.fail("its agent is not alive, or is draining", now)
+
+    def fail(self, why: str, now: float) -> None:
+        """The handover cannot be used."""
+        self._finish(End.FAILED, why, now)
+
+    def time_out(self, now: float) -> None:
+        """Nothing came in time."""
+        self.is_node_silent |= self.end is None
+        self._finish(End.TIMED_OUT, "its chunks did not come in time", now)
+
+    def cancel(self, now: float) -> None:
+        """The request has ended."""
+        self._finish(End.CANCELLED, "", now)
+
+    def _left_s(self, now: float) -> float:
+        return self._progress_at + self._prefill_s + HANDOVER_WAIT_S - now
+
+    def _settle(self, now: float) -> None:
+        if not all(batch.is_settled for batch in self._batches):
+            return
+        if not any(batch.awaited for batch in self._batches):
+            self._finish(End.COMPLETE, "", now)
+        elif self._signal == "failed":
+            self.fail("the prefill has failed", now)
+        else:
+            self._finish(End.SHORT, "it did not save all chunks; its agent may be full or draining", now)
+
+    def _finish(self, end: End, why: str, now: float) -> None:
+        if self.end is None:
+            self.end, self.why, self._progress_at, self._prefill_s = end, why, now, 0.0

@@ -1,0 +1,173 @@
+"""Drives the handover waits of a decode engine (`handover_wait`), with a bounded number of threads.
+
+Pollers wait for the chunks of the oldest handovers, and prefetch them while the prefill goes on. Listeners follow the
+signals of each prefill node, with one query for all of its handovers. So a wait without a poller costs nothing, and
+still ends as soon as its prefill does.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from kvmesh.client.mesh import Mesh
+from kvmesh.engines.link import AgentLink
+from kvmesh.engines.vllm.handover_wait import HANDOVER_WAIT_S, HandoverWait
+from kvmesh.protocol.handover import SIGNALS_MAX, PrefillEnd
+from kvmesh.protocol.queries import Signals
+from kvmesh.transport.errors import KVMeshError
+
+POLLERS_MAX: Final = 16
+LISTENERS_MAX: Final = 10
+"""Beyond so many prefill nodes, they take turns. With the pollers, they leave connections for lookups and loads."""
+
+Prefetch = Callable[[Mesh, set[bytes]], None]
+"""Starts to fetch the chains that have these new chunks."""
+
+log = logging.getLogger("vllm.kvmesh")
+
+
+@dataclass(slots=True)
+class _Parked:
+    prefetch: Prefetch
+    resume: Callable[[], None]
+
+
+class HandoverWaiter:
+    """Any thread may call it. One lock guards all waits."""
+
+    def __init__(self, link: AgentLink) -> None:
+        self._link = link
+        self._lock = threading.Lock()
+        self._parked: dict[HandoverWait, _Parked] = {}
+        self._unpolled: dict[HandoverWait, None] = {}
+        """The oldest first."""
+        self._by_node: dict[str, set[HandoverWait]] = {}
+        self._unheard: dict[str, None] = {}
+        """The nodes of `_by_node` that have no listener."""
+        self._cursors: dict[str, int] = {}
+        self._signals: OrderedDict[str, PrefillEnd] = OrderedDict()
+        """By handover. A signal may come before its request."""
+        self._threads: Counter[str] = Counter()
+
+    def park(self, wait: HandoverWait, prefetch: Prefetch, resume: Callable[[], None]) -> bool:
+        """Call `resume`, in another thread, when `wait` needs only `finish`. False, without that call, if it does."""
+        with self._lock:
+            if (signal := self._signals.get(wait.handover.id)) is not None:
+                wait.prefill_ended(signal, time.monotonic())
+            if not wait.must_wait:
+                return False
+            self._parked[wait], self._unpolled[wait] = _Parked(prefetch, resume), None
+            self._start("poller", POLLERS_MAX, self._run_poller)
+            for node in wait.nodes:
+                if node not in self._by_node:
+                    self._by_node[node], self._unheard[node] = set(), None
+                    self._start("listener", LISTENERS_MAX, self._run_listener)
+                self._by_node[node].add(wait)
+            return True
+
+    def finish(self, mesh: Mesh, wait: HandoverWait) -> None:
+        """Make the last polls of a wait that is not parked. They do not block."""
+        while wait.end is None:
+            self._poll(mesh, wait, None)
+
+    def update(self, wait: HandoverWait, event: Callable[[float], None]) -> None:
+        """Call `event`, a method of `wait`, with the time."""
+        with self._lock:
+            event(time.monotonic())
+            self._resume_if_over(wait)
+
+    def close(self) -> None:
+        """Cancel all waits. The threads end with their queries."""
+        for wait in list(self._parked):
+            self.update(wait, wait.cancel)
+
+    def _start(self, kind: str, most: int, run: Callable[[], None]) -> None:
+        if self._threads[kind] < most:
+            threading.Thread(target=run, name="kvmesh-handovers", daemon=True).start()
+            self._threads[kind] += 1
+
+    def _resume_if_over(self, wait: HandoverWait) -> None:
+        if not wait.must_wait and (parked := self._parked.pop(wait, None)) is not None:
+            self._unpolled.pop(wait, None)
+            for node in wait.nodes:
+                self._by_node[node].discard(wait)
+            parked.resume()
+
+    def _run_poller(self) -> None:
+        while True:
+            with self._lock:
+                if not self._unpolled:
+                    self._threads["poller"] -= 1
+                    return
+                del self._unpolled[wait := next(iter(self._unpolled))]
+                prefetch = self._parked[wait].prefetch
+            try:
+                with self._link.use() as mesh:
+                    while wait.must_wait:
+                        self._poll(mesh, wait, prefetch)
+            except Exception as error:  # noqa: BLE001 - the wait must end
+                _log_failure(error)
+                self.update(wait, wait.node_lost)
+
+    def _poll(self, mesh: Mesh, wait: HandoverWait, prefetch: Prefetch | None) -> None:
+        with self._lock:
+            poll = wait.next_poll(time.monotonic())
+        if poll is None:
+            return
+        time.sleep(poll.pause_s)
+        held = mesh.await_chunks(poll.node, poll.keys, wait_s=poll.wait_s)
+        with self._lock:
+            new = wait.polled(poll, held, time.monotonic())
+            self._resume_if_over(wait)
+        if new and prefetch is not None and wait.must_wait:
+            prefetch(mesh, new)
+
+    def _run_listener(self) -> None:
+        while True:
+            with self._lock:
+                if not self._unheard:
+                    self._threads["listener"] -= 1
+                    return
+                del self._unheard[node := next(iter(self._unheard))]
+            try:
+                with self._link.use() as mesh:
+                    signals = mesh._handover_signals(node, self._cursors.get(node, 0), HANDOVER_WAIT_S)  # noqa: SLF001
+            except Exception as error:  # noqa: BLE001 - the wait must end
+                _log_failure(error)
+                signals = Signals("lost")
+            if signals.state == "unsupported":  # its waits have only their pollers and timeouts
+                time.sleep(HANDOVER_WAIT_S)
+            with self._lock:
+                self._hear(node, signals, time.monotonic())
+
+    def _hear(self, node: str, signals: Signals, now: float) -> None:
+        if signals.cursor:
+            self._cursors[node] = signals.cursor
+        self._signals.update(signals.ended)
+        while len(self._signals) > SIGNALS_MAX:
+            self._signals.popitem(last=False)
+        for wait in list(self._by_node[node]):
+            if signals.state == "lost":
+                wait.node_lost(now)
+            elif signals.state == "draining":
+                wait.prefill_ended("saved", now)
+            elif (signal := signals.ended.get(wait.handover.id)) is not None:
+                wait.prefill_ended(signal, now)
+            self._resume_if_over(wait)
+        if self._by_node[node]:
+            self._unheard[node] = None
+        else:
+            del self._by_node[node]
+
+
+def _log_failure(error: Exception) -> None:
+    if isinstance(error, KVMeshError | OSError):
+        log.debug("waiting for a handover failed: %s", error)
+    else:
+        log.error("internal error in kvmesh: waiting for a handover failed; the prompt is computed", exc_info=error)

@@ -1,0 +1,18 @@
+"""Passes the signals of handovers on to the agent of their prefill engine (`kvmesh.tiers.handovers`)."""
+
+from __future__ import annotations
+
+from kvmesh.discovery import Discovery
+from kvmesh.fetch.directory import ANSWER_S, ASK_TIMEOUT_S
+from kvmesh.protocol.queries import SIGNALS_FEATURE, Call, EndHandoverQuery, Signals, SignalsQuery, ask_peer
+
+
+async def ask_prefill_node(discovery: Discovery, call: Call, query: EndHandoverQuery | SignalsQuery) -> Signals:
+    """The answer of the agent that the query names, or why there is none."""
+    member, reached = discovery.member(query.node), discovery.reach(query.node)
+    if member is None or reached is None:
+        return Signals("lost")
+    if not member.has_feature(SIGNALS_FEATURE):
+        return Signals("unsupported")
+    timeout_s = max(query.wait_s + ANSWER_S if isinstance(query, SignalsQuery) else 0.0, ASK_TIMEOUT_S)
+    return await ask_peer(call, reached[0], query, Signals, timeout_s) or Signals("lost")

@@ -1,0 +1,86 @@
+"""Chooses among the engines of one host. They share an agent, so the cluster index cannot tell them apart.
+
+The router remembers which chunks it sent to which engine. A prompt goes to the engine that has had most of it, whose
+GPU cache probably still has that prefix, unless that engine is much busier than another. No I/O.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from itertools import takewhile
+from math import inf
+from typing import Final, NamedTuple
+
+from kvmesh.router.engines import Engine, EnginePool
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_selector import DECODE_TOKENS
+from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
+
+REMEMBERED_CHUNKS_MAX: Final = 262_144
+"""Of all engines, the newest. The GPUs of 64 engines hold about as many."""
+BUSIER_TOKENS: Final = 8 * DECODE_TOKENS
+RELOAD_SHARE: Final = 0.25
+"""An engine is much busier if its backlog exceeds another's by `BUSIER_TOKENS`, and by this share of the prefix.
+Loading a prefix from the host's memory takes less than that share of its prefill."""
+
+
+class _Option(NamedTuple):
+    engine: Engine
+    backlog_tokens: float
+    cached_tokens: int
+    is_over_limit: bool
+
+
+class EngineAffinity:
+    """The prefixes that the engines of `pool` have had."""
+
+    def __init__(self, pool: EnginePool) -> None:
+        self._pool = pool
+        self._sent: OrderedDict[tuple[str, bytes], None] = OrderedDict()
+
+    def by_node(
+        self, engines: Iterable[Engine], prompt_for: Callable[[NodeLoad], ChunkedPrompt], max_wait_s: float = inf
+    ) -> dict[str, Engine]:
+        """The best of `engines` on each node. `prompt_for` gives the prompt in the namespace of an engine."""
+        on_node: dict[str, list[Engine]] = {}
+        for engine in engines:
+            on_node.setdefault(engine.node, []).append(engine)
+        return {
+            node: own[0] if len(own) == 1 else _best([self._option(one, prompt_for, max_wait_s) for one in own])
+            for node, own in on_node.items()
+        }
+
+    def sent(self, engine: Engine, keys: Sequence[bytes]) -> None:
+        """A prompt with these chunks goes to `engine`."""
+        if engine.node not in self._pool.shared_nodes:
+            return
+        for key in reversed(keys):  # the end of a prompt is forgotten first
+            self._sent[engine.url, key] = None
+            self._sent.move_to_end((engine.url, key))
+        while len(self._sent) > REMEMBERED_CHUNKS_MAX:
+            self._sent.popitem(last=False)
+
+    def _option(self, engine: Engine, prompt_for: Callable[[NodeLoad], ChunkedPrompt], max_wait_s: float) -> _Option:
+        load = self._pool.load_of(engine) or NodeLoad()
+        prompt, queue_tokens = prompt_for(load), (load.queue_tokens or 0.0) + load.sent_tokens
+        chunks = sum(1 for _ in takewhile(lambda key: (engine.url, key) in self._sent, prompt.keys))
+        return _Option(
+            engine,
+            backlog_tokens=queue_tokens + engine.running_requests * DECODE_TOKENS,
+            cached_tokens=chunks * prompt.chunk_tokens,
+            is_over_limit=queue_tokens / (load.prefill_tokens_per_s or PREFILL_TOKENS_PER_S_ASSUMED) > max_wait_s,
+        )
+
+
+def _best(options: list[_Option]) -> Engine:
+    options = [one for one in options if not one.is_over_limit] or options
+    idlest = min(options, key=lambda one: one.backlog_tokens)
+
+    def is_much_busier(one: _Option) -> bool:
+        allowed = max(BUSIER_TOKENS, RELOAD_SHARE * (one.cached_tokens - idlest.cached_tokens))
+        return one.backlog_tokens - idlest.backlog_tokens > allowed
+
+    near = [one for one in options if not is_much_busier(one)]
+    return max(near, key=lambda one: (one.cached_tokens, -one.backlog_tokens)).engine

@@ -1,0 +1,85 @@
+"""Chooses the engine that prefills a prompt for a decode engine. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple
+
+from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_MAX, Handover, new_handover_id
+from kvmesh.router.affinity import EngineAffinity
+from kvmesh.router.engines import Engine, EnginePool
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_selector import Cost
+from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.route import PromptRouter, prompts_of
+
+WAIT_S_MIN: Final = 10.0
+WAIT_FACTOR: Final = 3.0
+"""A decode engine waits for a chunk so many times the expected TTFT of the prefill engine, which is rough."""
+QUEUE_S_MAX: Final = PREFILL_WAIT_S_MAX / 2
+"""A prefill engine with a longer queue gets no request: the decode engine might give up before its turn."""
+
+
+class Prefill(NamedTuple):
+    """The engine that prefills a request, and the handover that is expected of it."""
+
+    engine: Engine
+    expected: Handover
+    prompt: ChunkedPrompt
+    cost: Cost
+    cached_tokens: int
+    """Before the request, by the cluster index."""
+
+
+class NoPrefill(NamedTuple):
+    """Why no engine prefills a request; empty if by their roles none may."""
+
+    why: str
+    queue_s: float = 0.0
+    """The shortest queue of the prefill engines, if that is the reason."""
+
+
+class PrefillChooser:
+    """An engine whose queue takes longer than `max_wait_s` is not chosen."""
+
+    def __init__(self, engines: EnginePool, routes: PromptRouter, affinity: EngineAffinity, max_wait_s: float) -> None:
+        self._engines, self._routes, self._affinity = engines, routes, affinity
+        self._queue_s_max = min(max_wait_s, QUEUE_S_MAX)
+
+    def choose(
+        self,
+        model: str,
+        prompt_for: Callable[[NodeLoad], ChunkedPrompt],
+        decoder: Engine,
+        excluded: Collection[Engine],
+    ) -> Prefill | NoPrefill:
+        """Later decisions count on the prompt being sent to the chosen engine."""
+        pool = self._engines
+        if not (engines := pool.prefillers(model, decoder, excluded)):
+            is_expected = decoder.role == "decode" or (decoder.role == "both" and pool.has_prefiller(model))
+            return NoPrefill("no prefill engine is available" if is_expected else "")
+        if (load := pool.load_of(decoder)) is None or load.is_draining:
+            return NoPrefill("the decode engine's agent is draining or does not respond")
+        if (ours := prompt_for(load).space) is None:
+            return NoPrefill("its chunk keys are unknown")
+        engines = [one for one in engines if _reads(ours, prompt_for(pool.load_of(one) or NodeLoad()).space)]
+        if not engines:
+            return NoPrefill("the prefill engines have other weights or settings, or have not reported them")
+        by_node = self._affinity.by_node(engines, prompt_for, self._queue_s_max)
+        waiting = {node: engine.running_requests * prompt_for(load).tokens for node, engine in by_node.items()}
+        prompts = prompts_of(prompt_for, pool.loads_of(by_node))
+        own, best, costs = self._routes.weigh(prompts, waiting, max_wait_s=self._queue_s_max)
+        if best.queue_s > self._queue_s_max or own.space is None:
+            why = f"the prefill engines have queues of over {self._queue_s_max:g} s"
+            return NoPrefill(why, min(cost.queue_s for cost in costs))
+        self._affinity.sent(by_node[best.node], own.keys)
+        wait_s = round(min(max(WAIT_FACTOR * best.total_s, WAIT_S_MIN), PREFILL_WAIT_S_MAX), 1)
+        expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
+        return Prefill(by_node[best.node], expected, own, best, self._routes.cached_tokens(own))
+
+
+def _reads(ours: Namespace, theirs: Namespace | None) -> bool:
+    """Whether two namespaces differ at most in the tensor-parallel size."""
+    names = ("model", "revision", "dtype", "layers", "layout", "chunk_tokens", "tenant", "lookahead_tokens")
+    return theirs is not None and all(getattr(ours, name) == getattr(theirs, name) for name in names)

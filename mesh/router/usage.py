@@ -1,0 +1,81 @@
+"""Corrects the cached tokens in the response of a decode engine.
+
+That engine counts a handed-over prompt as cached, and gateways bill cached tokens at a lower price. So the figure is
+lowered to what was cached before the request. All other fields stay as they came. No I/O.
+
+| API | field of ``usage`` |
+|---|---|
+| completions, chat | ``prompt_tokens_details.cached_tokens`` |
+| responses | ``input_tokens_details.cached_tokens``, and the first of ``cached_tokens_per_turn`` |
+| messages | ``cache_read_input_tokens``; ``input_tokens`` excludes it, and grows by the difference |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+
+_MARKS: Final = (b'"cached_tokens"', b'"cache_read_input_tokens"')
+_EVENT: Final = b"data:"
+_ENVELOPES: Final = ("response", "message")
+"""The events of streams that have ``usage`` one level down."""
+_INVALID: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+class UsageCorrector:
+    """Filters the body of one response. `cached_before` gives the true figure; it is called only when one is found."""
+
+    def __init__(self, cached_before: Callable[[], Awaitable[int]], *, is_stream: bool) -> None:
+        self._cached_before, self._is_stream = cached_before, is_stream
+        self._pending = bytearray()
+
+    async def feed(self, data: bytes) -> bytes:
+        """The bytes to pass on: the whole lines of a stream, or any other body at its end. Empty `data` is the end."""
+        whole = len(self._pending) + data.rfind(b"\n") + 1 if self._is_stream and b"\n" in data else 0
+        self._pending += data
+        end = whole if data else len(self._pending)
+        ready = bytes(self._pending[:end])
+        del self._pending[:end]
+        if not any(mark in ready for mark in _MARKS):
+            return ready
+        cached = await self._cached_before()
+        if not self._is_stream:
+            return _corrected(ready, cached)
+        return b"".join(_corrected_line(line, cached) for line in ready.splitlines(keepends=True))
+
+
+def _corrected_line(line: bytes, cached: int) -> bytes:
+    if not line.startswith(_EVENT) or not any(mark in line for mark in _MARKS):
+        return line
+    text = line.removeprefix(_EVENT).strip()
+    return line.replace(text, _corrected(text, cached), 1)
+
+
+def _corrected(text: bytes, cached: int, *, is_outer: bool = True) -> bytes:
+    try:
+        fields: dict[str, Any] = _fields.decode(text)
+        if "usage" in fields:
+            fields["usage"] = _lowered(msgspec.json.decode(fields["usage"], type=dict[str, Any]), cached)
+        for name in _ENVELOPES if is_outer else ():
+            if name in fields:
+                fields[name] = msgspec.Raw(_corrected(bytes(fields[name]), cached, is_outer=False))
+        return msgspec.json.encode(fields)
+    except _INVALID:
+        return text
+
+
+def _lowered(usage: dict[str, Any], cached: int) -> dict[str, Any]:
+    for details in (usage.get("prompt_tokens_details"), usage.get("input_tokens_details")):
+        if isinstance(details, dict) and isinstance(own := details.get("cached_tokens"), int):
+            turns = details.get("cached_tokens_per_turn")
+            if not (isinstance(turns, list) and turns and isinstance(turns[0], int)):
+                turns = [own]
+            excess = max(turns[0] - cached, 0)  # later turns, after calls of the engine's own tools, hit its cache
+            turns[0], details["cached_tokens"] = turns[0] - excess, own - excess
+    if isinstance(own := usage.get("cache_read_input_tokens"), int) and isinstance(usage.get("input_tokens"), int):
+        usage["cache_read_input_tokens"] = min(own, cached)
+        usage["input_tokens"] += own - min(own, cached)
+    return usage

@@ -1,0 +1,100 @@
+"""The agent of a prefill engine: lets decode engines wait for chunks, and for the signal that a prefill has ended.
+
+Signals are numbered. A decode engine follows all of them with one query, however many handovers it waits for. Runs on
+the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX, SIGNALS_MAX, PrefillEnd
+from kvmesh.protocol.queries import Signals
+
+WATCHERS_MAX: Final = 256
+"""Queries whose keys are checked with each new chunk. Further ones look again after `CROWDED_WAIT_S`."""
+CROWDED_WAIT_S: Final = 1.0
+
+
+class _Signal(NamedTuple):
+    number: int
+    at: float
+    id: str
+    end: PrefillEnd
+
+
+class Handovers:
+    """`holds`: whether this node has a chunk, in any tier."""
+
+    def __init__(self, holds: Callable[[bytes], object]) -> None:
+        self.is_draining = False
+        self._holds = holds
+        self._watchers: dict[asyncio.Event, frozenset[bytes]] = {}
+        self._signals: deque[_Signal] = deque(maxlen=SIGNALS_MAX)
+        self._cursor = time.time_ns() // 1000
+        """The number of the last signal. It is above those of this agent's earlier starts."""
+        self._signalled = asyncio.Event()
+
+    def admitted(self, key: bytes) -> None:
+        """A chunk is in memory."""
+        for came, keys in self._watchers.items():
+            if key in keys:
+                came.set()
+
+    def end(self, handover_id: str, end: PrefillEnd) -> None:
+        """No more chunks of this handover will come."""
+        self._cursor += 1
+        self._signals.append(_Signal(self._cursor, time.monotonic(), handover_id, end))
+        self._wake_listeners()
+
+    def drain(self) -> None:
+        """This node stores nothing more, which ends all handovers."""
+        self.is_draining = True
+        self._wake_listeners()
+        for came in self._watchers:
+            came.set()
+
+    async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int] | None:
+        """The indexes of the held chunks, as soon as they are more than `known` or a new one comes, or after `wait_s`.
+        None if the wait would be in vain, which decode engines of every release take as its end."""
+
+        def held() -> list[int]:
+            return [index for index, key in enumerate(keys) if self._holds(key)]
+
+        if len(found := held()) > known or not wait_s:
+            return found
+        if len(self._watchers) >= WATCHERS_MAX and not self.is_draining:
+            await asyncio.sleep(min(wait_s, CROWDED_WAIT_S))
+        elif not self.is_draining:
+            self._watchers[came := asyncio.Event()] = frozenset(keys)
+            try:
+                await _wait(came, wait_s)
+            finally:
+                del self._watchers[came]
+        found = held()
+        return None if self.is_draining and len(found) <= known else found
+
+    async def signals(self, cursor: int, wait_s: float) -> Signals:
+        """The recent signals after the number `cursor`, as soon as there is one, or after `wait_s`."""
+        cursor = cursor if cursor <= self._cursor else 0  # the clock went back between two starts
+        if cursor == self._cursor and not self.is_draining:
+            await _wait(self._signalled, wait_s)
+        oldest = time.monotonic() - PREFILL_WAIT_S_MAX
+        new = itertools.takewhile(lambda one: one.number > cursor and one.at > oldest, reversed(self._signals))
+        return Signals("draining" if self.is_draining else "up", self._cursor, {one.id: one.end for one in new})
+
+    def _wake_listeners(self) -> None:
+        self._signalled.set()
+        self._signalled = asyncio.Event()
+
+
+async def _wait(event: asyncio.Event, wait_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(wait_s):
+            await event.wait()

@@ -1,0 +1,82 @@
+"""Several engines on one host: each has its own load, namespace and GPU cache."""
+
+import random
+from dataclasses import replace
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.router.decision import EngineSelector
+from kvmesh.router.engines import EnginePool
+from kvmesh.router.statistics import Statistics
+from kvmesh.routing.loads import EngineLoads, NodeLoad
+from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.route import PromptRouter
+from tests.support.chunks import SPACE
+
+
+class Host:
+    """The engines `a` and `b` of one agent, and a router."""
+
+    def __init__(self, max_wait_s=1000, **engines):
+        self.pool = EnginePool(None, ())
+        routes = PromptRouter(SimpleNamespace(runs=lambda keys, **_: []))
+        self.selector = EngineSelector(self.pool, routes, lambda *_: None, Statistics(), max_wait_s)
+        self.report(**engines)
+
+    def report(self, **engines):
+        table = EngineLoads()
+        for pid, name in enumerate("ab"):
+            told = {"queue_tokens": 0, "space": SPACE, **engines.get(name, {})}
+            serves = {"m": namespace_to_json(told.pop("space")).decode()}
+            table.tell(pid, 0.0, rate=1000.0, url=name, serves=serves, **told)
+        self.pool.update_from_agents({"host": msgspec.json.decode(table.load(0.0, {}).encode(), type=NodeLoad)})
+
+    def select(self, tokens):
+        return self.selector.select(InferenceRequest("m", tokens=tokens, may_disaggregate=True), (), disaggregates=True)
+
+
+def prompt(tokens=600):
+    return random.choices(range(1000), k=tokens)
+
+
+def test_second_turns_return_to_the_engine_of_the_first():
+    host, system = Host(), prompt(32)
+    chats = [system + prompt() for _ in range(8)]
+    first = []
+    for chat in chats:
+        first.append(host.select(chat).engine)
+        first[-1].running_requests += 1
+    assert {engine.url for engine in first} == {"a", "b"}
+    host.report()
+    assert [host.select(chat + prompt(30)).engine for chat in chats] == first
+
+
+@pytest.mark.parametrize(("queue_tokens", "max_wait_s", "stays"), [(1500, 9, True), (5000, 9, False), (1500, 1, False)])
+def test_a_conversation_leaves_an_engine_that_is_much_busier(queue_tokens, max_wait_s, stays):
+    host, chat = Host(max_wait_s), prompt()
+    url = host.select(chat).engine.url
+    host.report(**{url: {"queue_tokens": queue_tokens}})
+    assert (host.select(chat).engine.url == url) == stays
+
+
+def test_the_queue_of_a_prefill_engine_does_not_count_for_its_neighbour():
+    host = Host(2, a={"role": "prefill", "queue_tokens": 20_000}, b={"role": "decode"})
+    assert host.select(prompt(20)).engine.url == "b"
+
+
+@pytest.mark.parametrize("revision", [SPACE.revision, "older"])
+def test_engines_of_one_host_are_paired_only_if_their_weights_match(revision):
+    host = Host(a={"role": "prefill", "space": replace(SPACE, revision=revision)}, b={"role": "decode"})
+    assert (host.select(prompt()).prefill is not None) == (revision == SPACE.revision)
+
+
+@pytest.mark.parametrize("role", ["decode", "both"])
+def test_max_wait_covers_the_prefill_queue_unless_the_decoder_may_prefill(role):
+    decision = Host(2, a={"role": "prefill", "queue_tokens": 5000}, b={"role": role}).select(prompt())
+    if role == "decode":
+        assert (decision.status, decision.headers["Retry-After"]) == (429, "3")
+    else:
+        assert "queues of over 2 s" in decision.reason
