@@ -5,7 +5,7 @@ python -m benchmarks --json                      one document with all figures, 
 python -m benchmarks --markdown [--from FILE]    the table of docs/performance.md, from a run or a saved document
 python -m benchmarks --write docs/performance.md [--from FILE]      … put where that page has it
 
-`benchmarks.serving` (``make bench-serving``) and `benchmarks.cluster` take too long to be among them.
+`benchmarks.serving` (``make bench-serving``), `benchmarks.cluster` and `.capacity` take too long to be among them.
 """
 
 from __future__ import annotations

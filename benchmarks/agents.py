@@ -68,13 +68,15 @@ def agents(
     module: str = "kvmesh.cli",
     environment: Mapping[str, str] = {},
     flags: Sequence[str] = (),
+    own_flags: Mapping[str, Sequence[str]] = {},
 ) -> Iterator[list[Agent]]:
     """Agents on this host that know each other, and a client of each. `bulk`: they have a key, and this is the flag's
     value.
 
     `transports` is the flag's value. `mesh_ports` has, by name, the port that an agent listens on and the one that it
     tells others, where something stands in between; `cores` those of an agent that is not to run on all of them.
-    `module` is started in place of the command, with these variables more. `flags`: more of each agent.
+    `module` is started in place of the command, with these variables more. `flags`: more of each agent;
+    `own_flags`: of some, by name.
     """
     folder = Path(tempfile.mkdtemp(prefix="kvmesh-bench-"))
     processes: list[subprocess.Popen[str]] = []
@@ -92,6 +94,7 @@ def agents(
             command = [sys.executable, "-m", module, "agent", "--json", "--name", name, "--mesh-port", str(own)]
             command += ["--gossip-port", "0", "--http-port", "off", "--state-dir", str(folder), "--socket", str(socket)]
             command += ["--memory", memory, "--log-level", "error", "--shutdown-s", "0", *joins, *closed, *flags]
+            command += own_flags.get(name, ())
             command += ["--transports", transports] if transports else []
             command += ["--advertise-mesh-port", str(told)] if told else []
             with on(cores.get(name, ALL)):

@@ -44,6 +44,7 @@ TRANSPORTS = ("shm", "nixl", "zmq")
 """What can move chunks between two agents, in the order of preference. The last one always works."""
 BULK = ("sealed", "clear")
 DISK_WRITES = ("asked", "all")
+QUOTA_GROUPS = ("tenant", "salt")
 CONTROLLER_MAP_ENTRIES = 10 * MAP_ENTRIES_MAX
 LOG_LEVELS = ("debug", "info", "warning", "error")
 SOCKET_PATH_BYTES_MAX = 107
@@ -222,6 +223,11 @@ class AgentSettings(NodeSettings):
     huge_pages: bool = False
     """Whether the arena is allocated from the host's pool of huge pages."""
     nixl: NixlSettings = NIXL_DEFAULTS
+    is_cache_node: bool = False
+    """It has no engine, and takes what other agents are about to evict."""
+    quotas: tuple[str, ...] = field(default=(), repr=False)
+    """Checked by `kvmesh.keys.quotas.parse_quotas`. They may contain salts."""
+    quota_by: str = QUOTA_GROUPS[0]
 
     def __post_init__(self) -> None:
         # Not super(): a slotted dataclass is a second class, with which the zero-argument form does not work.
@@ -240,6 +246,9 @@ class AgentSettings(NodeSettings):
         paths = [parse_disk(disk)[0] for disk in self.disks]
         if len(set(paths)) < len(paths):
             raise SettingsError("--disk names a directory twice: give each device once, with its whole size")
+        if self.is_cache_node and (self.engines or self.engine_events):
+            raise SettingsError("--cache-node is for a host without engines: drop it, or --engine and --engine-events")
+        _one_of("--quota-by", self.quota_by, QUOTA_GROUPS)
         _one_of("--disk-write", self.disk_write, DISK_WRITES)
         _check_shutdown(self.shutdown_s)
         for name in self.transports:

@@ -38,6 +38,17 @@ agent:
   extraVolumes: []
   extraVolumeMounts: []
 
+# Agents on nodes without engines, which take what the others evict. Any value of `agent` can be set here too; those
+# that are not set are the agents' own.
+cacheNode:
+  enabled: false
+  memoryGiB: 256
+  disks: []
+  nodeSelector: {kvmesh/cache-node: "true"} # label the nodes so, or set this one to null and add your own
+  tolerations: []
+  affinity: {}
+  extraArgs: [] # repeat the agents' --quota here
+
 controller:
   enabled: true
   replicas: 2

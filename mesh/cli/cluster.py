@@ -82,7 +82,7 @@ def _warnings(document: Document) -> list[str]:
 
 NODE_COLUMNS = (
     Column("name", lambda node: node["name"], name=True),
-    Column("role", lambda node: node["role"]),
+    Column("role", lambda node: "cache" if node.get("cache_node") else node["role"]),
     Column("state", lambda node: node["state"]),
     Column("address", lambda node: node["address"]),
     Column("version", lambda node: (node.get("version") or NOTHING).partition("+")[0], name=True, spare=True),

@@ -220,4 +220,5 @@ def print_ready(facts: dict[str, Any], *, as_json: bool) -> None:
     parts = [f"{name} {address}" for name, address in addresses.items() if address]
     if facts["role"] == "agent":
         parts += [f"socket {facts['socket']}", human_bytes(facts["memory_bytes"])]
+        parts += ["cache node"] if facts.get("cache_node") else []
     print_line(f"{facts['role']} {facts['name']} is ready: {', '.join(parts)}, version {facts['version']}")

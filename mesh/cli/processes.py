@@ -137,9 +137,38 @@ class AgentFlags:
             help="Time limit at shutdown for flushing the cache to --disk, or without one to peers.",
         ),
     ] = 20.0
+    cache_node: Annotated[
+        bool,
+        flag(
+            "--cache-node",
+            help="Lend the memory and disks of a host without engines to the mesh: take what other nodes are about to "
+            "evict. Implies --disk-write all.",
+        ),
+    ] = False
+    quota: Annotated[
+        list[str] | None,
+        flag(
+            "--quota",
+            metavar="NAME=N%",
+            show_default="none",
+            help="A tenant's soft share of memory and each disk: over it, its chunks are evicted first. N% alone is "
+            "for each other tenant. Repeatable.",
+        ),
+    ] = None
+    quota_by: Annotated[
+        str,
+        flag(
+            "--quota-by",
+            metavar="tenant|salt",
+            help="Count quotas and usage by the engines' tenant setting, or by the cache_salt of requests.",
+        ),
+    ] = "tenant"
 
     def settings(self, node: NodeFlags, log_level: str) -> AgentSettings:
         """Raises `SettingsError`."""
+        from kvmesh.keys.quotas import parse_quotas
+
+        parse_quotas(self.quota or (), by_salt=self.quota_by != "tenant")
         return AgentSettings(
             **node.settings(),
             log_level=log_level,
@@ -156,11 +185,14 @@ class AgentFlags:
             disks=tuple(self.disk or ()),
             disk_write=self.disk_write,
             shutdown_s=self.shutdown_s,
+            is_cache_node=self.cache_node,
+            quotas=tuple(self.quota or ()),
+            quota_by=self.quota_by,
         )
 
 
 def agent(*, config: Config = None, node: AgentNodeFlags, own: AgentFlags, output: OutputFlags) -> int:
-    """Run this host's cache node. It keeps KV cache in host memory and shares it peer-to-peer."""
+    """Run this host's agent. It keeps KV cache in host memory and shares it peer-to-peer."""
     settings = own.settings(node, output.log_level)
     from kvmesh.node.agent import run
 

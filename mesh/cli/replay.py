@@ -19,6 +19,7 @@ from kvmesh.cli.output import (
     print_json,
     print_note,
     print_table,
+    printable,
 )
 from kvmesh.settings import DISK_WRITES
 from kvmesh.transport.errors import SettingsError
@@ -35,6 +36,7 @@ LINK_GBIT = 100.0
 """One port of a usual network card in such hosts."""
 DISK_GB_PER_S = 7.0
 """One NVMe drive of PCIe 4."""
+TENANTS_SHOWN_MAX = 10
 TRACE_CHUNK_TOKENS = 512
 """The tokens of one id in the traces that Mooncake has published."""
 
@@ -85,6 +87,21 @@ def replay(
     disk_write: Annotated[
         str, typer.Option(metavar="asked|all", help="Which chunks to write to disk: asked (requested twice), or all.")
     ] = "asked",
+    cache_nodes: Annotated[
+        int, typer.Option(min=0, max=1024, metavar="N", help="Nodes without engines (kvmesh agent --cache-node).")
+    ] = 0,
+    cache_chunks: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="C", help="Memory per cache node, in chunks.", show_default="--capacity-chunks"),
+    ] = None,
+    quota: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=N%",
+            help="A soft share of memory for the requests with this tenant field, as for kvmesh agent. Repeatable.",
+            show_default="none",
+        ),
+    ] = None,
     keep: Annotated[
         float,
         typer.Option(
@@ -109,6 +126,7 @@ def replay(
     """
     from random import Random
 
+    from kvmesh.keys.quotas import parse_quotas
     from kvmesh.replay.baselines import POLICIES
     from kvmesh.replay.hints import hints
     from kvmesh.replay.replay import Machine, Replay, unbounded
@@ -126,8 +144,13 @@ def replay(
     ):
         if not 0 < value < float("inf"):
             raise SettingsError(f"{flag} {value}: give a number above 0")
+    if cache_chunks is not None and not cache_nodes:
+        raise SettingsError("--cache-chunks is the size of cache nodes: give --cache-nodes, too")
+    quotas = parse_quotas(quota or ())
     given = {name for name in ("chunk_tokens", "time_unit") if _is_given(context, name)}
     requests, chunk_tokens = _understand(trace, chunk_tokens, time_unit, given)
+    if quotas and (absent := set(quotas.names.values()) - {request.tenant for request in requests}):
+        print_note(f"no request of the trace has the tenant {', '.join(map(repr, sorted(absent)))}")
     chunk_bytes = chunk_tokens * token_bytes
     machine = Machine(
         prefill,
@@ -138,6 +161,9 @@ def replay(
         disk,
         disk_rate * 1e9,
         disk_write == "all",
+        cache_nodes=cache_nodes,
+        cache_chunks=cache_chunks or capacity_chunks,
+        quotas=quotas,
     )
     best_hit_rate, tokens = unbounded(requests, chunk_tokens)
     span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
@@ -151,6 +177,8 @@ def replay(
         "nodes": nodes,
         "capacity_bytes": capacity_chunks * chunk_bytes,
         "disk_bytes": disk * chunk_bytes,
+        "cache_nodes": cache_nodes,
+        "cache_node_bytes": machine.cache_chunks * chunk_bytes if cache_nodes else 0,
         "trace": {"duration_s": span_s, "chunk_tokens": chunk_tokens},
         "speed": speed,
         "keep_hints": len(keeps),
@@ -196,6 +224,7 @@ def _understand(path: Path, chunk_tokens: int, time_unit: str, given: set[str]) 
         else:
             print_note(f"{misfit}: using --chunk-tokens {found}, which --capacity-chunks and --disk count too")
             chunk_tokens = found
+    traces.separate_tenants(requests)
     if traces.chain_ids(requests):
         print_note("equal ids follow different prefixes, so each id counts together with those before it")
     if time_unit == "s":
@@ -208,17 +237,21 @@ def _understand(path: Path, chunk_tokens: int, time_unit: str, given: set[str]) 
 
 def _rows(document: dict[str, Any]) -> list[list[str]]:
     ttft_s, load = document["ttft_s"], document["load"]
+    tenants = sorted(document["tenants"], key=lambda one: -one["blocks"])[:TENANTS_SHOWN_MAX]
     return [
         ["requests", human_count(document["requests"])],
         ["trace duration", human_age(document["trace"]["duration_s"])],
         ["tokens per id", human_count(document["trace"]["chunk_tokens"])],
         ["memory per node", human_bytes(document["capacity_bytes"])],
+        *([["memory per cache node", human_bytes(document["cache_node_bytes"])]] if document["cache_nodes"] else []),
         ["hit rate", f"{document['hit_rate']:.2%}"],
+        *([f"hit rate, {printable(one['name'])[:40] or 'no tenant'}", f"{one['hit_rate']:.2%}"] for one in tenants),
         ["local hit rate", f"{document['local_hit_rate']:.2%}"],
         *([["disk hit rate", f"{document['disk_hit_rate']:.2%}"]] if document["disk_bytes"] else []),
         ["ideal hit rate (unbounded cache)", f"{document['unbounded_hit_rate']:.2%}"],
         *([["written to disks", human_bytes(document["disk_bytes_written"])]] if document["disk_bytes"] else []),
         ["transferred between nodes", human_bytes(document["bytes_moved"])],
+        *([["spilled to cache nodes", human_bytes(document["bytes_spilled"])]] if document["cache_nodes"] else []),
         *([f"TTFT, {name}", human_duration(ttft_s[name])] for name in ("mean", "p50", "p90", "p99")),
         ["prefill utilization, mean", f"{load['mean']:.0%}"],
         ["prefill utilization, busiest node", f"{load['busiest']:.0%}"],

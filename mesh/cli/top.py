@@ -47,6 +47,7 @@ class By(enum.StrEnum):
     SAVED = "saved"
     DISK = "disk"
     KEPT = "kept"
+    TENANT = "tenant"
 
 
 def top(
@@ -55,7 +56,7 @@ def top(
         By,
         typer.Option(
             help="The view: node (totals), source (prompt tokens by source), saved (prefixes by saved prefill "
-            "time), disk (offloading), or kept (retention by label)."
+            "time), disk (offloading), kept (retention by label), or tenant (usage and quotas)."
         ),
     ] = By.NODE,
     once: Annotated[bool, typer.Option("--once", help="Print the table once and exit.")] = False,
@@ -120,6 +121,7 @@ NO_ROWS = {
     By.SAVED: "no cache hits yet",
     By.DISK: "no agent has a disk: kvmesh agent --disk",
     By.KEPT: "no chunks are under retention: kvmesh pin --keep",
+    By.TENANT: "no agent holds a chunk yet",
 }
 
 
@@ -149,6 +151,15 @@ KEPT_COLUMNS = (
     Column("bytes", lambda kept: human_bytes(kept[2]), number=True),
     Column("of cache", lambda kept: f"{100 * kept[2] / kept[0]['memory_bytes']:.0f}%", number=True),
 )
+TENANT_COLUMNS = (
+    Column("tenant", lambda tenant: tenant["name"] or tenant["tag"], name=True),
+    Column("quota", lambda tenant: NOTHING if tenant["quota"] is None else f"{100 * tenant['quota']:g}%", number=True),
+    Column("memory", lambda tenant: human_bytes(tenant["held_bytes"]), number=True),
+    Column("disk", lambda tenant: human_bytes(tenant["disk_bytes"]), number=True),
+    Column("evicted", lambda tenant: human_count(tenant["evicted_chunks"]), number=True),
+    Column("tokens", lambda tenant: human_count(sum(tenant["prompt_tokens"].values())), number=True),
+    Column("hit rate", lambda tenant: _cached(tenant), number=True),
+)
 PREFIX_COLUMNS = (
     Column("prefix", lambda prefix: prefix.get("label") or prefix["key"][:KEY_DIGITS], name=True),
     Column("model", lambda prefix: prefix["model"], name=True),
@@ -164,6 +175,8 @@ def _table(
     """The columns and rows. `before`: the nodes as they were `seconds` ago, to show rates in place of sums."""
     if by is By.SAVED:
         return PREFIX_COLUMNS, document["prefixes"]
+    if by is By.TENANT:
+        return TENANT_COLUMNS, document.get("tenants", [])
     if by is By.SOURCE:
         nodes = [node for node in document["nodes"] if node.get("requests")]
         return SOURCE_COLUMNS, [*nodes, _total(nodes)] if len(nodes) > 1 else nodes
@@ -197,6 +210,7 @@ def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: fl
     if not node["answers"]:
         return [node["name"], NOTHING, NOTHING, "not responding", *[NOTHING] * 4]
     missed = sorted(node["missed_chunks"].items(), key=lambda item: -item[1])
+    misses = ", ".join(f"{reason}:{human_count(chunks)}" for reason, chunks in missed if chunks)
 
     def moved(name: str) -> str:
         if before is None:
@@ -208,7 +222,7 @@ def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: fl
         node["name"],
         _cached(node),
         human_count(node["local_chunks"] + node["fetched_chunks"]),
-        ", ".join(f"{reason}:{human_count(chunks)}" for reason, chunks in missed if chunks) or "0",
+        "cache node" if node.get("cache_node") else misses or "0",
         moved("bytes_in"),
         moved("bytes_out"),
         _share(node["held_bytes"], node["memory_bytes"]),

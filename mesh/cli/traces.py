@@ -66,6 +66,15 @@ def chain_ids(requests: Sequence[TracedRequest]) -> bool:
     return True
 
 
+def separate_tenants(requests: Sequence[TracedRequest]) -> None:
+    """If requests name tenants, make these names text, and give each tenant ids of its own: tenants share no chunk."""
+    if any(request.tenant is not None for request in requests):
+        ids: dict[tuple[str, int], int] = {}
+        for request in requests:
+            request.tenant = "" if request.tenant is None else str(request.tenant)
+            request.hash_ids = [ids.setdefault((request.tenant, own), len(ids)) for own in request.hash_ids]
+
+
 def doubt_of_milliseconds(requests: Sequence[TracedRequest]) -> str:
     """Why the timestamps may be seconds. Empty if nothing says so."""
     first, span_s = requests[0].timestamp, (requests[-1].timestamp - requests[0].timestamp) / 1000

@@ -163,8 +163,9 @@ class Purge:
             yield {}
 
     def _keys(self, label: str) -> set[bytes]:
+        """Each node is asked twice: a chunk may move to one that was asked before, and be evicted from its source."""
         keys: set[bytes] = set()
-        for node in self.nodes:
+        for node in self.nodes * 2:
             offset = 0
             while page := unpack_keys(self._step(node, "find", value=label, offset=offset).keys):
                 keys.update(page)

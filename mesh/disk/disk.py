@@ -34,6 +34,7 @@ from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk, ReserveRefusal
+from kvmesh.store.quotas import QuotaOrder, TenantShares
 from kvmesh.store.retention import RetentionTable
 from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
 from kvmesh.transport.checksum import checksum
@@ -67,14 +68,19 @@ class Disk:
     """One disk. It can be used when it is loaded, and has nothing before that."""
 
     def __init__(
-        self, path: Path, size_bytes: int, retention: RetentionTable, keep_share: float = KEEP_SHARE_DEFAULT
+        self,
+        path: Path,
+        size_bytes: int,
+        retention: RetentionTable,
+        keep_share: float = KEEP_SHARE_DEFAULT,
+        shares: TenantShares | None = None,
     ) -> None:
         self.path = path
         self.loaded_bytes = 0
         self.reason = ""
         """Why it is out of use, and what to do."""
         self.writer = DiskThreads(1, "kvmesh-disk-writes")
-        self._retention, self._keep_share = retention, keep_share
+        self._retention, self._keep_share, self._shares = retention, keep_share, shares
         self.size_bytes = size_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
         self._opened: Volume | None = None
         self.index = self._new_index()
@@ -350,9 +356,13 @@ class Disk:
     # --- inside ----------------------------------------------------------------------------------------------------
     def _new_index(self) -> Store:
         index = Store(
-            self.size_bytes, on_admit=lambda chunk: self.on_change([chunk], True), on_evict=self._evicted,
-            keep_share=self._keep_share, retention=self._retention,
-        )  # fmt: skip
+            self.size_bytes,
+            on_admit=lambda chunk: self.on_change([chunk], True),
+            on_evict=self._evicted,
+            keep_share=self._keep_share,
+            retention=self._retention,
+            order=self._shares and QuotaOrder(time.monotonic).limit(self._shares, self.size_bytes),
+        )
         index.add_owner(self)
         return index
 
@@ -360,12 +370,7 @@ class Disk:
         """In the writer's thread: the index, the records, and the namespaces."""
         self._opened = Volume(self.path, self.size_bytes)
         contents, index = loading.load(self.volume), self._new_index()
-        records = contents.live.values()
-        chunks = [
-            Chunk(one.key, one.space_id, one.offset, one.size_bytes, one.checksum, one.parent, made_s=one.made_s)
-            for one in records
-        ]
-        index.restore(chunks, [one.key for one in sorted(records, key=lambda one: -one.used_s)])
+        loading.restore(index, contents)
         return index, contents, self.volume.load_spaces()
 
     def _adopt(self, index: Store, contents: loading.Contents) -> None:

@@ -13,7 +13,9 @@ from typing import NamedTuple
 from kvmesh.disk.record import RECORD_BYTES, Record, pack, unpack_all
 from kvmesh.disk.volume import Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
+from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import ExtentAllocator, page_aligned
+from kvmesh.store.store import Store
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,18 @@ def load(volume: Volume) -> Contents:
             live = _shrink(volume, live, wall)
         volume.cut()
     return Contents(live, dead, len(table) // RECORD_BYTES)
+
+
+def restore(index: Store, contents: Contents) -> None:
+    """Enter the live records into a new index, in the order and with the times of their last use."""
+    records, offset_s = contents.live.values(), time.monotonic() - time.time()
+    chunks = [
+        Chunk(one.key, one.space_id, one.offset, one.size_bytes, one.checksum, one.parent, made_s=one.made_s)
+        for one in records
+    ]
+    index.restore(chunks, [one.key for one in sorted(records, key=lambda one: -one.used_s)])
+    for chunk, one in zip(chunks, records, strict=True):
+        chunk.used_s = min(chunk.used_s, one.used_s + offset_s) if chunk.used_s else 0.0  # 0: the order has no clock
 
 
 def to_erase(contents: Contents, extents: ExtentAllocator) -> Iterator[tuple[int, int, int]]:

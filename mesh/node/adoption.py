@@ -3,7 +3,10 @@
 A chunk is taken only into free memory, or in place of chunks that were used less recently. It keeps its age, so it is
 evicted here when it would have been there. A retention is taken only within the share, so it ends none of this node's
 own. Pins are taken up to `PINNED_SHARE_MAX`, and end when another node's client pins the chunk, as the drained node's
-does after a restart. Runs on the agent's loop.
+does after a restart.
+
+A cache node also takes spills (`kvmesh.node.spill`). For these it always makes room, and serves all peers at once. Runs
+on the agent's loop.
 """
 
 from __future__ import annotations
@@ -18,12 +21,12 @@ from typing import Final
 
 import msgspec
 
-from kvmesh.discovery import Discovery, Run
+from kvmesh.discovery import Discovery
 from kvmesh.fetch.directory import Directory
-from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import with_parents
-from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, Call, OfferedChunk, ask_states
+from kvmesh.node.offers import pull
+from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, Call, OfferedChunk, SpillQuery, ask_states
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.eviction import lineage
@@ -55,6 +58,8 @@ class Adopter:
         describe: Callable[[bytes, bytes], None],
     ) -> None:
         self.is_stopping = False
+        self.spills_taken = 0
+        """In chunks."""
         self._store = store
         self._order = order
         self._held = held
@@ -73,6 +78,8 @@ class Adopter:
     async def adopt(self, query: AdoptQuery) -> AdoptAnswer:
         """Take what there is room for, from the front."""
         now = time.monotonic()  # the offer's durations count from here
+        if isinstance(query, SpillQuery):
+            return AdoptAnswer(is_stopping=True) if self.is_stopping else await self._take_spill(query, now)
         self._order.forget_readers()
         if self.is_stopping or not query.chunks:
             self._held.provenance.learn(query.facts, labels_are_names=False)
@@ -112,7 +119,7 @@ class Adopter:
         if offered:  # first, so that no purge misses a chunk
             held.provenance.learn(query.facts, labels_are_names=True)
             self._describe(query.space_id, query.description)
-        await self._fetch(new, query, now + query.within_s)
+        await pull(self._fetcher, self._directory, self, new, query, now + query.within_s)
         count = held.prefix_length(keys)
         for one in reversed(offered):  # of kept chunks, the end is the first to give way
             if held.get(one.key) is not None:
@@ -174,20 +181,26 @@ class Adopter:
                 return
             yield msgspec.structs.replace(one, keep=None) if lacks_keep else one
 
-    async def _fetch(self, keys: Sequence[bytes], query: AdoptQuery, deadline: float) -> None:
-        with self._directory.told(keys, [Run(query.node, len(keys), "ram", 0)]):
-            flights = self._fetcher.fetch(self, keys, FetchRequest(query.space_id, query.chunk_bytes, 1, deadline))
-        landed = asyncio.Event()
+    async def _take_spill(self, query: SpillQuery, now: float) -> AdoptAnswer:
+        held, store = self._held, self._store
+        keys = with_parents([query.parent, *(one.key for one in query.chunks)])[1:]
+        held.provenance.learn(query.facts, labels_are_names=True)  # first, so that no purge misses a chunk
+        self._describe(query.space_id, query.description)
+        store.touch([query.parent, *keys])
+        new = [key for key in keys if held.get(key) is None]
+        store.add_owner(owner := object())
         try:
-            for flight in flights.values():
-                if not flight.is_done:
-                    landed.clear()
-                    flight.watchers.append(landed.set)
-                    await landed.wait()
+            await pull(self._fetcher, self._directory, owner, new, query, now + query.within_s)
         finally:
-            for flight in flights.values():
-                if not flight.is_done:
-                    self._fetcher.flights.leave(self, flight)
+            store.drop_owner(owner)
+        store.touch(keys)
+        held.served((), [query.parent, *keys])
+        idle_s = {one.key: one.idle_s for one in query.chunks}
+        for chunk in filter(None, map(store.get, new)):
+            chunk.used_s, chunk.fetched_from = now - idle_s[chunk.key], ""
+            self.spills_taken += 1
+        await held.peers.settle()  # the labels are here before their holder evicts the chunks
+        return AdoptAnswer(chunks=held.prefix_length(keys), free_bytes=store.extents.free_bytes)
 
     def _retain(self, one: OfferedChunk, now: float, *, is_new: bool) -> None:
         table, expires_s = self._held.retention, None if one.ttl_s is None else now + one.ttl_s

@@ -18,8 +18,6 @@ import logging
 import os
 import random
 import resource
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -42,18 +40,21 @@ from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.relay import Referrals, RelayTable
 from kvmesh.keys.descriptions import describe, mismatch_notes, namespace_from_json
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.quotas import parse_quotas
 from kvmesh.kv_events.gpu_cache import GpuChange
 from kvmesh.kv_events.gpu_events import EngineEvents
 from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
-from kvmesh.node import prefault
 from kvmesh.node.adoption import Adopter
 from kvmesh.node.drain import Drain
 from kvmesh.node.leaving import Leaving
 from kvmesh.node.memory import memory_now
+from kvmesh.node.preallocation import preallocate
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
+from kvmesh.node.spill import Spiller
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
 from kvmesh.queries.local_node import LocalNode
+from kvmesh.queries.tenants import Tenants
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
@@ -61,9 +62,9 @@ from kvmesh.settings import AgentSettings, parse_disk, parse_url
 from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.client_leases import ClientLeaseTable
-from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.inspector import Inspector
+from kvmesh.store.quotas import QuotaOrder, TenantShares, memory_order
 from kvmesh.store.source import StoreSource
 from kvmesh.store.store import Store
 from kvmesh.tiers.fact_log import FactLog
@@ -100,7 +101,18 @@ class Agent:
         self._described: set[bytes] = set()
         self._gpu_fallbacks: dict[int, str] = {}
         self._refused_clients = Counter(version=0, user=0)
-        self._order = DuplicatesFirst(lambda key: self.node.discovery.map.memory_mask(key), time.monotonic)
+        by_salt = settings.quota_by == "salt"
+        quotas = parse_quotas(settings.quotas, by_salt=by_salt)
+        self.tenants = Tenants(
+            origin_of=lambda space_id: self._provenance.origins.get(space_id),
+            tiers=lambda: self.held.indexes(),
+            quotas=quotas,
+            by_salt=by_salt,
+        )
+        self._shares = None if quotas is None else TenantShares(quotas, self.tenants.of)
+        self._order = memory_order(
+            lambda key: self.node.discovery.map.memory_mask(key), time.monotonic, self._shares, arena.size_bytes
+        )
         self.store = Store(
             arena.size_bytes,
             on_admit=functools.partial(self._add_change, admitted=True),
@@ -109,8 +121,11 @@ class Agent:
             order=self._order,
             copy=arena.copy,
         )
-        disks = [Disk(*parse_disk(disk), self.store.retention, settings.keep_share) for disk in settings.disks]
-        writes_all = settings.disk_write == "all"
+        self.store.before_eviction = self._evicting
+        disks = [
+            Disk(*parse_disk(one), self.store.retention, settings.keep_share, self._shares) for one in settings.disks
+        ]
+        writes_all = settings.disk_write == "all" or settings.is_cache_node  # no engine asks for its chunks
         self.disk = DiskTier(disks, arena, self.store, writes_all=writes_all, on_change=self._on_disk)
         self._provenance = Provenance(
             DiskUser(settings.name, self.epoch, len(disks)),
@@ -126,6 +141,7 @@ class Agent:
         self.fetcher: Fetcher
         self.leaving: Leaving
         self.adopter: Adopter
+        self.spiller: Spiller
         self.roster: Roster
         self._source: StoreSource
         self.listener: Listener
@@ -133,7 +149,8 @@ class Agent:
 
     def facts(self) -> dict[str, Any]:
         """What the agent prints when it is ready."""
-        return self.node.facts() | {"socket": str(self.settings.socket), "memory_bytes": self.arena.size_bytes}
+        own = {"socket": str(self.settings.socket), "memory_bytes": self.arena.size_bytes}
+        return self.node.facts() | own | {"cache_node": self.settings.is_cache_node}
 
     def stats(self) -> dict[str, Any]:
         """The agent's own counters. Those of its node are added to them."""
@@ -143,7 +160,9 @@ class Agent:
             "process": _process(),
             "clients": self.listener.clients,
             "refused_clients": dict(self._refused_clients),
-            "store": asdict(self.store.stats()) | {"duplicates_evicted": self._order.evicted},
+            "store": asdict(self.store.stats()) | {"duplicates_evicted": self._order.evicted, **self.spiller.counts},
+            "tenants": msgspec.to_builtins(self.tenants.labelled()),
+            **({"cache_node": {"taken": self.adopter.spills_taken}} if self.settings.is_cache_node else {}),
             "leases": {"open": len(self.leases), "expired": self.leases.expired},
             "inspection": dict(self.inspector.counts),
             "fetch": self.fetcher.stats(),
@@ -180,6 +199,7 @@ class Agent:
             directory=self._directory,
             queries=self.node.queries,
             held=self.held,
+            tenants=self.tenants,
             on_space=self._describe,
             gpu_fallbacks=self._gpu_fallbacks,
             refused_clients=self._refused_clients,
@@ -221,6 +241,8 @@ class Agent:
             for space_id, description in list(disk.spaces.by_id.items()):
                 self._tell_space(bytes.fromhex(space_id), description)
                 self._provenance.described(bytes.fromhex(space_id), description)
+            if self._shares is not None and isinstance(disk.index.order, QuotaOrder):  # their owners are known by now
+                disk.index.order.limit(self._shares, disk.size_bytes)
 
         await self.disk.load(on_loaded)
 
@@ -264,10 +286,27 @@ class Agent:
             lambda: [chunk for disk in self.disk.disks for chunk in disk.index.hottest()],
         )
         self.leaving.on_draining = self.held.handovers.drain
+        self.spiller = Spiller(self.store, self.held, node.discovery, node.transport.call, self.journal.descriptions)
         return LocalNode(
-            self.held, self.journal, self.fetcher, labels, urls, self._prefetch, self._paths, self._directory, relays,
-            adopter.adopt, self.leaving.drain, purger, self.roster,
-        )  # fmt: skip
+            held=self.held,
+            journal=self.journal,
+            fetcher=self.fetcher,
+            labels=labels,
+            engine_urls=urls,
+            prefetch=self._prefetch,
+            paths=self._paths,
+            directory=self._directory,
+            relays=relays,
+            adopt=adopter.adopt,
+            drain=self.leaving.drain,
+            purger=purger,
+            roster=self.roster,
+            tenants=self.tenants,
+        )
+
+    def _evicting(self, chunk: Chunk) -> None:
+        self.tenants.count_eviction(chunk.space_id)
+        self.spiller.evicting(chunk)
 
     def _lent(self, key: bytes) -> None:
         self._order.lent(key)
@@ -307,6 +346,8 @@ class Agent:
     def _add_change(self, chunk: Chunk, *, admitted: bool) -> None:
         """Write the change to the journal soon. The waiters for the chunk come first."""
         (self.held.admitted if admitted else self.disk.evicted)(chunk)
+        if admitted:
+            self.spiller.admitted(chunk)
         if not chunk.whole:
             if not self._unwritten:
                 asyncio.get_running_loop().call_soon(self._write_journal)
@@ -381,7 +422,7 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
             agent.leaving.on_drained = stopping.set
             # Huge pages are allocated already.
             tasks: list[asyncio.Task[Any]] = (
-                [] if settings.huge_pages else [asyncio.create_task(_prefault(agent.arena))]
+                [] if settings.huge_pages else [asyncio.create_task(preallocate(agent.arena))]
             )
             await stopping.wait()
             stopping.clear()  # a second signal ends the drain
@@ -392,37 +433,6 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
             await asyncio.gather(*tasks, *ends, return_exceptions=True)
 
     run_until_signal(main)
-
-
-async def _prefault(arena: Arena) -> None:
-    """Allocate the arena in a process of its own (`kvmesh.node.prefault`)."""
-    arguments = map(str, (arena.fileno(), arena.size_bytes, os.getpid()))
-    warning = "the host memory cache is not preallocated, so it may be charged to the engines' cgroups: %s"
-    try:
-        child = await asyncio.create_subprocess_exec(
-            sys.executable, "-P", "-m", prefault.__name__, *arguments,
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            pass_fds=[arena.fileno()], start_new_session=True,  # Ctrl-C goes to the agent, which ends this process
-        )  # fmt: skip
-    except OSError as error:
-        log.warning(warning, error.strerror)
-        return
-    try:
-        code = await child.wait()
-    except asyncio.CancelledError:
-        with contextlib.suppress(ProcessLookupError):
-            child.kill()
-        await child.wait()
-        raise
-    if code == prefault.SHORT:
-        log.warning(
-            "--memory %.1fGiB is more than this host or cgroup can spare: %.1f GiB are available; use a smaller "
-            "--memory or raise the memory limit, or engines may be OOM-killed when the cache fills up",
-            arena.size_bytes / GIB,
-            memory_now().available_bytes / GIB,
-        )
-    elif code:
-        log.warning(warning, f"the preallocation process exited with code {code}")
 
 
 @contextlib.asynccontextmanager
@@ -449,6 +459,7 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         await agent.open(stack, open_transport)
         releases = agent.adopter.release_pins(agent.node.discovery, agent.node.transport.call)
         work = [agent.sweep(), agent.engine_events.run(), agent.load_disks(), agent.roster.run(), releases]
+        work += [] if settings.is_cache_node else [agent.spiller.run()]
         tasks = [asyncio.create_task(one) for one in work]
         try:
             yield agent

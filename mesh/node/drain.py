@@ -11,7 +11,6 @@ asked what they have, since later batches may have evicted earlier ones. Runs on
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import math
 import time
@@ -24,6 +23,7 @@ import msgspec
 
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.journal.journal import DescriptionTable
+from kvmesh.node.offers import ANSWER_S, continues, facts_of
 from kvmesh.protocol.queries import (
     ADOPTED_CHUNKS_MAX,
     DRAIN_FEATURE,
@@ -37,17 +37,11 @@ from kvmesh.protocol.queries import (
 )
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import lineage
-from kvmesh.store.label_table import label_set
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Labelled, Named
-from kvmesh.transport.limits import MIB
+from kvmesh.tiers.provenance import Labelled
 
 PROBE_S: Final = 1.0
-BATCH_BYTES: Final = 64 * MIB
-"""At least one chunk."""
 BATCH_S: Final = 30.0
-ANSWER_S: Final = 0.25
-"""The part of a batch's time that is left for its answer."""
 BATCHES_AT_ONCE: Final = 4
 KEYS_AT_ONCE: Final = 2048
 """Of late labels, and of the last question to a peer."""
@@ -226,7 +220,8 @@ class Drain:
                     self._settled_bytes += chunk.size_bytes
                     continue
                 holder = last.holder if last is not None and last.holder in willing else min(willing, default="")
-                if last is None or (last.holder, last.is_urgent) != (holder, is_urgent) or not _goes_on(last, chunk):
+                is_alike = last is not None and (last.holder, last.is_urgent) == (holder, is_urgent)
+                if last is None or not is_alike or not continues(last.chunks, chunk):
                     batches.append(last := _Batch([], holder, is_urgent))
                 last.chunks.append(chunk)
                 self._batch_of[chunk.key] = last
@@ -289,22 +284,13 @@ class Drain:
                     None if keep is None else (max(0.0, keep.until_s - now), keep.until_used, keep.label),
                 )
             )
-        names = self._held.provenance.shown.by_label(one.key for one in offered)
-        facts: list[object] = [(Named if peer.stores_labels else Labelled)(*one) for one in names.items()]
-        if not peer.stores_labels:  # it takes a display name for a label, and must know of any other one
-            told = {key: label_set(name) for name, keys in names.items() for key in keys}
-            others = [one.key for one in offered if table.labels.sets.get(one.key, 0) & ~told.get(one.key, 0)]
-            facts.append(Labelled("", others))
-        with contextlib.suppress(KeyError):
-            facts.append(self._held.provenance.origins[first.space_id])
         return AdoptQuery(
-            self._discovery.identity.name, list(map(msgspec.json.encode, facts)), offered, bytes(first.parent),
-            first.space_id, self._descriptions.get(first.space_id) or b"", first.size_bytes, within_s,
-        )  # fmt: skip
-
-
-def _goes_on(batch: _Batch, chunk: Chunk) -> bool:
-    """Whether `chunk` may be the next one of the batch."""
-    last, count = batch.chunks[-1], len(batch.chunks)
-    is_next = (last.key, last.space_id, last.size_bytes) == (chunk.parent, chunk.space_id, chunk.size_bytes)
-    return is_next and count < ADOPTED_CHUNKS_MAX and (count + 1) * chunk.size_bytes <= BATCH_BYTES
+            node=self._discovery.identity.name,
+            facts=facts_of(self._held, chunks, stores_labels=peer.stores_labels),
+            chunks=offered,
+            parent=bytes(first.parent),
+            space_id=first.space_id,
+            description=self._descriptions.get(first.space_id) or b"",
+            chunk_bytes=first.size_bytes,
+            within_s=within_s,
+        )

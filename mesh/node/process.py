@@ -34,6 +34,7 @@ from kvmesh.discovery.limits import FEATURES, SLOW_POLL_FEATURE
 from kvmesh.node.addresses import address_towards, advertised_address, bind_address, join_host_port, watch_address
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
+    CACHE_META,
     CALL_PREFIX,
     DISKS_META,
     DRAIN_FEATURE,
@@ -56,7 +57,7 @@ from kvmesh.protocol.queries import (
 )
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
-from kvmesh.settings import LOOPBACK_ONLY, AgentSettings, NodeSettings, is_loopback, parse_address
+from kvmesh.settings import LOOPBACK_ONLY, AgentSettings, NodeSettings, is_loopback, parse_address, parse_disk
 from kvmesh.transport import ChunkSource, Transport, open_zmq
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError, SettingsError
@@ -187,6 +188,8 @@ async def open_node(
     )
     if isinstance(settings, AgentSettings):
         meta[DISKS_META] = str(len(settings.disks))
+        if settings.is_cache_node:
+            meta[CACHE_META] = str(settings.memory_bytes + sum(parse_disk(disk)[1] for disk in settings.disks))
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
     node.discovery = Discovery(
         identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries

@@ -37,6 +37,8 @@ LABELS_FEATURE: Final = "labels"
 """The same for `LabelsQuery` and `RosterQuery`."""
 DISKS_META: Final = "disks"
 """In the meta of an agent with `LABELS_FEATURE`: how many it has."""
+CACHE_META: Final = "cache"
+"""In the meta of a cache node, which alone takes a `SpillQuery`: the bytes of its memory and disks."""
 AWAIT_S_MAX: Final = 2.0
 ADOPTED_CHUNKS_MAX: Final = 256
 
@@ -305,6 +307,16 @@ class AdoptQuery(_Query, frozen=True, tag="adopt"):
     within_s: Annotated[float, msgspec.Meta(ge=0, le=DEADLINE_MAX_S)] = 0.0
 
 
+class SpillQuery(AdoptQuery, frozen=True, tag="spill"):
+    """The agent `node` is about to evict these chunks: make room, and fetch them. They have no retention."""
+
+
+def cache_bytes_of(meta: Mapping[str, str]) -> int:
+    """The size of a cache node, from its meta; 0 for other nodes."""
+    size = meta.get(CACHE_META, "")
+    return int(size) if size.isdecimal() else 0
+
+
 class AdoptAnswer(msgspec.Struct):
     """The answer to an `AdoptQuery`."""
 
@@ -387,6 +399,7 @@ ClusterQuery = (
     | RosterQuery
     | RelayQuery
     | AdoptQuery
+    | SpillQuery
     | DrainQuery
     | AwaitQuery
     | EndHandoverQuery

@@ -13,6 +13,7 @@ from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery
+from kvmesh.queries.tenants import Tenants
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
 from kvmesh.tiers.purge import NodePurger
@@ -38,6 +39,7 @@ class LocalNode(NamedTuple):
     """Takes the time limit, and returns the progress."""
     purger: NodePurger
     roster: Roster
+    tenants: Tenants
 
     def inspect(
         self, cluster: ClusterMap, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None

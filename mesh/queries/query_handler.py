@@ -164,6 +164,7 @@ class QueryHandler:
                 {
                     "name": member.name,
                     "role": member.role,
+                    "cache_node": bool(queries.cache_bytes_of(member.meta)),
                     "state": member.state.value,
                     "version": member.meta.get("version") if member.protocol_version else None,
                     "address": member.address,
@@ -245,6 +246,9 @@ class QueryHandler:
             store["kept_for"],
             gets["requests"],
             gets["prompt_tokens"],
+            self._agent().tenants.largest(),
+            store["spilled"],
+            store["unspilled"],
         )
 
     def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:

@@ -17,7 +17,8 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from kvmesh.discovery import Discovery, Member, MemberState
-from kvmesh.protocol.queries import Call, StatsQuery, UsageQuery, ask_peer
+from kvmesh.protocol.queries import Call, StatsQuery, UsageQuery, ask_peer, cache_bytes_of
+from kvmesh.queries.tenants import largest
 from kvmesh.queries.usage import NodeUsage, Prefix
 
 TOP_FRESH_S: Final = 0.5
@@ -83,8 +84,15 @@ class Top:
         for member, usage in zip(members, answers, strict=True):
             figures = {} if usage is None else asdict(usage)
             figures.pop("prefixes", None)
-            nodes.append({"name": member.name, "answers": usage is not None, **figures})
-        return {"nodes": nodes, "prefixes": _together(usage.prefixes for usage in answers if usage is not None)}
+            figures.pop("tenants", None)
+            is_cache_node = bool(cache_bytes_of(member.meta))
+            nodes.append({"name": member.name, "answers": usage is not None, "cache_node": is_cache_node, **figures})
+        answered = [usage for usage in answers if usage is not None]
+        return {
+            "nodes": nodes,
+            "prefixes": _together(usage.prefixes for usage in answered),
+            "tenants": [asdict(row) for row in largest(row for usage in answered for row in usage.tenants)],
+        }
 
     async def _ask(self, member: Member) -> NodeUsage | None:
         if member.name == self._discovery.identity.name:

@@ -23,6 +23,7 @@ from kvmesh.fetch.events import FetchRequest
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss
+from kvmesh.queries.tenants import ROWS_MAX, TenantUsage
 from kvmesh.transport.limits import KEY_BYTES
 
 GETS_REMEMBERED_MAX: Final = 1000
@@ -113,6 +114,11 @@ class NodeUsage(msgspec.Struct):
     requests: int = 0
     prompt_tokens: dict[str, int] = {}
     """Of these requests, by source. Empty: the node does not count them."""
+    tenants: Annotated[list[TenantUsage], msgspec.Meta(max_length=ROWS_MAX + 1)] = []
+    spilled_chunks: int = 0
+    """Taken by cache nodes."""
+    unspilled_chunks: int = 0
+    """Last copies that were evicted before a cache node took them."""
 
 
 class Usage:

@@ -5,7 +5,8 @@ holds. If a peer holds more, and fetching is faster than computing, these are fe
 other prompts. The engine computes the rest, one prompt after the other. Then the node holds the whole prompt, if there
 is room. The readers of a node share its link. A fetch ends at an engine's deadline, the time
 that computing its chunks would take. What memory has no room for may go to a disk, from where the node and its peers
-read it. For the selector a request is open until its last token, as in the router.
+read it. For the selector a request is open until its last token, as in the router. Cache nodes get
+spills (`spill`), and no requests.
 
 Not simulated: engines that compute several prompts at once, or are slower while they generate; copies between the
 node's memory and the GPU; the delay of the map. No I/O, no clock; the random source is an argument.
@@ -13,7 +14,7 @@ node's memory and the GPU; the delay of the map. No I/O, no clock; the random so
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
@@ -24,19 +25,23 @@ from statistics import fmean
 from typing import Annotated, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.fetch.price import PRICE_SHARE, prefill_s
+from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.quotas import Quotas
 from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
 from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
+from kvmesh.replay.spill import SimulatedSpiller
 from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.extents import page_aligned
+from kvmesh.store.quotas import TenantShares, memory_order
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.transport.limits import KEY_BYTES
@@ -56,6 +61,8 @@ class TracedRequest(msgspec.Struct):
     input_length: Annotated[int, msgspec.Meta(ge=1)]
     output_length: Annotated[int, msgspec.Meta(ge=0)]
     hash_ids: Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(min_length=1)]
+    tenant: Any = None
+    """Its name. The ids of different tenants must differ: see `kvmesh.cli.traces.separate_tenants`."""
 
 
 class Machine(msgspec.Struct, frozen=True):
@@ -71,6 +78,11 @@ class Machine(msgspec.Struct, frozen=True):
     disk_writes_all: bool = False
     evicts_duplicates: bool = True
     """As agents do. False is for comparisons."""
+    cache_nodes: int = 0
+    cache_chunks: int = 0
+    """The memory of each cache node."""
+    quotas: Quotas | None = None
+    """For memory; disks are simulated without."""
 
 
 class Job(msgspec.Struct, eq=False):
@@ -79,6 +91,8 @@ class Job(msgspec.Struct, eq=False):
     request: TracedRequest
     arrived_s: float
     keys: list[bytes]
+    space_id: bytes = _SPACE_ID
+    """The tag of its tenant, padded."""
     prefill_s: float = 0.0
     """The expected time to compute it."""
     have: int = 0
@@ -114,13 +128,19 @@ class Node:
 
         def admitted(chunk: Chunk) -> None:
             table.admit((chunk.key,), _SPACE_ID, chunk.size_bytes, _RAM)
+            if self.spiller is not None:
+                self.spiller.admitted(chunk)
 
         def evicted(chunk: Chunk) -> None:
             if not chunk.is_duplicate:
                 self.disk.evicted(chunk.key)  # first, so that others never see a node without it
             table.evict([chunk.key], _RAM)
 
-        self.order = DuplicatesFirst(cluster.memory_mask, clock)
+        self.spiller: SimulatedSpiller | None = None
+        self.is_receiving = False
+        """A cache node takes a spill."""
+        shares = machine.quotas and TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
+        self.order = memory_order(cluster.memory_mask, clock, shares, capacity_bytes)
         self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=self.order)
         self.table = table
         self.waiting: deque[Job] = deque()
@@ -160,14 +180,15 @@ class Replay:
         self.now = 0.0
         self.arrived = 0
         self._policy = policy
-        self._map = ClusterMap(random=random, entries_max=nodes * (capacity_chunks + machine.disk_chunks))
-        capacity_bytes = capacity_chunks * page_aligned(machine.chunk_bytes)
-        names = [f"n{number}" for number in range(1, nodes + 1)]
-        self.nodes = {
-            name: Node(name, capacity_bytes, self._map, machine, self._clock, SimulatedLink(self._clock, self._at))
-            for name in names
-        }
-        self._paths = dict.fromkeys(names, machine.link_bytes_per_s)
+        entries = nodes * (capacity_chunks + machine.disk_chunks) + machine.cache_nodes * machine.cache_chunks
+        self._map = ClusterMap(random=random, entries_max=entries)
+        self.nodes = self._new_nodes("n", nodes, capacity_chunks, machine)
+        caches = self._new_nodes("c", machine.cache_nodes, machine.cache_chunks, replace(machine, disk_chunks=0))
+        self._holders = self.nodes | caches
+        for node in self.nodes.values() if caches else ():
+            node.spiller = SimulatedSpiller(node, caches, self._map, machine.link_bytes_per_s, self._clock, self._at)
+        self._paths = dict.fromkeys(self._holders, machine.link_bytes_per_s)
+        self._by_tenant: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
         self._blocks = self._local = self._fetched = self._from_disk = 0
@@ -192,6 +213,7 @@ class Replay:
         """The results."""
         ranked = sorted(self._first_tokens_s)
         ttft_s = {f"p{share}": ranked[ceil(len(ranked) * share / 100) - 1] for share in (50, 90, 99)}
+        spilled = sum(node.spiller.spilled_chunks for node in self.nodes.values() if node.spiller)
         busy = [node.busy_s for node in self.nodes.values()]
         return {
             "requests": self.arrived,
@@ -201,6 +223,11 @@ class Replay:
             "disk_hit_rate": self._from_disk / self._blocks,
             "disk_bytes_written": sum(node.disk.written for node in self.nodes.values()) * self.machine.chunk_bytes,
             "bytes_moved": self._fetched * self.machine.chunk_bytes,
+            "bytes_spilled": spilled * self.machine.chunk_bytes,
+            "tenants": [
+                {"name": name, "blocks": counts["blocks"], "hit_rate": counts["hits"] / counts["blocks"]}
+                for name, counts in sorted(self._by_tenant.items())
+            ],
             "ttft_s": {"mean": fmean(ranked), **ttft_s},
             "load": {"mean": fmean(busy) / self._ended_s, "busiest": max(busy) / self._ended_s},
         }
@@ -209,6 +236,8 @@ class Replay:
     def _arrive(self, request: TracedRequest, keeps: bool) -> None:
         machine = self.machine
         job = Job(request, self.now, [id_.to_bytes(KEY_BYTES, "little") for id_ in request.hash_ids], keeps=keeps)
+        if request.tenant:
+            job.space_id = tag_of(request.tenant).encode().ljust(NAMESPACE_ID_BYTES, b"\0")
         prompt = ChunkedPrompt(job.keys, request.input_length, machine.chunk_tokens, machine.chunk_bytes)
         rate = machine.prefill_tokens_per_s
         candidates = [
@@ -267,9 +296,9 @@ class Replay:
             end = own_end + plan.fetch_chunks
             enough = [run for run in runs if run.run_chunks >= job.have + plan.fetch_chunks]
             slow = {run.node: max(end - run.run_chunks + run.disk_chunks, 0) for run in enough}  # not in its memory
-            source = min(slow, key=lambda name: (slow[name], self.nodes[name].link.expected_s(plan.fetch_s)))
-            if self._send(self.nodes[source], job.keys[own_end:end], plan.fetch_s, on_end):
-                for holder in (self.nodes[name] for name in slow if machine.evicts_duplicates):
+            source = min(slow, key=lambda name: (slow[name], self._holders[name].link.expected_s(plan.fetch_s)))
+            if self._send(self._holders[source], job.keys[own_end:end], plan.fetch_s, on_end):
+                for holder in (self._holders[name] for name in slow if machine.evicts_duplicates):
                     for key in filter(holder.store.get, job.keys[own_end:end]):
                         holder.order.lent(key)  # a real fetch takes a share from each holder
                 return True
@@ -298,6 +327,8 @@ class Replay:
     def _computed(self, node: Node, job: Job) -> None:
         self._first_tokens_s.append(self.now - job.arrived_s)
         self._ended_s = self.now
+        if job.request.tenant is not None:
+            self._by_tenant[job.request.tenant].update(blocks=len(job.keys), hits=job.have)
         self._store(node, job, len(job.keys))
         node.store.drop_owner(job)
         self._at(self.now + job.request.output_length * self.machine.output_token_s, partial(self._done, node, job))
@@ -318,6 +349,13 @@ class Replay:
                 del node.active[key]
 
     # --- helpers ---------------------------------------------------------------------------------------------------
+    def _new_nodes(self, prefix: str, count: int, chunks: int, machine: Machine) -> dict[str, Node]:
+        size_bytes = chunks * page_aligned(machine.chunk_bytes)
+        return {
+            name: Node(name, size_bytes, self._map, machine, self._clock, SimulatedLink(self._clock, self._at))
+            for name in (f"{prefix}{number}" for number in range(1, count + 1))
+        }
+
     def _remaining_s(self, job: Job, have: int) -> float:
         """The time to compute the rest of a prompt. The last token is always computed."""
         left = max(job.request.input_length - have * self.machine.chunk_tokens, 1)
@@ -327,7 +365,7 @@ class Replay:
         """Store the chunks from `job.have` up to `upto`, as far as there is room."""
         store, size_bytes = node.store, self.machine.chunk_bytes
         for parent, key in pairwise((b"", *job.keys[:upto])[job.have :]):
-            if store.reserve(job, key, _SPACE_ID, size_bytes, parent=parent) >= 0:
+            if store.reserve(job, key, job.space_id, size_bytes, parent=parent) >= 0:
                 store.commit(job, key, 0)
         store.touch(job.keys[:upto])
 

@@ -157,15 +157,19 @@ class RouteQueryHandler:
         self._loads = AgentLoads(call, discovery.identity.name, own_load)
 
     async def agents(self) -> dict[str, AgentEndpoints]:
-        """The agents that answer, by name."""
-        addresses = self._discovery.agents()
+        """The agents that answer, by name, without cache nodes."""
+        addresses = self._engine_nodes()
         loads = await self._loads.of(addresses)
         return {name: AgentEndpoints(addresses[name], load.engines, load.serves) for name, load in loads.items()}
 
     async def loads(self, nodes: Collection[str] = ()) -> dict[str, NodeLoad]:
         """The loads of the agents that answer: all, or those in `nodes`."""
-        addresses = self._discovery.agents().items()
+        addresses = self._engine_nodes().items()
         return await self._loads.of({name: address for name, address in addresses if not nodes or name in nodes})
+
+    def _engine_nodes(self) -> dict[str, str]:
+        caches = {one.name for one in self._discovery.members() if queries.cache_bytes_of(one.meta)}
+        return {name: address for name, address in self._discovery.agents().items() if name not in caches}
 
     async def answer(self, query: queries.RouteQuery) -> dict[str, Any]:
         """The document of *route*: the selected node first, then the others by their cost."""

@@ -11,6 +11,7 @@ from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace
 from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.queries.tenants import Tenants
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
@@ -32,6 +33,7 @@ class AgentContext:
     directory: Directory
     queries: QueryHandler
     held: HeldChunks
+    tenants: Tenants
     on_space: Callable[[Namespace], list[str]]
     """Called for each namespace that a session opens. Returns what will keep its chunks from being found."""
     connections: Counter[int] = field(default_factory=Counter)

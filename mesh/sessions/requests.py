@@ -55,6 +55,8 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
     record.label = queries.label_of(keys)
     served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
     queries.usage.count_request(record, keys, wanted, rate or queries.engines.rate(now), served_as)
+    if kind == "request":
+        context.tenants.count_request(wanted.space_id, tokens)
     return found
 
 

@@ -43,6 +43,9 @@ class EvictionOrder(Protocol):
     def demote(self, keys: Sequence[bytes]) -> None:
         """These held chunks go before all others, the first one first."""
 
+    def queues(self, ahead_bytes: float) -> list[Iterable[Chunk]]:
+        """Where the victims for so many more bytes will come from: the fronts of these."""
+
     def victim(self, front: bytes) -> Chunk | None:
         """The chunk to evict next: never one that is leased, pinned or kept, nor `front` or a chunk before it."""
 
@@ -92,6 +95,9 @@ class LruOrder:
         """Restore the order after `Chunk.used_s` was set from outside."""
         for chunk in sorted(self.chunks.values(), key=attrgetter("used_s")):
             self.chunks.move_to_end(chunk.key)
+
+    def queues(self, ahead_bytes: float) -> list[Iterable[Chunk]]:
+        return [self.chunks.values()]
 
     def victim(self, front: bytes) -> Chunk | None:
         """What may not be evicted counts as just used, so that later searches do not begin with it."""

@@ -77,6 +77,10 @@ class Store:
         self.capacity_bytes = self.extents.capacity_bytes
         self.is_draining = False
         """It takes nothing from clients."""
+        self.space_bytes: dict[bytes, int] = {}
+        """Of the held chunks, by namespace."""
+        self.before_eviction: Callable[[Chunk], None] = lambda _chunk: None
+        """Called when a chunk makes room for another, while it still has its retention."""
         self._copy = copy
         self._chunks = self.order.chunks
         self._slices: dict[bytes, set[bytes]] = {}  # by the keys of their chunks
@@ -90,7 +94,6 @@ class Store:
         self._on_admit = on_admit
         self._on_evict = on_evict
         self._unevictable: dict[int, int] = {}  # offset -> size of extents that are leased, pinned or quarantined
-        self._chunk_bytes = 0
         self._counts: Counter[str] = Counter()
 
     # --- owners ----------------------------------------------------------------------------------------------------
@@ -356,7 +359,7 @@ class Store:
             capacity_bytes=self.extents.capacity_bytes,
             used_bytes=self.extents.capacity_bytes - self.extents.free_bytes,
             chunks=len(self._chunks),
-            chunk_bytes=self._chunk_bytes,
+            chunk_bytes=sum(self.space_bytes.values()),
             leased_chunks=sum(1 for chunk in held if chunk.leases),
             leases=sum(chunk.leases for chunk in held),
             pinned_chunks=sum(1 for chunk in held if chunk.pinned),
@@ -399,7 +402,7 @@ class Store:
     def _add(self, chunk: Chunk) -> None:
         self.order.add(chunk)
         self._room.by_offset[chunk.offset] = chunk
-        self._chunk_bytes += chunk.size_bytes
+        self.space_bytes[chunk.space_id] = self.space_bytes.get(chunk.space_id, 0) + chunk.size_bytes
         if chunk.whole:
             self._slices.setdefault(chunk.whole, set()).add(chunk.key)
 
@@ -413,6 +416,7 @@ class Store:
 
     def _evict(self, chunk: Chunk) -> None:
         self._counts["evicted"] += 1
+        self.before_eviction(chunk)
         self._forget(chunk)
 
     def _remove(self, chunk: Chunk) -> None:
@@ -441,7 +445,8 @@ class Store:
         self.order.remove(chunk)
         self.kept.end(chunk)
         del self._room.by_offset[chunk.offset]
-        self._chunk_bytes -= chunk.size_bytes
+        if left_bytes := self.space_bytes.pop(chunk.space_id, 0) - chunk.size_bytes:
+            self.space_bytes[chunk.space_id] = left_bytes
         if chunk.whole:
             self._slices[chunk.whole].remove(chunk.key)
             if not self._slices[chunk.whole]:

@@ -64,10 +64,14 @@ class HeldChunks:
         self._disk.handed_over(keys)
         return await self.handovers.wait_for(keys, known, wait_s)
 
+    def indexes(self) -> list[Store]:
+        """The store of the memory, then that of each disk."""
+        return [self._store, *(disk.index for disk in self._disk.disks)]
+
     def copies(self) -> list[Chunk]:
         """Every copy of a chunk or a slice in every tier, and those that are being written."""
         found: list[Chunk] = []
-        for store in self._indexes():
+        for store in self.indexes():
             found += store.by_offset.values()
             found += store.arriving()
         return found
@@ -78,7 +82,7 @@ class HeldChunks:
 
     def is_kept(self, key: bytes) -> bool:
         """Whether a retention hint really protects a copy: it is within the share of some tier."""
-        return any(key in store.kept.chunks for store in self._indexes())
+        return any(key in store.kept.chunks for store in self.indexes())
 
     def has_own_pin(self, key: bytes) -> bool:
         """Whether a client of this node has pinned the chunk, and the node is not about to hand that pin over."""
@@ -209,13 +213,10 @@ class HeldChunks:
         return any(disk.eraser.task for disk in self._disk.disks)
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _indexes(self) -> list[Store]:
-        return [self._store, *(disk.index for disk in self._disk.disks)]
-
     def _finish(self, chain: Sequence[bytes]) -> None:
         """Nobody will ask for these chunks again, each of which stands behind its parent. So they go before all others
         and are not offloaded, except those that another prompt needs, or that are pinned or kept."""
-        table, stores = self.retention, self._indexes()
+        table, stores = self.retention, self.indexes()
         over: list[bytes] = []
         own_followers = {store: Counter[bytes]() for store in stores}
         for key in filter(self.get, reversed(chain)):

@@ -17,6 +17,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 
 from kvmesh.discovery import MemberState
+from kvmesh.queries.tenants import NO_TENANT, OTHERS, UNKNOWN_TENANT
 from kvmesh.version import __version__
 
 Document = Mapping[str, Any]
@@ -50,7 +51,7 @@ METRICS: Final = (
     MetricSpec("chunks", "Chunks in the host memory cache", "store.chunks"),
     MetricSpec("chunks_in_use", "Chunks that cannot be evicted, by cause", "store", "cause", "leased pinned reserved"),
     MetricSpec("store_chunks_total", "Chunk events of the host memory cache", "store", "event",
-           "admitted evicted removed refused corrupt"),
+           "admitted evicted removed refused corrupt spilled unspilled"),
     MetricSpec("disks", "Disks of the disk cache, by state", "disk.states", "state"),
     MetricSpec("disk_bytes", "Capacity of the disk cache", "disk.size_bytes"),
     MetricSpec("disk_used_bytes", "Disk space used by chunks", "disk.chunk_bytes"),
@@ -76,6 +77,10 @@ METRICS: Final = (
 )  # fmt: skip
 NAMES: Final = tuple(f"kvmesh_{one.name}" for one in METRICS)
 MODEL_TOKENS: Final = "kvmesh_model_prompt_tokens_total"
+CACHE_NODE_METRICS: Final = (
+    MetricSpec("cache_node_info", "Always 1; only cache nodes have it", "cache_node.info"),
+    MetricSpec("cache_node_chunks_total", "Chunks taken from nodes that were about to evict them", "cache_node.taken"),
+)
 ROUTER_METRICS: Final = (
     MetricSpec("router_engines", "Engines that the router knows, by state", "states", "state"),
     MetricSpec("router_decisions_total", "Routing decisions for inference requests", "decisions", "reason"),
@@ -101,7 +106,10 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     members = {state: states.get(state, 0) for state in MemberState}
     stats = {**stats, "build": {__version__: 1}, "members": members, "started_s": stats["epoch"] / 1000}
     stats["join_refused"] = int(bool(stats.get("discovery", {}).get("join_refusal")))
-    families = [_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS]
+    if "cache_node" in stats:
+        stats["cache_node"] = {**stats["cache_node"], "info": 1}
+    families = [_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS + CACHE_NODE_METRICS]
+    families += _tenant_families(stats.get("tenants", ()))
     by_model = CounterMetricFamily(MODEL_TOKENS, "Prompt tokens by model and source", labels=["model", "source"])
     for model, tokens in stats.get("gets", {}).get("prompt_tokens_by_model", {}).items():
         for source, count in tokens.items():
@@ -110,6 +118,24 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     families += _router_families(stats["router"]) if "router" in stats else ()
     encode, content_type = exposition.choose_encoder(accept)
     return encode(_Families([family for family in families if family.samples])), content_type
+
+
+def _tenant_families(tenants: Iterable[Document]) -> list[Metric]:
+    """Of `Tenants.labelled`."""
+    used = GaugeMetricFamily("kvmesh_tenant_used_bytes", "Cache used by a tenant", labels=["tenant", "tier"])
+    quota = GaugeMetricFamily("kvmesh_tenant_quota_ratio", "A tenant's share of each tier", labels=["tenant"])
+    evicted = CounterMetricFamily("kvmesh_tenant_evicted_chunks_total", "Evictions from memory", labels=["tenant"])
+    tokens = CounterMetricFamily("kvmesh_tenant_prompt_tokens_total", "Prompt tokens", labels=["tenant", "source"])
+    for tenant in tenants:
+        name = tenant["name"] if tenant["name"] not in ("", NO_TENANT, UNKNOWN_TENANT, OTHERS) else tenant["tag"]
+        used.add_metric([name, "memory"], tenant["held_bytes"])
+        used.add_metric([name, "disk"], tenant["disk_bytes"])
+        evicted.add_metric([name], tenant["evicted_chunks"])
+        if tenant["quota"] is not None:
+            quota.add_metric([name], tenant["quota"])
+        for source, count in tenant["prompt_tokens"].items():
+            tokens.add_metric([name, source], count)
+    return [used, quota, evicted, tokens]
 
 
 def _router_families(router: Document) -> Iterator[Metric]:

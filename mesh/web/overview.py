@@ -156,6 +156,7 @@ def overview(
             _space(space, names, served) | {"prefixes": prefixes[space.namespace_id.hex()]}
             for space in spaces[:NAMESPACES_SHOWN_MAX]
         ],
+        "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
         "moves": moves,
         "missed_chunks": missed,
         "prompt_tokens": tokens,
@@ -190,7 +191,7 @@ def _model_of(fields: Document) -> tuple[str, str]:
 
 def _node(node: Document, used: Document | None) -> dict[str, Any]:
     """A node with the results of its engines' gets. `used`: these, or None if the node did not report them."""
-    document = _member(node) | {name: node[name] for name in ("chunks", "bytes")}
+    document = _member(node) | {name: node[name] for name in ("chunks", "bytes", "cache_node")}
     if used is None:
         return document
     if disk := used.get("disk"):

@@ -255,3 +255,18 @@ def test_install_upgrade_and_uninstall(apiserver, tmp_path):
         "--validate=strict",
         *(f"--filename={DEPLOY / name}.yaml" for name in ("kubernetes", "router")),
     )
+
+
+def test_cache_nodes_have_their_own_size_and_hosts_and_the_agents_other_values():
+    values = EVERYTHING | {"cacheNode": {"enabled": True, "hugePages": False, "extraArgs": ["--quota=a=10%"]}}
+    found = rendered(values)
+    assert found["DaemonSet", "kvmesh-agent"] == rendered(EVERYTHING)["DaemonSet", "kvmesh-agent"]
+    cache = found["DaemonSet", "kvmesh-cache"]["spec"]
+    pod = cache["template"]["spec"]
+    container = pod["containers"][0]
+    assert container["args"] == ["agent", "--cache-node", "--nixl-devices=mlx5_0:1,mlx5_1:1", "--quota=a=10%"]
+    assert {"name": "KVMESH_MEMORY", "value": "256GiB"} in container["env"]
+    assert {"name": "KVMESH_NAME", "value": "$(NODE_NAME)-cache"} in container["env"]
+    assert (pod["nodeSelector"], pod["hostNetwork"]) == ({"kvmesh/cache-node": "true"}, True)
+    assert cache["selector"]["matchLabels"] == {"app": "kvmesh", "role": "cache"}
+    assert not any("hostPath" in volume for volume in pod["volumes"])

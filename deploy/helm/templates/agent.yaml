@@ -1,4 +1,19 @@
-{{- $name := include "kvmesh.fullname" . -}}
+{{- include "kvmesh.agents" (list . "agent") }}
+{{- if (.Values.cacheNode | default dict).enabled }}
+{{- /* A cache node has the agents' values, except those that cacheNode sets. */}}
+{{- $own := deepCopy .Values.agent }}
+{{- range $key, $value := .Values.cacheNode }}{{ $_ := set $own $key $value }}{{ end }}
+{{- $values := merge (dict "agent" $own "cache" $own) (omit .Values "agent") }}
+---
+{{- include "kvmesh.agents" (list (dict "Values" $values "Release" .Release "Chart" .Chart) "cache") }}
+{{- end }}
+
+{{- /* A DaemonSet. Takes the context and the component: agent, or cache. */}}
+{{- define "kvmesh.agents" }}
+{{- $role := index . 1 }}
+{{- $isCache := eq $role "cache" }}
+{{- with index . 0 }}
+{{- $name := include "kvmesh.fullname" . }}
 {{- $agent := .Values.agent }}
 {{- if $agent.enabled }}
 {{- $memory := int $agent.memoryGiB }}
@@ -7,18 +22,18 @@
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ $name }}-agent
+  name: {{ $name }}-{{ $role }}
   labels:
-    {{- include "kvmesh.labels" (list . "agent") | nindent 4 }}
+    {{- include "kvmesh.labels" (list . $role) | nindent 4 }}
 spec:
   selector:
-    matchLabels: {{ include "kvmesh.selector" (list . "agent") }}
+    matchLabels: {{ include "kvmesh.selector" (list . $role) }}
   {{- $strategy := $agent.updateStrategy | default (dict "rollingUpdate" (dict "maxUnavailable" 1)) }}
   updateStrategy: {{ toJson $strategy }} # by default one at a time: the others take its cache
   minReadySeconds: 10
   template:
     metadata:
-      {{- include "kvmesh.podMetadata" (list . "agent") | nindent 6 }}
+      {{- include "kvmesh.podMetadata" (list . $role) | nindent 6 }}
     spec:
       terminationGracePeriodSeconds: {{ add (include "kvmesh.shutdownSeconds" .) 60 }}
       {{- include "kvmesh.scheduling" .Values.agent | indent 6 }}
@@ -52,6 +67,9 @@ spec:
           {{- end }}
           args:
             - agent
+            {{- if $isCache }}
+            - --cache-node
+            {{- end }}
             {{- range $index, $disk := $agent.disks }}
             - --disk=/mnt/disk{{ $index }}:{{ int $disk.sizeGiB }}GiB
             {{- end }}
@@ -68,8 +86,11 @@ spec:
             - {name: KVMESH_MEMORY, value: {{ $memory }}GiB}
             - {name: KVMESH_SHUTDOWN_S, value: "{{ include "kvmesh.shutdownSeconds" . }}"} # to move the cache
             {{- include "kvmesh.env" . | nindent 12 }}
-            - name: KVMESH_NAME # stable across pod restarts on this node
+            - name: {{ ternary "NODE_NAME" "KVMESH_NAME" $isCache }} # stable across pod restarts on this node
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- if $isCache }}
+            - {name: KVMESH_NAME, value: "$(NODE_NAME)-cache"}
+            {{- end }}
             {{- include "kvmesh.items" .Values.agent.extraEnv | indent 12 }}
           ports: [{name: http, containerPort: 7952}]
           {{- include "kvmesh.probes" . | nindent 10 }}
@@ -92,12 +113,18 @@ spec:
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
       volumes:
+        {{- if $isCache }}
+        - {name: socket, emptyDir: {}}
+        {{- else }}
         - name: socket # engines mount it, too
           hostPath: {path: /run/{{ $name }}, type: DirectoryOrCreate}
+        {{- end }}
         {{- include "kvmesh.volumes" . | nindent 8 }}
         {{- include "kvmesh.items" .Values.agent.extraVolumes | indent 8 }}
         {{- range $index, $disk := $agent.disks }}
         - name: disk{{ $index }}
           hostPath: {path: {{ quote $disk.path }}, type: DirectoryOrCreate}
         {{- end }}
+{{- end }}
+{{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-// The table of nodes: those with a problem first.
+// The table of nodes, those with a problem first, and the table of tenants.
 
 import { $, bytes, count, fit, percent, put, sum, time } from "./parts.js";
 
@@ -13,7 +13,8 @@ export function problemOf(node) {
   return down(node) ? "engine down" : "";
 }
 
-function enginesOf({ engines = [], models = [] }) {
+function enginesOf({ engines = [], models = [], cache_node }) {
+  if (cache_node) return "cache node";
   const states = engines.map(({ state }) => state).filter((state) => state && state !== "up");
   const names = models.join(", ") || (engines.length ? "unknown model" : "–");
   return `${engines.length > 1 ? `${engines.length} × ` : ""}${names}${states.length ? ` (${states.join(", ")})` : ""}`;
@@ -48,5 +49,24 @@ export function drawNodes({ nodes, others }) {
       cell.style.setProperty("--part", `${Math.min(part ?? 0, 100)}%`);
       cell.title = text;
     });
+  });
+}
+
+/** Hidden while no engine has a tenant. */
+export function drawTenants({ tenants }) {
+  $("tenancy").hidden = tenants.every(({ tag }) => tag === "none" || tag === "unknown");
+  fit($("tenants").tBodies[0], tenants.length, "tr").forEach((line, y) => {
+    const { name, tag, quota, held_bytes, disk_bytes, evicted_chunks, prompt_tokens } = tenants[y];
+    const tokens = sum(Object.values(prompt_tokens));
+    const cells = [
+      name || tag,
+      quota === null ? "–" : `${+(100 * quota).toFixed(2)} %`,
+      bytes(held_bytes),
+      bytes(disk_bytes),
+      count(evicted_chunks),
+      count(tokens),
+      tokens ? `${percent(tokens - (prompt_tokens.computed ?? 0), tokens)} %` : "–",
+    ];
+    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x ? "n" : ""));
   });
 }

@@ -1,7 +1,7 @@
 // Draws /api/v1/overview, every three seconds while somebody looks. What nodes say becomes text, never markup.
 
 import { drawCharts } from "./charts.js";
-import { drawNodes, isSilent, problemOf } from "./nodes.js";
+import { drawNodes, drawTenants, isSilent, problemOf } from "./nodes.js";
 import { $, bytes, count, fit, path, percent, put, time } from "./parts.js";
 
 const REFRESH_MS = 3000;
@@ -20,6 +20,7 @@ const REASONS = {
   no_room: "The host memory cache was full of chunks in use.",
   damaged: "Corrupt: checksum mismatch.",
   late: "Stored after the engine's last lookup.",
+  handover_failed: "A prefill engine did not deliver them.",
 };
 const SOURCES = {
   engine: "The engine's own prefix cache.",
@@ -187,6 +188,7 @@ function draw() {
   drawFigures(shown);
   drawCharts(shown);
   drawNodes(shown);
+  drawTenants(shown);
   drawMap(shown);
   const largest = (counts) => Object.entries(counts).filter(([, n]) => n).sort((one, other) => other[1] - one[1]);
   const source = ([name, number]) => [name, number, `${percent(number, prompted(shown))} %`, SOURCES[name]];

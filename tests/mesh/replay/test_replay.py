@@ -230,3 +230,34 @@ def test_what_cannot_be_replayed(cli: Cli, tmp_path: Path, text: str, flags: lis
     ran = cli("replay", tmp_path / "t.jsonl", *flags)
     assert ran.code == 2
     assert said in ran.err
+
+
+def test_cache_nodes_serve_what_the_engine_nodes_evict_and_get_no_requests() -> None:
+    trace = requests(*((at, [10 * (at % 30) + index for index in range(4)]) for at in range(60)))
+    found = {}
+    for caches in (0, 2):
+        machine = msgspec.structs.replace(MACHINE, cache_nodes=caches, cache_chunks=100)
+        run = Replay(1, 40, machine, POLICIES["kvmesh"], Random(1))
+        run.run(trace)
+        found[caches] = run.document()
+    assert (found[0]["hit_rate"], found[0]["bytes_spilled"], found[2]["hit_rate"]) == (0, 0, 0.5)
+    assert found[2]["load"]["mean"] == found[2]["load"]["busiest"]
+
+
+def test_quotas_protect_a_tenant_of_a_trace_from_a_flood(cli: Cli, tmp_path: Path) -> None:
+    def row(at: int, tenant: object, first: int) -> str:
+        ids = [first, first + 1]
+        return json.dumps(
+            {"timestamp": at, "input_length": 1024, "output_length": 1, "hash_ids": ids, "tenant": tenant}
+        )
+
+    rows = [row(10_000 * at, "chat", 2 * (at % 5)) for at in range(20)] + [
+        row(1000 * at, 7, 2 * at) for at in range(200)
+    ]
+    (trace := tmp_path / "trace.jsonl").write_text("\n".join(rows))
+
+    def hit_rates(*flags: str) -> dict[str, float]:
+        ran = cli("replay", str(trace), "--nodes=1", "--capacity-chunks=20", "--json", *flags)
+        return {one["name"]: one["hit_rate"] for one in json.loads(ran.out)["tenants"]}
+
+    assert (hit_rates(), hit_rates("--quota=7=10%")) == ({"7": 0, "chat": 0}, {"7": 0, "chat": 0.75})

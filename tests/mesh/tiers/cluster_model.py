@@ -1,6 +1,7 @@
 """A cluster of real agents beside a model of what it promises, as a Hypothesis state machine.
 
-Agents a and b have disks, c and d have none. Rules take numbers and choose by them, since what is possible depends on
+Agents a and b have disks, the others have none. Cache nodes join, and a restart may change a node's quotas.
+Rules take numbers and choose by them, since what is possible depends on
 the agents' threads. After each rule the cluster settles, and the invariants are checked.
 """
 
@@ -13,6 +14,7 @@ import time
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -32,6 +34,11 @@ PROMPTS = [(space, space.chain([7] * 4 + [number] * 8)) for space in SPACES for 
 SELECTIONS = {("tenant", "acme"): PROMPTS[:2], ("salt", "u1"): PROMPTS[:2], ("model", "other"): PROMPTS[2:]}
 SELECTIONS |= {("all", True): PROMPTS}
 KEYS = {key for _, keys in PROMPTS for key in keys}
+QUOTAS = [
+    {"quotas": (), "quota_by": "tenant"},
+    {"quotas": ("acme=10%",), "quota_by": "tenant"},
+    {"quotas": ("u1=90%", "0%"), "quota_by": "salt"},
+]
 
 number, prompt, label = st.integers(0, 11), st.sampled_from(range(len(PROMPTS))), st.sampled_from(["x", "y"])
 
@@ -40,6 +47,7 @@ class Cluster(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.stack = contextlib.ExitStack()
+        self.stack.enter_context(mock.patch("kvmesh.node.spill.MEMBERS_FRESH_S", 0.05))
         self.agents = self.stack.enter_context(
             LocalAgents(Path(self.stack.enter_context(tempfile.TemporaryDirectory())))
         )
@@ -175,6 +183,18 @@ class Cluster(RuleBasedStateMachine):
         elif len(self.live) < 4:
             self._add(f"d{next(self.numbers)}", disks=())
 
+    @rule(has_disk=st.booleans(), at=number)
+    def add_cache_node(self, has_disk, at):
+        if len(self.live) + len(self.away) < 5:
+            self._add(f"k{next(self.numbers)}", disks=(DISK,) * has_disk, is_cache_node=True)
+            self.settled()
+            self.turn_over(at)
+
+    @rule(at=number, quotas=st.sampled_from(QUOTAS))
+    def set_quotas(self, at, quotas):
+        self._node(at).settings |= quotas
+        self.restart(at, False, "as it was")
+
     @rule(at=number)
     def fail_disk(self, at):
         if (node := self._node(at)).sizes and not self._is_broken(node):
@@ -187,8 +207,11 @@ class Cluster(RuleBasedStateMachine):
     def settled(self):
         def agree():
             names = {node.name for node in self.live}
+            caches = {node.name for node in self.live if node.agent.settings.is_cache_node}
             return all(
                 node.agent.node.discovery.agents().keys() == names
+                and (node.name in caches or node.agent.spiller._sizes.keys() == caches)
+                and not node.agent.store.stats().leases
                 and not (node.agent._unwritten or node.agent.held.peers._tasks)
                 and all(
                     (other.name in node.agent.node.discovery.map.holders(key)) == bool(other.agent.held.get(key))
@@ -244,9 +267,9 @@ class Cluster(RuleBasedStateMachine):
             self.pinned[node] -= deleted
         return is_complete
 
-    def _add(self, name, disks):
+    def _add(self, name, disks, **settings):
         join = tuple(node.name for node in self.live)
-        self.live.append(Node(self.agents, name, disks, memory=MEMORY, join=join, shutdown_s=5.0))
+        self.live.append(Node(self.agents, name, disks, memory=MEMORY, join=join, shutdown_s=5.0, **settings))
 
     def _stop(self, node, *, is_killed):
         is_broken = self._is_broken(node)

@@ -1,4 +1,5 @@
-"""Purge, drain, disks, retention and restarts together: see `cluster_model`. ``make test-model`` runs it for long."""
+"""Purge, drain, disks, retention, restarts, spills and quotas together: see `cluster_model`. ``make test-model`` runs
+it for long."""
 
 import os
 

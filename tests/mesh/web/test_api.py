@@ -168,12 +168,15 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     assert samples["kvmesh_build_info", version("kvmesh")] == 1
     # A static membership has no gossip, and this agent no disk.
     elsewhere = {name for name in metrics.NAMES if name.startswith("kvmesh_disk")} | {"kvmesh_gossip_health"}
-    assert {sample[0] for sample in samples} == set(metrics.NAMES) - elsewhere
+    by_tenant = {"kvmesh_tenant_evicted_chunks_total", "kvmesh_tenant_used_bytes"}
+    assert {sample[0] for sample in samples} == set(metrics.NAMES) - elsewhere | by_tenant
 
 
 def test_the_manual_lists_all_metrics() -> None:
     manual = (ROOT / "docs/metrics.md").read_text()
-    assert re.findall(r"^\| `(kvmesh_(?!router|model_)\w+)", manual, re.MULTILINE) == list(metrics.NAMES)
+    assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
+        metrics.NAMES
+    )
     assert len(metrics.NAMES) <= 33
 
 

@@ -1,0 +1,65 @@
+"""The two ends of an offer of chunks, as drains and spills share them: the holder offers, and the taker pulls."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Hashable, Sequence
+from typing import Final
+
+import msgspec
+
+from kvmesh.discovery import Run
+from kvmesh.fetch.directory import Directory
+from kvmesh.fetch.events import FetchRequest
+from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, AdoptQuery
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.label_table import label_set
+from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.tiers.provenance import Labelled, Named
+from kvmesh.transport.limits import MIB
+
+BATCH_BYTES: Final = 64 * MIB
+"""Of one offer, which has at least one chunk."""
+ANSWER_S: Final = 0.25
+"""The part of an offer's time that is left for its answer."""
+
+
+def continues(batch: Sequence[Chunk], chunk: Chunk, bytes_max: float = BATCH_BYTES) -> bool:
+    """Whether `chunk` may be the next one of an offer."""
+    last, count = batch[-1], len(batch)
+    is_next = (last.key, last.space_id, last.size_bytes) == (chunk.parent, chunk.space_id, chunk.size_bytes)
+    return is_next and count < ADOPTED_CHUNKS_MAX and (count + 1) * chunk.size_bytes <= bytes_max
+
+
+def facts_of(held: HeldChunks, chunks: Sequence[Chunk], *, stores_labels: bool = True) -> list[bytes]:
+    """What a purge on the taker must know of these chunks. `stores_labels`: it has `LABELS_FEATURE`."""
+    keys = [bytes(chunk.key) for chunk in chunks]
+    names = held.provenance.shown.by_label(keys)
+    facts: list[object] = [(Named if stores_labels else Labelled)(*one) for one in names.items()]
+    if not stores_labels:  # it takes a display name for a label, and must know of any other one
+        told = {key: label_set(name) for name, named in names.items() for key in named}
+        facts.append(Labelled("", [key for key in keys if held.retention.labels.sets.get(key, 0) & ~told.get(key, 0)]))
+    with contextlib.suppress(KeyError):
+        facts.append(held.provenance.origins[chunks[0].space_id])
+    return list(map(msgspec.json.encode, facts))
+
+
+async def pull(
+    fetcher: Fetcher, directory: Directory, owner: Hashable, keys: Sequence[bytes], offer: AdoptQuery, deadline: float
+) -> None:
+    """Fetch `keys` from the node that has offered them. The store knows `owner`."""
+    with directory.told(keys, [Run(offer.node, len(keys), "ram", 0)]):
+        flights = fetcher.fetch(owner, keys, FetchRequest(offer.space_id, offer.chunk_bytes, 1, deadline))
+    landed = asyncio.Event()
+    try:
+        for flight in flights.values():
+            if not flight.is_done:
+                landed.clear()
+                flight.watchers.append(landed.set)
+                await landed.wait()
+    finally:
+        for flight in flights.values():
+            if not flight.is_done:
+                fetcher.flights.leave(owner, flight)

@@ -1,0 +1,164 @@
+"""Moves chunks that are about to be evicted to cache nodes (``--cache-node``): this node offers, and they pull.
+
+`kvmesh.store.spill` chooses the chunks. The pull is an ordinary read, so this node then evicts its copy first. What is
+evicted before it is taken is lost, and counted. Cache nodes never spill, so no chunk circles. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from kvmesh.discovery import Discovery
+from kvmesh.discovery.journal.journal import DescriptionTable
+from kvmesh.node.offers import ANSWER_S, BATCH_BYTES, continues, facts_of
+from kvmesh.protocol.queries import AdoptAnswer, Call, OfferedChunk, SpillQuery, ask_peer, cache_bytes_of
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.spill import WINDOW_SHARE, Spill, SpillPlanner
+from kvmesh.store.store import Store
+from kvmesh.tiers.held_chunks import HeldChunks
+
+MEMBERS_FRESH_S: Final = 1.0
+SCAN_PAUSE_PER_CHUNK_S: Final = 4e-5
+"""A scan that finds nothing is followed by a pause of some twenty times its cost."""
+OFFER_S: Final = 5.0
+SKIP_S: Final = 10.0
+"""How long a cache node gets no offer after a failed one."""
+INDEX_DELAY_S: Final = 2.0
+"""For so long, this node remembers what a cache node has taken. The cluster index shows it sooner."""
+
+log = logging.getLogger(__name__)
+
+
+class Spiller:
+    """The offers of one node, one at a time. It is idle without a live cache node."""
+
+    def __init__(
+        self, store: Store, held: HeldChunks, discovery: Discovery, call: Call, descriptions: DescriptionTable
+    ) -> None:
+        self.counts: Counter[str] = Counter(spilled=0, unspilled=0)
+        """Chunks that cache nodes have taken, and last copies that were evicted before that."""
+        self._store, self._held, self._discovery = store, held, discovery
+        self._call, self._descriptions = call, descriptions
+        self._planner = SpillPlanner(store, self._is_safe, self._has)
+        self._sizes: dict[str, int] = {}
+        """Of the live cache nodes."""
+        self._skipped_until: dict[str, float] = {}
+        self._taken: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        self._knows_served: dict[str, tuple[int, int]] = {}
+        """By cache node: its epoch, and a hash of the model names that it was last told."""
+        self._has_admitted = asyncio.Event()
+
+    def admitted(self, chunk: Chunk) -> None:
+        """A chunk has come into memory."""
+        if self._sizes:
+            self._planner.admitted(chunk.size_bytes, time.monotonic())
+            self._has_admitted.set()
+
+    def evicting(self, chunk: Chunk) -> None:
+        """A chunk makes room for another."""
+        if self._sizes and not chunk.is_duplicate and self._planner.is_last_copy(chunk):
+            self.counts["unspilled"] += 1
+
+    async def run(self) -> None:
+        """Ends only when the node drains."""
+        look_at = 0.0
+        while not self._store.is_draining:
+            if (now := time.monotonic()) >= look_at:
+                look_at, self._sizes = now + MEMBERS_FRESH_S, self._cache_nodes()
+            self._has_admitted.clear()
+            try:
+                is_idle = not await self._spill_window(look_at)
+            except Exception:
+                log.exception("internal error: chunks were not offered to cache nodes")
+                await asyncio.sleep(SKIP_S)
+                continue
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(look_at if is_idle else now):
+                    await self._has_admitted.wait()
+
+    async def _spill_window(self, until: float) -> bool:
+        """Returns whether it has made an offer."""
+        while self._taken and next(iter(self._taken.values()))[1] <= time.monotonic():
+            self._taken.popitem(last=False)
+        looked_at, has_offered = self._planner.scan(time.monotonic()) if self._willing() else 0, False
+        while time.monotonic() < until and (spill := self._planner.next(self._willing())) is not None:
+            has_offered |= await self._spill(spill)
+        if not has_offered:
+            await asyncio.sleep(looked_at * SCAN_PAUSE_PER_CHUNK_S)
+        return has_offered
+
+    async def _spill(self, spill: Spill) -> bool:
+        """A hung cache node holds up one batch, so that is a small part of memory. Returns whether any was taken."""
+        bytes_max, start = min(BATCH_BYTES, WINDOW_SHARE * self._store.capacity_bytes), 0
+        while start < len(spill.chunks) and not self._store.is_draining:
+            batch: list[Chunk] = []
+            for chunk in spill.chunks[start:]:
+                if self._store.get(chunk.key) is not chunk or (batch and not continues(batch, chunk, bytes_max)):
+                    break
+                batch.append(chunk)
+            if not batch or not await self._offer(spill.node, batch):
+                break
+            start += len(batch)
+        return start > 0
+
+    async def _offer(self, node: str, chunks: Sequence[Chunk]) -> bool:
+        """Returns whether all were taken. They stay here until then, so that the cache node can read their labels."""
+        if (member := self._discovery.member(node)) is None:
+            return False
+        now, first, served = time.monotonic(), chunks[0], tuple(self._held.provenance.served)
+        facts, told = facts_of(self._held, chunks), (member.epoch, hash(served))
+        if self._knows_served.get(node) != told:
+            facts += map(msgspec.json.encode, served)
+        query = SpillQuery(
+            node=self._discovery.identity.name,
+            facts=facts,
+            chunks=[OfferedChunk(bytes(one.key), idle_s=min(max(0.0, now - one.used_s), now)) for one in chunks],
+            parent=bytes(first.parent),
+            space_id=first.space_id,
+            description=self._descriptions.get(first.space_id) or b"",
+            chunk_bytes=first.size_bytes,
+            within_s=OFFER_S - ANSWER_S,
+        )
+        for chunk in chunks:
+            self._store.begin_copy(chunk.key)
+        try:
+            answer = await ask_peer(self._call, member.address, query, AdoptAnswer, OFFER_S)
+        finally:
+            for chunk in chunks:
+                self._store.end_copy(chunk)
+        taken, now = chunks[: answer.chunks if answer else 0], time.monotonic()
+        self.counts["spilled"] += len(taken)
+        for chunk in taken:
+            self._taken.pop(chunk.key, None)
+            self._taken[chunk.key] = node, now + INDEX_DELAY_S
+        if taken:
+            self._knows_served[node] = told
+        elif not first.doomed:  # a deleted chunk is no fault of the cache node
+            self._skipped_until[node] = now + SKIP_S
+            log.info("the cache node %s took nothing of an offer, so it gets none for %g s", node, SKIP_S)
+        return len(taken) == len(chunks)
+
+    def _cache_nodes(self) -> dict[str, int]:
+        alive = (one for one in self._discovery.members() if one.role == "agent" and one.state == "alive")
+        return {one.name: size for one in alive if (size := cache_bytes_of(one.meta))}
+
+    def _willing(self) -> dict[str, int]:
+        now = time.monotonic()
+        return {node: size for node, size in self._sizes.items() if self._skipped_until.get(node, now) <= now}
+
+    def _is_safe(self, key: bytes) -> bool:
+        index = self._discovery.map.index
+        return (
+            key in self._taken or bool(index.memory_mask(key)) or not self._sizes.keys().isdisjoint(index.holders(key))
+        )
+
+    def _has(self, node: str, key: bytes) -> bool:
+        return self._taken.get(key, ("",))[0] == node or node in self._discovery.map.index.holders(key)

@@ -1,0 +1,100 @@
+"""The spills of a simulated node to cache nodes, chosen by the agents' own planner. A spill shares the sender's link
+with fetches, and a cache node receives from one sender at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from math import inf
+from typing import Final, Protocol
+
+from kvmesh.discovery import ClusterMap
+from kvmesh.replay.link import SimulatedLink
+from kvmesh.routing.node_selector import RTT_S
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.duplicates import DuplicatesFirst
+from kvmesh.store.spill import SpillPlanner
+from kvmesh.store.store import Store
+
+RETRY_S: Final = 0.05
+BATCH_CHUNKS: Final = 8
+
+
+class Node(Protocol):
+    """The parts of a simulated node that a spill uses."""
+
+    store: Store
+    order: DuplicatesFirst
+    link: SimulatedLink
+    is_receiving: bool
+
+
+class SimulatedSpiller:
+    """`at(time, call)` schedules a call."""
+
+    def __init__(
+        self,
+        node: Node,
+        caches: Mapping[str, Node],
+        cluster: ClusterMap,
+        bytes_per_s: float,
+        clock: Callable[[], float],
+        at: Callable[[float, Callable[[], None]], None],
+    ) -> None:
+        self.spilled_chunks = 0
+        self._node, self._caches, self._bytes_per_s, self._clock, self._at = node, caches, bytes_per_s, clock, at
+        self._sizes = {name: cache.store.capacity_bytes for name, cache in caches.items()}
+        self._is_busy = self._has_admitted = False
+        self._planner = SpillPlanner(
+            node.store,
+            is_safe=lambda key: cluster.memory_mask(key).bit_count() > 1,  # this index has the node itself, too
+            has=lambda name, key: caches[name].store.get(key) is not None,
+        )
+
+    def admitted(self, chunk: Chunk) -> None:
+        """A chunk has come into the node's memory."""
+        self._planner.admitted(chunk.size_bytes, self._clock())
+        self._has_admitted = True
+        if not self._is_busy:
+            self._is_busy = True
+            self._at(self._clock(), self._scan)
+
+    def _scan(self) -> None:
+        self._has_admitted = False
+        self._planner.scan(self._clock())
+        self._next()
+
+    def _next(self) -> None:
+        if (spill := self._planner.next(self._sizes)) is not None:
+            self._offer(self._caches[spill.node], spill.chunks)
+        elif self._has_admitted:
+            self._scan()
+        else:
+            self._is_busy = False
+
+    def _offer(self, cache: Node, chunks: list[Chunk]) -> None:
+        if cache.is_receiving:
+            self._at(self._clock() + RETRY_S, partial(self._offer, cache, chunks))
+            return
+        store, batch, rest = self._node.store, chunks[:BATCH_CHUNKS], chunks[BATCH_CHUNKS:]
+        copies = [copy for one in batch if not cache.store.get(one.key) and (copy := store.begin_copy(one.key))]
+        for copy in copies:
+            self._node.order.lent(copy.key)
+
+        def on_end(_cut_s: float) -> None:
+            cache.is_receiving, stored = False, 0
+            cache.store.add_owner(self)
+            for copy in copies:
+                if cache.store.reserve(self, copy.key, copy.space_id, copy.size_bytes, parent=copy.parent) >= 0:
+                    stored += cache.store.commit(self, copy.key, 0) is not None
+                store.end_copy(copy)
+            cache.store.drop_owner(self)
+            cache.store.touch(one.key for one in batch)
+            self.spilled_chunks += stored
+            if rest and stored == len(copies):
+                self._offer(cache, rest)
+            else:
+                self._next()
+
+        cache.is_receiving = True
+        self._node.link.send(RTT_S + sum(one.size_bytes for one in copies) / self._bytes_per_s, inf, on_end)

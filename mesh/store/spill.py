@@ -1,0 +1,108 @@
+"""Chooses what a node offers to cache nodes, and to which one. An eviction cannot wait for the network, so chunks are
+offered ahead of it.
+
+The *window* is what will be evicted next: the coldest `WINDOW_SHARE` of memory, or as much as was admitted in the last
+seconds if that is more, less the free bytes. Each last copy in it is offered with its whole prefix, since routers and
+fetches count runs from the first chunk. Pinned and kept chunks stay anyway, and nobody asks for finished ones. Chunks
+with a TTL are not offered: a fetch back would drop it.
+
+No I/O. Runs on the agent's loop, and in `kvmesh replay`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from itertools import dropwhile, takewhile
+from typing import Final, NamedTuple
+
+from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import lineage
+from kvmesh.store.extents import page_aligned
+from kvmesh.store.store import Store
+
+WINDOW_SHARE: Final = 1 / 16
+LEAD_S: Final = 2.0
+"""The window covers the admissions of about so long."""
+OVERLOAD: Final = 1.25
+"""A cache node gets at most this many times its share by size, so that a common prefix does not draw all to one."""
+FADE_MEMORIES: Final = 32
+"""Those shares are halved after so many times the memory was offered. Sooner, more prefixes are stored twice."""
+SCANNED_MAX: Final = 8192
+"""Chunks that one search looks at in each queue: some milliseconds. Spilled chunks are evicted first, and make way."""
+
+
+class Spill(NamedTuple):
+    """Offer `chunks`, a piece of one chain with its front first, to the cache node `node`."""
+
+    node: str
+    chunks: list[Chunk]
+
+
+class SpillPlanner:
+    """For one node. `is_safe(key)`: another node has the chunk in memory, or a cache node has it at all.
+    `has(node, key)`: that node has it."""
+
+    def __init__(self, store: Store, is_safe: Callable[[bytes], bool], has: Callable[[str, bytes], bool]) -> None:
+        self._store, self._is_safe, self._has = store, is_safe, has
+        self._candidates: deque[bytes] = deque()
+        self._given_bytes: Counter[str] = Counter()
+        self._admitted_bytes, self._counted_at = 0.0, -math.inf
+
+    def admitted(self, size_bytes: int, now: float) -> None:
+        """A chunk has come into memory."""
+        self._admitted_bytes = self._recent_bytes(now) + size_bytes
+        self._counted_at = now
+
+    def is_last_copy(self, chunk: Chunk) -> bool:
+        """Whether the eviction of a chunk would be a loss that a cache node could prevent."""
+        table, key = self._store.retention, chunk.key
+        is_exempt = chunk.whole or chunk.pinned or chunk.is_kept or key in table.finished or key in table.expiring
+        return not is_exempt and not self._is_safe(key)
+
+    def scan(self, now: float) -> int:
+        """Find the last copies in the window, for `next`. Returns how many chunks it has looked at."""
+        store, looked_at = self._store, 0
+        ahead_bytes = max(WINDOW_SHARE * store.capacity_bytes, self._recent_bytes(now))
+        self._candidates.clear()
+        for queue in store.order.queues(ahead_bytes):
+            left_bytes = ahead_bytes - store.extents.free_bytes
+            for chunk, _ in zip(queue, range(SCANNED_MAX), strict=False):
+                if left_bytes <= 0:
+                    break
+                left_bytes, looked_at = left_bytes - page_aligned(chunk.size_bytes), looked_at + 1
+                if self.is_last_copy(chunk):
+                    self._candidates.append(chunk.key)
+        return looked_at
+
+    def next(self, sizes: Mapping[str, int]) -> Spill | None:
+        """The next chain of the last scan, without the front that its cache node has. `sizes`: of the cache nodes."""
+        while self._candidates and sizes:
+            chunk = self._store.get(self._candidates.popleft())
+            if chunk is None or not self.is_last_copy(chunk):
+                continue
+            line = lineage(self._store.order.chunks, chunk.key, set())
+            chunks = list(takewhile(lambda one: one.key not in self._store.retention.expiring, line))[::-1]
+            node = self._choose(chunks, sizes)
+            chunks = list(dropwhile(lambda one: self._has(node, one.key), chunks))  # noqa: B023 - it is used at once
+            self._give(node, sum(one.size_bytes for one in chunks))
+            return Spill(node, chunks)
+        return None
+
+    def _recent_bytes(self, now: float) -> float:
+        return self._admitted_bytes * math.exp((self._counted_at - now) / LEAD_S)
+
+    def _choose(self, chunks: Sequence[Chunk], sizes: Mapping[str, int]) -> str:
+        given = self._given_bytes
+        limit = OVERLOAD * sum(given[node] for node in sizes) / sum(sizes.values())
+        willing = [node for node, size in sizes.items() if given[node] <= limit * size]
+        return min(
+            willing, key=lambda node: (sum(not self._has(node, one.key) for one in chunks), given[node] / sizes[node])
+        )
+
+    def _give(self, node: str, size_bytes: int) -> None:
+        """Old offers fade, so that a new cache node does not get everything until it has caught up."""
+        self._given_bytes[node] += size_bytes
+        if sum(self._given_bytes.values()) > FADE_MEMORIES * self._store.capacity_bytes:
+            self._given_bytes = Counter({name: given // 2 for name, given in self._given_bytes.items() if given})

@@ -1,0 +1,154 @@
+"""Cache nodes among real agents: spills, and how they meet failures, purges, drains, disks and routing."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from kvmesh.node import adoption
+from kvmesh.protocol.queries import PurgeQuery
+from kvmesh.settings import AgentSettings
+from kvmesh.transport.errors import SettingsError
+from kvmesh.web.metrics import exposition_text
+from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.support import content
+
+ACME = replace(SPACE, tenant="acme")
+
+
+class Mesh:
+    """The agent `a` with 16 chunks of memory, and the cache node `cache`."""
+
+    def __init__(self, agents, name="cache", **cache):
+        self.agents = agents
+        self.a = Node(agents, "a", ())
+        self.cache = Node(agents, name, **{"disks": (), "memory": 64, **cache}, is_cache_node=True, join=("a",))
+        agents.wait_for(lambda: self.a.agent.spiller._sizes)
+
+    def put(self, seeds, space=SPACE, **terms):
+        """Each prompt is offered before the next one comes."""
+        prompts = [chain(seed, 4, space) for seed in seeds]
+        spiller, store = self.a.agent.spiller, self.a.agent.store
+        for keys in prompts:
+            self.a.put(keys, space, **terms)
+            coldest = lambda: next(iter(store.order.chunks.values()))  # noqa: E731
+            self.agents.wait_for(lambda: store.extents.free_bytes or not spiller._planner.is_last_copy(coldest()))  # noqa: B023
+            self.cache.settle()
+            self.agents.wait_for(self._is_indexed)
+        return prompts
+
+    def _is_indexed(self):
+        index = self.a.agent.node.discovery.map
+        return all(index.has(self.cache.name, key) for key in self.cache.agent.store.order.chunks)
+
+
+def test_a_working_set_of_three_times_the_memory_is_served_with_equal_bytes(agents):
+    mesh = Mesh(agents)
+    prompts = mesh.put(range(12))
+    assert mesh.a.mesh.stats()["store"]["unspilled"] == 0
+    assert [mesh.a.get(keys) for keys in prompts] == [4] * 12
+    assert mesh.cache.mesh.stats()["store"]["spilled"] == 0
+
+
+def test_a_cache_node_writes_all_it_takes_to_its_disk(agents):
+    mesh = Mesh(agents, memory=16, disks=(64,), disk_write="asked")
+    prompts = mesh.put(range(12))
+    assert mesh.cache.count([key for keys in prompts[:8] for key in keys]) == 32
+    assert mesh.a.get(prompts[0]) == 4
+
+
+def test_a_cache_node_is_shown_as_such_and_gets_no_request(agents):
+    mesh = Mesh(agents)
+    keys = mesh.put(range(8))[0]
+    client = mesh.a.mesh
+    for nodes in (client.nodes()["nodes"], client.top()["nodes"]):
+        assert {one["name"]: one["cache_node"] for one in nodes} == {"a": False, "cache": True}
+    assert [one["node"] for one in client.route(SPACE, keys)["candidates"]] == ["a"]
+    text = exposition_text(mesh.cache.mesh.stats(), {}, "")[0].decode()
+    assert "kvmesh_cache_node_info 1" in text
+    assert f"kvmesh_cache_node_chunks_total {client.stats()['store']['spilled']}" in text
+    assert "kvmesh_cache_node" not in exposition_text(client.stats(), {}, "")[0].decode()
+
+
+def test_a_cache_node_with_an_engine_is_refused():
+    with pytest.raises(SettingsError, match="without engines"):
+        AgentSettings("c", is_cache_node=True, engines=("http://127.0.0.1:1",))
+
+
+def test_a_hung_cache_node_refuses_no_put_and_the_losses_are_counted(agents):
+    mesh, has_begun = Mesh(agents), []
+
+    async def hangs(*_):
+        has_begun.append(True)
+        await asyncio.Event().wait()
+
+    mesh.cache.agent.adopter._take_spill = hangs
+    for seed in range(12):
+        assert content.put(mesh.a.mesh, SPACE, chain(seed)).stored == 4
+        agents.wait_for(lambda seed=seed: seed < 3 or has_begun)
+    stats = mesh.a.mesh.stats()["store"]
+    assert (stats["refused"], stats["unspilled"], stats["leased_chunks"]) == (0, 32, 1)
+
+
+@pytest.mark.parametrize("selection", [{"tenant": "acme"}, {"label": "x"}], ids=str)
+@pytest.mark.parametrize("name", ["0-asked-first", "z-asked-last"])
+@pytest.mark.parametrize("moment", ["before the pull", "after the pull"])
+def test_a_purge_during_a_spill_leaves_nothing(agents, monkeypatch, selection, name, moment):
+    mesh, paused, resumed = Mesh(agents, name), [], asyncio.Event()
+    real = adoption.pull
+
+    async def pull(*arguments):
+        if moment == "after the pull":
+            await real(*arguments)
+        paused.append(True)
+        await resumed.wait()
+        if moment == "before the pull":
+            await real(*arguments)
+
+    monkeypatch.setattr(adoption, "pull", pull)
+    keys = [key for seed in range(4) for key in chain(seed, 4, ACME)]
+    for start in range(0, 16, 4):
+        mesh.a.mesh.put(ACME, {key: content.fill(key) for key in keys[start : start + 4]}, label="x")
+    agents.wait_for(lambda: paused)
+    assert mesh.a.mesh.purge(**selection)["complete"]
+    agents.do(resumed.set)
+    mesh.a.settle()
+    assert (mesh.a.count(keys), mesh.cache.count(keys)) == (0, 0)
+
+
+def test_a_purge_finds_a_labelled_prompt_that_is_spilled_between_its_questions(agents):
+    mesh = Mesh(agents, "0-asked-first")
+    mesh.a.agent.spiller._skipped_until[mesh.cache.name] = float("inf")
+    mesh.a.put(keys := chain(99), label="x")
+    client, moved = agents.mesh("a"), []
+    ask = client._ask
+
+    def ask_after_a_spill(query):
+        if isinstance(query, PurgeQuery) and query.node == "a" and not moved:
+            mesh.a.agent.spiller._skipped_until.clear()
+            moved.append(mesh.put(range(8)))
+            assert (mesh.a.count(keys), mesh.cache.count(keys)) == (0, 4)
+        return ask(query)
+
+    client._ask = ask_after_a_spill
+    assert (client.purge(label="x")["complete"], mesh.cache.count(keys)) == (True, 0)
+
+
+def test_a_cache_node_knows_the_served_name_of_a_model_after_its_engines_have_left(agents):
+    mesh = Mesh(agents)
+    mesh.a.mesh.tell_load(0, serves={"chat": SPACE})
+    keys = mesh.put(range(8))[0]
+    mesh.a.stop()
+    agents.wait_for(lambda: "a" not in mesh.cache.agent.node.discovery.agents())
+    assert mesh.cache.count(keys) == 4
+    mesh.cache.mesh.purge(model="chat")
+    assert mesh.cache.count(keys) == 0
+
+
+def test_a_drain_moves_pins_to_a_cache_node(agents):
+    mesh = Mesh(agents)
+    mesh.a.put(chain(99), pin=True)
+    mesh.put(range(8))
+    assert not mesh.cache.agent.store.retention.pinned
+    report = mesh.a.mesh.drain()
+    assert (report["nodes"][0]["pinned"], report["lost"]["chunks"]) == (4, 0)

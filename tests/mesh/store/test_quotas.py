@@ -1,0 +1,141 @@
+"""Parsing of --quota, and the order of eviction under quotas."""
+
+import random
+
+import pytest
+
+from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.quotas import parse_quotas
+from kvmesh.store.quotas import IDLE_S, TenantShares, memory_order
+from kvmesh.store.retention import Keep
+from kvmesh.store.store import Store
+from kvmesh.transport.errors import SettingsError
+
+PAGE = 4096
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        (["a=101%"], "at most 100%"),
+        (["a=60%", "b=60%"], "add up to 120%"),
+        (["a=1%", "a=2%"], "has a quota already"),
+        (["a=1%", f"tag:{tag_of('a')}=2%"], "has a quota already"),
+        (["1%", "2%"], "other tenants have a quota already"),
+        *(
+            ([text], "write NAME=PERCENT%")
+            for text in ("a", "a=", "a=10", "a=-1%", "a=nan%", "=1%", "a\n=1%", "\udc80=1%")
+        ),
+    ],
+)
+def test_an_invalid_quota_is_refused(given, said):
+    with pytest.raises(SettingsError, match=said):
+        parse_quotas(given)
+
+
+def test_a_salt_is_neither_a_name_nor_part_of_an_error():
+    assert parse_quotas(["secret=10%"], by_salt=True).names == {}
+    for given in (["secret=200%"], ["secret"], ["secret=1%", "secret=1%"]):
+        with pytest.raises(SettingsError, match="--quota number") as caught:
+            parse_quotas(given, by_salt=True)
+        assert "secret" not in str(caught.value)
+
+
+def test_other_tenants_get_the_rest_unless_a_quota_says_otherwise():
+    assert parse_quotas([]) is None
+    assert parse_quotas(["a=b=70%", "c=10.5%"]).other_share == pytest.approx(0.195)
+    assert parse_quotas(["a=b=70%", "5%"]) == ({tag_of("a=b"): 0.7}, 0.05, {tag_of("a=b"): "a=b"})
+
+
+class Memory:
+    """A store of 20 pages. A namespace's id is its tenant's name."""
+
+    def __init__(self, *quotas):
+        self.now, self.numbers = 0.0, iter(range(10**9))
+        shares = TenantShares(parse_quotas(quotas), lambda space_id: tag_of(space_id.decode()))
+        self.order = memory_order(lambda _: self.holders, lambda: self.now, shares, 20 * PAGE)
+        self.store = Store(20 * PAGE, on_admit=bool, on_evict=bool, order=self.order)
+        self.store.add_owner(self)
+        self.holders = 0
+
+    def put(self, tenant, chunks, **terms):
+        keys = [b"%d" % next(self.numbers) for _ in range(chunks)]
+        for parent, key in zip([b"", *keys], keys, strict=False):
+            assert self.store.reserve(self, key, tenant.encode(), PAGE, parent=parent, **terms) >= 0
+            self.store.commit(self, key, 0)
+        self.store.touch(keys)
+        self.now += 1
+        return keys
+
+    def flood(self, tenant="flood"):
+        for _ in range(30):
+            self.put(tenant, 2)
+
+    def held(self):
+        return {name.decode(): size // PAGE for name, size in self.store.space_bytes.items()}
+
+
+def test_a_flood_evicts_its_own_chunks_and_uses_the_free_room():
+    memory = Memory("flood=10%")
+    memory.put("quiet", 12)
+    memory.flood()
+    assert memory.held() == {"quiet": 12, "flood": 8}
+    memory.put("quiet", 5)
+    assert memory.held() == {"quiet": 17, "flood": 3}
+
+
+def test_a_put_over_the_quota_is_not_refused():
+    memory = Memory("0%")
+    memory.flood()
+    memory.put("big", 20)
+    assert memory.held() == {"big": 20}
+
+
+def test_a_tenant_that_has_left_loses_its_share():
+    memory = Memory("flood=10%")
+    memory.put("quiet", 12)
+    memory.now += IDLE_S
+    memory.flood()
+    assert memory.held() == {"flood": 20}
+
+
+def test_pinned_and_kept_chunks_count_and_stay():
+    memory = Memory("flood=10%")
+    memory.put("flood", 4, pinned=True)
+    memory.store.retention.keep(memory.put("flood", 4), Keep(1e9))
+    for _ in range(10):
+        memory.put("quiet", 2)
+    assert memory.held() == {"quiet": 12, "flood": 8}
+
+
+def test_duplicates_and_finished_chunks_go_before_the_quotas_act():
+    memory = Memory("flood=10%")
+    lent, finished = memory.put("quiet", 1), memory.put("quiet", 1)
+    memory.put("flood", 18)
+    memory.order.lent(lent[0])
+    memory.order.demote(finished)
+    memory.holders = 1
+    memory.put("other", 2)
+    assert memory.held() == {"flood": 18, "other": 2}
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_each_tenants_order_follows_the_order_of_all_chunks(seed):
+    rng, memory, chains = random.Random(seed), Memory("a=50%", "20%"), []
+    for _ in range(300):
+        chains.append(memory.put(rng.choice("abc"), rng.randrange(1, 5)))
+        chain = [key for key in rng.choice(chains[-8:]) if memory.store.get(key)]
+        match rng.randrange(5):
+            case 0:
+                memory.store.touch(chain)
+            case 1:
+                memory.order.read(list(map(memory.store.get, chain)))
+            case 2:
+                memory.order.demote(chain[::-1])
+            case 3:
+                memory.store.retention.delete(set(chain))
+            case _:
+                memory.store.retention.keep(chain[:1], Keep(1e9))
+        for name in memory.store.space_bytes:
+            own = [key for key, chunk in memory.order.chunks.items() if chunk.space_id == name]
+            assert list(memory.order._tenants[tag_of(name.decode())].chunks) == own

@@ -1,0 +1,87 @@
+"""Which chunks a node offers to cache nodes, and to which."""
+
+from collections import Counter
+
+from kvmesh.store.retention import Keep
+from kvmesh.store.spill import OVERLOAD, SpillPlanner
+from kvmesh.store.store import Store
+from tests.mesh.store.test_quotas import PAGE, Memory
+
+
+class Holder:
+    """A store of 64 pages, whose window has 4."""
+
+    def __init__(self):
+        self.store = Store(64 * PAGE, on_admit=bool, on_evict=bool)
+        self.store.add_owner(self)
+        self.theirs = {}
+        self.planner = SpillPlanner(
+            self.store, self.theirs.__contains__, lambda node, key: self.theirs.get(key) == node
+        )
+
+    def put(self, *keys, **terms):
+        for parent, key in zip([b"", *keys], keys, strict=False):
+            if self.store.reserve(self, key, b"", PAGE, parent=parent, **terms) >= 0:
+                self.store.commit(self, key, 0)
+        self.store.touch(keys)
+
+    def fill(self, free=0):
+        for number in range(self.store.extents.free_bytes // PAGE - free):
+            self.put(b"filler %d" % number)
+
+    def offers(self, now=0.0, **sizes):
+        self.planner.scan(now)
+        found = []
+        while spill := self.planner.next(sizes or {"c": 1}):
+            found.append([chunk.key for chunk in spill.chunks])
+            self.theirs.update(dict.fromkeys(found[-1], spill.node))
+        return found
+
+
+def test_the_coldest_chains_are_offered_with_their_prefix_when_memory_runs_out():
+    holder = Holder()
+    holder.put(b"system", b"a", b"aa")
+    holder.put(b"system", b"b", b"bb")
+    holder.fill(free=4)
+    assert holder.offers() == []
+    holder.put(b"1", b"2", b"3", b"4")
+    assert holder.offers() == [[b"system", b"a", b"aa"], [b"b", b"bb"]]
+
+
+def test_retained_finished_and_expiring_chunks_are_not_offered():
+    holder = Holder()
+    holder.put(b"pinned", pinned=True)
+    holder.put(b"expiring", expires_s=1e9)
+    holder.put(b"kept")
+    holder.put(b"finished")
+    holder.store.retention.keep([b"kept"], Keep(1e9))
+    holder.store.retention.finished.add(b"finished")
+    holder.fill()
+    assert holder.offers() == []
+
+
+def test_the_window_grows_with_a_burst_of_puts():
+    holder = Holder()
+    holder.fill()
+    holder.planner.admitted(20 * PAGE, 0.0)
+    assert (len(holder.offers(now=100.0)), len(holder.offers(now=0.0))) == (4, 16)
+
+
+def test_a_common_prefix_does_not_draw_all_chains_to_one_cache_node():
+    holder = Holder()
+    for number in range(63):
+        holder.put(b"system", b"%d" % number)
+    holder.planner.admitted(64 * PAGE, 0.0)
+    holder.offers(small=1, large=3)
+    given = Counter(holder.theirs.values())
+    assert given["small"] <= OVERLOAD * 16 + 2
+    assert given["large"] <= OVERLOAD * 48 + 2
+
+
+def test_the_window_follows_the_quotas():
+    memory = Memory("flood=10%")
+    memory.put("quiet", 12)
+    memory.flood()
+    planner = SpillPlanner(memory.store, lambda _: False, lambda *_: False)
+    planner.scan(0.0)
+    assert {chunk.space_id for chunk in planner.next({"c": 1}).chunks} == {b"flood"}
