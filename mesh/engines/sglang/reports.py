@@ -155,9 +155,13 @@ class Reporter:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
                 self._rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill
             mesh.tell_load(
-                load.queue_tokens, self._rate.measured_tokens_per_s, serves=served, url=serving.url,
-                open_requests=load.open_requests, serves_all=serves_all,
-            )  # fmt: skip
+                load.queue_tokens,
+                self._rate.measured_tokens_per_s,
+                serves=served,
+                url=serving.url,
+                open_requests=load.open_requests,
+                serves_all=serves_all,
+            )
 
     def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:
         tokens, (_, shards) = len(request.prompt.tokens), space.shard
@@ -166,10 +170,15 @@ class Reporter:
         chains = [list(map(replace(space, shard=(rank, shards)).key_of, whole)) for rank in range(shards)]
         with self._link.use() as mesh:
             mesh.report_request(
-                space, chains, prompt_tokens=tokens, engine_tokens=request.engine_tokens,
-                loaded_tokens=request.loaded_tokens, load_s=request.loaded_tokens * pool.load_s_per_token,
-                is_warm_up=request.is_warm_up, prefill_tokens_per_s=self._rate.tokens_per_s,
-            )  # fmt: skip
+                space,
+                chains,
+                prompt_tokens=tokens,
+                engine_tokens=request.engine_tokens,
+                loaded_tokens=request.loaded_tokens,
+                load_s=request.loaded_tokens * pool.load_s_per_token,
+                is_warm_up=request.is_warm_up,
+                prefill_tokens_per_s=self._rate.tokens_per_s,
+            )
 
     def _keep(self, pools: Mapping[str, PoolStorage], names: list[str], hint: Hint) -> None:
         """Each rank does so for its own shard. A hint counts on this node's copies."""

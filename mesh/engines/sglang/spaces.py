@@ -75,8 +75,10 @@ class PoolSpaces:
         except (OSError, ValueError) as error:
             log.warning(
                 "kvmesh cannot read how often the storage was cleared, so it shares this engine's KV cache with no "
-                "other engine: repair or delete %s (%s)", path, error,
-            )  # fmt: skip
+                "other engine: repair or delete %s (%s)",
+                path,
+                error,
+            )
             return replace(model, revision=f"unknown {uuid.uuid4().hex}")
         with self._lock:
             has_new, self._clears_path = self._clears > 0, path
@@ -92,5 +94,6 @@ class PoolSpaces:
         except (OSError, ValueError) as error:
             log.warning(
                 "kvmesh cannot record that the storage was cleared, so a restarted engine will find the pages again: "
-                "set XDG_STATE_HOME to a writable folder, or run kvmesh purge (%s)", error,
-            )  # fmt: skip
+                "set XDG_STATE_HOME to a writable folder, or run kvmesh purge (%s)",
+                error,
+            )

@@ -135,9 +135,14 @@ class PrefixLoader:
                 if not reason and used < len(chain) and mesh.lookup(self.space, chain[used : used + 1]).chunks:
                     chain = chain[:used]  # the mesh has more, and this call could not use it: that is no miss
                 mesh.report_request(
-                    self.space, [chain], prompt_tokens=len(row.tokens), loaded_tokens=reused, load_s=load_s,
-                    reason=reason, prefill_tokens_per_s=self._rate,
-                )  # fmt: skip
+                    self.space,
+                    [chain],
+                    prompt_tokens=len(row.tokens),
+                    loaded_tokens=reused,
+                    load_s=load_s,
+                    reason=reason,
+                    prefill_tokens_per_s=self._rate,
+                )
 
     def _plan(self, keys: Set[bytes]) -> int:
         """How many columns to fill before `generate`, if the chunks `keys` are available.

@@ -23,8 +23,10 @@ _KNOWN_CODE = ("torch", "transformers", "kernels")
 _KNOWN_KERNELS = "`kernels-community/"
 """The prefix of the kernels that transformers itself puts into a model, if the Hub has them for the processor."""
 _HARMLESS_HOOKS = (
-    "transformers.utils.output_capturing", "kvmesh.demo.engine", "kvmesh.engines.transformers.splice.gaps",
-)  # fmt: skip
+    "transformers.utils.output_capturing",
+    "kvmesh.demo.engine",
+    "kvmesh.engines.transformers.splice.gaps",
+)
 """The modules whose hooks change nothing, or only the call that has added them."""
 _KNOWN_ATTENTION = ("eager", "sdpa", "flex_attention", "flash_attention")
 """The prefixes of the attention implementations of transformers."""

@@ -1,6 +1,6 @@
 """The vLLM connectors for the KV cache and for multimodal encoder outputs.
 
-Users switch it on with a flag, and need no code:
+Users enable the KV connector with a flag, and need no code:
 
     vllm serve MODEL --kv-transfer-config '{"kv_connector": "MeshConnector",
         "kv_connector_module_path": "kvmesh.engines.vllm", "kv_role": "kv_both"}'
@@ -10,16 +10,16 @@ not import vLLM, and are tested without it:
 
     scheduler   scheduler.py    which requests wait for which blocks, step by step
                 saves.py        which blocks are saved, and when the workers may read them
-                lookups.py      asks the agent, in threads of its own
-                refresher.py    asks again for requests that wait
-                reports.py      tells the agent of the load, of each request, and of what to keep
+                lookups.py      looks up prefixes at the agent, in background threads
+                refresher.py    repeats the lookups of waiting requests
+                reports.py      reports the queue, each request and its retention hint to the agent
                 sharing_rules.py    which requests bypass the mesh
-                spaces.py       the namespaces, by tenant and adapter
+                spaces.py       the namespaces, by tenant and LoRA adapter
                 identity.py     what a cache's bytes depend on
-                kinds.py        the kinds of layers, and what each needs of a prompt
+                kinds.py        the kinds of layers, and which tokens a prefix hit needs of each
                 weight_updates.py   names weights that were updated while the engine runs
                 hybrid_config.py    the settings of vLLM that are changed for hybrid models
-    server      media.py        names images by their content, and not by the model's folder
+    server      media.py        makes multimodal hashes independent of the model's path
     worker      worker.py       loads and saves, in threads of its own
                 forms.py        sorts the layers by the shape of their blocks
                 paged_cache.py  copies blocks between the engine's cache and chunks
@@ -27,7 +27,7 @@ not import vLLM, and are tested without it:
 
 Images, audio and video have a connector of their own (`encoder.py`), whose work is done in `outputs.py`.
 
-docs/vllm.md says how to use it and what works.
+docs/vllm.md describes usage and supported features.
 """
 
 import sys
@@ -48,14 +48,14 @@ _MODULES = {
 }
 
 
-if "vllm" in sys.modules:  # vLLM imports this package in the process that names the images, before the first one comes
+if "vllm" in sys.modules:  # vLLM imports this package in the process that hashes media, before any request arrives
     from kvmesh.engines.vllm.media import name_models_by_content
 
     name_models_by_content()
 
 
 def __getattr__(name: str) -> Any:
-    # Not at import, so that the other modules can be tested without vLLM.
+    # Import lazily, so that the other modules can be tested without vLLM.
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     with needs("vllm"):
@@ -67,6 +67,6 @@ def __getattr__(name: str) -> Any:
             raise ImportError(f"it has no {', '.join(missing)}")
     except (ImportError, AttributeError) as error:
         if isinstance(error, ImportError) and not (error.name or "vllm").startswith("vllm"):
-            raise  # something else is not installed
+            raise  # the missing module is not vLLM's
         raise ImportError(f"kvmesh does not support vLLM {vllm.__version__}: {error}") from error
     return connector

@@ -1,14 +1,14 @@
 """The keys of a prompt: those of its whole chunks, and those of its tail.
 
-The tail is the whole blocks behind the last whole chunk that is of use. Each of them is a short chunk in a namespace of
-its own, and their chain continues that of the whole chunks. So a tail also serves a prompt that shares only its front:
+The tail is the whole blocks after the last usable whole chunk. Each block is a short chunk in a separate namespace, and
+their chain continues that of the whole chunks. So a tail also serves a prompt that shares only a prefix of it:
 
     tokens    0               256             512   560
     chunks    └───────────────┴───────────────┘
     tail                                      └─┴─┴─┘
 
-With layers of several block sizes, a block here is whole blocks of all of them (`kinds.alignment`). A part of a block
-is never stored: its other bytes are those of earlier requests. Pure functions.
+With several block sizes, a block here spans their least common multiple (`kinds.alignment`). A partial block is never
+stored: its remaining bytes belong to earlier requests. Pure functions.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from kvmesh.keys.descriptions import TAIL_LAYOUT
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, lookahead_root
 
 TAIL_TTL_S: Final = 600.0
-"""When a tail expires on the node that saved it. Most are of no use after the next turn, which completes the chunk."""
+"""A tail's TTL on the node that saved it. Most tails are useless after the next turn, which completes the chunk."""
 
 Media = Sequence[tuple[int, int, bytes]]
-"""The images, sounds and so on of a prompt: (first token, end, identifier)."""
+"""The multimodal inputs of a prompt: (first token, end, identifier)."""
 
 
 def chain_of(
@@ -37,8 +37,8 @@ def chain_of(
 ) -> list[bytes]:
     """The keys of the whole chunks of `tokens`, which begin at token `first` of the prompt, after the chunk `parent`.
 
-    The tokens of an image or a sound are all the same. So its identifier, and where in the chunk it begins, are hashed
-    into the parent of each chunk that has some of these tokens.
+    The placeholder tokens of a multimodal input are all equal. So the input's identifier, and its offset in the chunk,
+    are hashed into the parent key of each chunk that overlaps it.
     """
     if not media:
         return space.extend(parent, tokens)
@@ -59,7 +59,7 @@ def chain_of(
 def tail_of(
     whole: HeadSlice, cache: WorkerCacheSpec, tokens: Sequence[int], media: Media, *, chunks: int, tail_tokens: int
 ) -> HeadSlice:
-    """The same heads of the tail that follows the first `chunks` chunks of `whole`, as far as `tokens` have one.
+    """The tail that follows the first `chunks` chunks of `whole`, for the same heads, as far as `tokens` reach.
 
     `tokens`: those of the prompt, from its start. `tail_tokens`: the length of each short chunk.
     """

@@ -1,12 +1,12 @@
-"""What vLLM sees: its KV connector, one object in the scheduler and one in each worker.
+"""The KV connector that vLLM instantiates: one object in the scheduler and one in each worker.
 
 Every hook here converts its arguments and passes them on; the decisions are made in `scheduler` and `worker`. No hook
-raises: in a worker that would end the engine, and no request may fail because of the mesh. After an error of our own, a
-hook returns what it would without a cache.
+raises: that would crash the engine from a worker, and no request may fail because of the mesh. After an internal error,
+a hook returns what it would without a cache.
 
 The two sides exchange only each step's metadata and the workers' reports. vLLM keeps these apart for each connector,
-also under its MultiConnector. The scheduler side must know what the workers' caches look like. So it starts when the
-first step has reported that, and earlier requests wait.
+also under its MultiConnector. The scheduler side needs the workers' KV cache layouts. So it starts when the first step
+has reported them, and earlier requests wait.
 
 Written for the interface of vLLM 0.32 to 0.36 (``vllm/distributed/kv_transfer/kv_connector/v1/base.py``).
 """
@@ -48,7 +48,7 @@ log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handle
 HookT = TypeVar("HookT", bound=Callable[..., Any])
 
 ENGINE_ASKS_MAX: Final = 100
-"""How many steps the workers have to report what their caches look like. They do so in the first one."""
+"""How many steps the workers have to report their KV cache layouts. Normally the first step does."""
 
 
 def safe(otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
@@ -72,12 +72,11 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     """Shares the engine's KV cache through the local agent of kvmesh.
 
     Settings, all optional, in ``kv_connector_extra_config``: `socket`, the agent's; `model`, `revision` and `tenant`,
-    which name what is shared; `chunk_tokens`; `tails`; `role`, for routers; `deadline_s`, the longest time that a load
-    may take; `fixed_weights`, a promise that this engine never gets other weights while it runs; `training_run`, with
-    which engines share after weight updates.
+    which identify the namespace; `chunk_tokens`; `tails`; `role`, for routers; `deadline_s`, the longest time that a
+    load may take; `fixed_weights`, a promise that this engine's weights never change while it runs; `training_run`, a
+    name under which engines keep sharing after weight updates.
 
-    It supports vLLM's hybrid cache manager, for layers of several kinds. `identity.unsupported_reason` says which
-    caches are not shared.
+    Supports hybrid models (vLLM's hybrid cache manager). `identity.unsupported_reason` lists unshareable caches.
     """
 
     _cache_hit_source = CacheHitSource.P2P
@@ -99,7 +98,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._events: BlockEvents | None = None
         self._is_refused = False
         self._is_alone = True
-        """It is in no MultiConnector, where handovers are for another connector: vLLM fails if two answer."""
+        """False under a MultiConnector, where handovers are left to another connector: vLLM fails if two respond."""
         self._weights = WeightUpdates(
             self._settings.get("training_run", ""), self._is_cache_empty, self._rename_weights
         )
@@ -109,8 +108,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         if role is base.KVConnectorRole.SCHEDULER:
             warn_if_untested("vLLM", vllm.__version__, log)
             # By default vLLM fails a request whose load failed. The scheduler reads this setting right after it has
-            # made its connector, so we change it here. A MultiConnector passes us a copy. The setting that counts is
-            # then its caller's, so we change that one, too.
+            # made its connector, so we change it here. A MultiConnector passes us a copy of the configuration, while
+            # the scheduler reads the original: we change that, too, in our caller's frame.
             transfer.kv_load_failure_policy = "recompute"
             caller = getattr(inspect.currentframe(), "f_back", None)
             if (outer := getattr(caller, "f_locals", {}).get("vllm_config")) is not None:
@@ -183,8 +182,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Called before each step, and before its forward pass is launched: start its loads and saves.
 
-        They go on while the model computes. vLLM calls `start_load_kv` only after the forward pass, and without a GPU
-        that is a whole step later.
+        Transfers then overlap the forward pass. vLLM calls `start_load_kv` only after the forward pass, and without a
+        GPU that is a whole step later.
         """
         super().bind_connector_metadata(connector_metadata)
         if isinstance(connector_metadata, MeshConnectorMetadata):
@@ -204,7 +203,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         """Does nothing: whole chunks are saved, after their step."""
 
     def wait_for_save(self) -> None:
-        """Does nothing: vLLM tells us when it needs the blocks of a save."""
+        """Does nothing: a save is cancelled if vLLM reuses its blocks."""
 
     @safe(lambda: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
@@ -226,7 +225,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(set)
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """The blocks that the model has to compute after all."""
+        """The blocks that failed to load, and that vLLM has to recompute."""
         return self._connector_worker.take_invalid_block_ids() if self._connector_worker is not None else set()
 
     @safe(lambda: None)
@@ -253,7 +252,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @property
     def _waits_for_caches(self) -> bool:
-        """The workers have not reported yet what their caches look like."""
+        """The workers have not reported their KV cache layouts yet."""
         return self._connector_scheduler is None and not self._is_refused and self._steps_left > 0
 
     def _start(self, reported: dict[int, Sequence[WorkerCacheSpec] | str]) -> None:
@@ -330,7 +329,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def on_new_request(self, request: Any) -> None:
-        """Ask the mesh early."""
+        """Start the request's lookup before vLLM schedules it."""
         self._weights.check_cache()
         if self._is_refused:
             return
@@ -350,7 +349,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def _track(self, request: Any) -> None:
         if self._connector_scheduler is None:
             return
-        # vLLM may still have the encoder's outputs of older weights.
+        # vLLM may still cache encoder outputs of older weights, so a request with media uses a private revision.
         change = self._weights.own_name if request.mm_features else None
         spaces = self._spaces.of(request.cache_salt, request.lora_request, change)
         self._connector_scheduler.on_new_request(request, identity.media_marks(request.mm_features), spaces)
@@ -416,7 +415,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         return False, None
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """The same, beside a connector that supports only one KV cache group."""
+        """`request_finished_all_groups` for use beside a connector that supports only one KV cache group."""
         finished: tuple[bool, dict[str, Any] | None] = self.request_finished_all_groups(request, (block_ids,))
         return finished
 
@@ -433,12 +432,12 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(tuple)
     def take_events(self) -> Iterable[Any]:
-        """Which of this engine's blocks the agent holds, for routers."""
+        """KV events for routers: which of this engine's blocks the agent has stored or evicted."""
         return self._events.take() if self._events is not None else ()
 
     @safe(lambda: False)
     def reset_cache(self) -> bool:
-        """Use nothing that was stored before, since the weights may be others now: see `weight_updates`.
+        """Stop using chunks that were stored before, since the weights may have changed: see `weight_updates`.
 
         vLLM also calls this before the engine sleeps. With the setting `fixed_weights` it changes nothing.
         """
@@ -482,7 +481,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: None)
     def shutdown(self) -> None:
-        """The engine ends."""
+        """Stop all threads, and disconnect from the agent."""
         for part in (self._events, self._connector_scheduler, self._connector_worker, self._link):
             if part is not None:
                 part.close()

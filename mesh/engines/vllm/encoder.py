@@ -1,7 +1,7 @@
-"""What vLLM sees: its encoder cache connector, one object in the scheduler and one in each worker.
+"""The encoder cache connector that vLLM instantiates: one object in the scheduler and one in each worker.
 
-It shares what the encoders of images, audio and video put out. The decisions are made in `outputs`. No hook raises or
-waits. Outputs that the mesh has come to the scheduler's process, and go to the workers with the plan of their step.
+It shares multimodal encoder outputs (images, audio, video). The decisions are made in `outputs`. No hook raises or
+blocks. Outputs are loaded into the scheduler's process, and go to the workers with the plan of their step.
 
 Written for the interface of vLLM 0.32 (``vllm/distributed/ec_transfer/ec_connector/base.py``).
 """
@@ -31,7 +31,7 @@ from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError
 
 SAVES_MAX: Final = 64
-"""Outputs that wait to be saved. Further ones are left out."""
+"""The limit on outputs that wait to be saved. Further ones are dropped."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -50,14 +50,14 @@ class EncoderStats(Counts, metrics.ECConnectorStats):  # type: ignore[misc]
 
 
 class EncoderPromMetrics(PromCounts, metrics.ECConnectorPromMetrics):  # type: ignore[misc]
-    """The same for Prometheus."""
+    """The counts of `MeshEncoderConnector`, for Prometheus."""
 
     counters = _COUNTERS
 
 
 @dataclass
 class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
-    """What a step's workers are told."""
+    """The outputs that the workers load and save in one step."""
 
     revision: str | None = None
     """None: the weights are still being read, and nothing is saved."""
@@ -68,12 +68,12 @@ class EncoderPlan(base.ECConnectorMetadata):  # type: ignore[misc]
 
 @dataclass
 class EncoderReport(base.ECConnectorWorkerMetadata):  # type: ignore[misc]
-    """What workers have counted. It goes to the scheduler, since vLLM's V1 model runner asks them for no statistics."""
+    """The workers' counts. They go to the scheduler, since vLLM's V1 model runner collects no statistics of workers."""
 
     counts: Counter[str]
 
     def aggregate(self, other: EncoderReport) -> EncoderReport:
-        """With the counts of another worker."""
+        """Add the counts of another worker."""
         return EncoderReport(self.counts + other.counts)
 
 
@@ -116,9 +116,11 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         else:
             revision = settings.get("revision")
             self._revision = RevisionReader(
-                lambda: f"{identity.model_revision(vllm_config, revision)} vllm {vllm.__version__.split('+')[0]}",
-                str, log, where,
-            )  # fmt: skip
+                read=lambda: f"{identity.model_revision(vllm_config, revision)} vllm {vllm.__version__.split('+')[0]}",
+                unnamed=str,
+                log=log,
+                config=where,
+            )
             repeats_max = LOOKUP_REPEATS_MAX if self.is_consumer else 0
             self._lookups = OutputLookups(self._load, deadline_s=deadline_s, repeats_max=repeats_max)
 
@@ -131,7 +133,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     # --- the scheduler side ----------------------------------------------------------------------------------------
     @safe(lambda: True)
     def ensure_cache_available(self, request: Any, num_computed_tokens: int) -> bool:
-        """Whether the request can go on. False: vLLM asks again soon, and others go on meanwhile."""
+        """Whether the request can be scheduled. If not, vLLM schedules others, and calls again soon."""
         if self._lookups is None:
             return True
         media = map(medium_of, request.mm_features)
@@ -144,7 +146,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @safe(lambda: None)
     def update_state_after_alloc(self, request: Any, index: int) -> None:
-        """An output gets its place in the engine's cache."""
+        """vLLM has allocated encoder cache for an input: plan the load or the save of its output."""
         if self._lookups is None:
             return
         medium = medium_of(request.mm_features[index])
@@ -159,7 +161,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         self.counts["encoder_encoded" if output is None else "encoder_loaded"] += 1
 
     def build_connector_meta(self, scheduler_output: Any) -> EncoderPlan:
-        """This step's plan for the workers. What was promised is in it, whatever fails here."""
+        """This step's plan for the workers. Not `safe`: a fallback plan would lack the promised outputs."""
         plan, self._plan = self._plan, EncoderPlan()
         if self._lookups is not None:
             self._lookups.end_step(scheduler_output.free_encoder_mm_hashes)
@@ -168,13 +170,13 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @safe(lambda: None)
     def update_connector_output(self, connector_output: Any) -> None:
-        """Take over what the workers have counted."""
+        """Add the workers' counts to the scheduler's."""
         if isinstance(report := connector_output.ec_connector_worker_meta, EncoderReport):
             self.counts += report.counts
 
     @safe(lambda: (False, None))
     def request_finished(self, request: Any) -> tuple[bool, dict[str, Any] | None]:
-        """It may have been aborted before it took its media."""
+        """Drop the request's lookups: it may have been aborted before it used their outputs."""
         if self._lookups is not None:
             self._lookups.forget(str(feature.identifier) for feature in request.mm_features)
         return False, None
@@ -182,7 +184,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     # --- both sides ------------------------------------------------------------------------------------------------
     @safe(lambda: None)
     def reset(self) -> None:
-        """vLLM has emptied its encoder cache, since the weights may be others now. It calls this since 0.35."""
+        """vLLM has emptied its encoder cache, since the weights may have changed. Called from vLLM 0.35 on."""
         if self._lookups is None:
             return
         self._plan = EncoderPlan()
@@ -225,7 +227,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         if not isinstance(plan, EncoderPlan) or plan.revision is None or mm_hash not in plan.saves:
             return
         if self._savers is None or not self.is_producer or parallel.rank % parallel.tensor_parallel_size:
-            return  # the other workers have the same
+            return  # the other tensor-parallel ranks have the same output
         if self._saving >= SAVES_MAX:
             self.counts["encoder_dropped"] += 1
             return
@@ -244,7 +246,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str, written: Any) -> None:
         try:
             if written is not None:
-                torch.cuda.set_device(output.device)  # a new thread has GPU 0, and would take memory there
+                torch.cuda.set_device(output.device)  # a new thread defaults to GPU 0, and would allocate memory there
                 written.synchronize()
             is_saved = self._outputs.save(revision, name, output.cpu(), salt, label)
             self.counts["encoder_saved" if is_saved else "encoder_dropped"] += 1
@@ -258,7 +260,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @safe(lambda: None)
     def shutdown(self) -> None:
-        """The engine ends."""
+        """Stop all threads, and disconnect from the agent."""
         if self._lookups is not None:
             self._lookups.close()
         if self._savers is not None:
@@ -267,7 +269,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
 
 def _expected_width(config: Any) -> int:
-    """That of the model's input embeddings. Qwen3-VL appends as much for each of its DeepStack layers."""
+    """The width of the model's input embeddings. Qwen3-VL appends as much for each of its DeepStack layers."""
     vision = getattr(config.model_config.hf_config, "vision_config", None)
     layers = getattr(vision, "deepstack_visual_indexes", None) or ()
     return max(int(config.model_config.get_inputs_embeds_size()), 1) * (1 + len(layers))

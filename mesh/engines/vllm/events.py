@@ -1,10 +1,10 @@
-"""Announces which blocks of the engine its agent holds, as vLLM's own cache events.
+"""Announces which blocks of the engine its agent holds, as vLLM's own KV events.
 
-So a router that follows these events sends a request to a node whose cache is in kvmesh, even if the engine itself has
-it no more.
+So a router that follows these events sends a request to a node whose agent has the prefix, even after the engine has
+evicted it.
 
 A chunk becomes a *candidate* when a request that contains it is scheduled, because only then its tokens are known. A
-thread asks the agent which candidates it holds, and what it has evicted. Chunks that it holds are *announced*, with one
+thread polls the agent for the candidates that it holds, and for evictions. Held chunks are *announced*, with one
 event for each block, because routers ignore events of several blocks. A candidate that the agent does not hold within
 `EVENT_NAMED_S` is dropped until it is scheduled again. If the agent is gone, its chunks are announced as removed.
 
@@ -26,13 +26,13 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.transport.errors import KVMeshError
 
 EVENT_POLL_S: Final = 0.1
-"""The time between two questions to the agent."""
+"""The interval between polls of the agent."""
 EVENT_SOON_S: Final = 0.3
-"""How long an engine without requests goes on to take steps, so that vLLM takes the events."""
+"""How long an engine without requests keeps stepping, so that vLLM collects the events."""
 EVENT_NAMED_S: Final = 30.0
 """How long a chunk stays a candidate."""
 EVENT_KEYS_MAX: Final = 4096
-"""The chunks in one question, and so the greatest number of candidates."""
+"""The most chunks in one poll, and so the most candidates."""
 EVENT_TOLD_MAX: Final = 16_384
 """The greatest number of announced chunks. Each takes some KiB in the engine's process."""
 _ALL: Final = b""
@@ -42,8 +42,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 class BlockEvents:
-    """The events of one engine. `stored`: vLLM's type for the event that a block is there. `remove` makes the event
-    that a block is gone, from its hash."""
+    """The KV events of one engine. `stored`: vLLM's `BlockStored`. `remove` makes a `BlockRemoved` from a hash."""
 
     def __init__(self, link: AgentLink, stored: type[Any], remove: Callable[[Any], Any]) -> None:
         self._decoder: msgspec.msgpack.Decoder[list[Any]] = msgspec.msgpack.Decoder(list[stored])  # type: ignore[valid-type]
@@ -67,7 +66,7 @@ class BlockEvents:
             self._put(key, events())
 
     def announce_again(self) -> None:
-        """Routers have forgotten all chunks: vLLM tells them to, when it empties its own cache."""
+        """Announce all chunks again: when vLLM resets its prefix cache, its event makes routers forget them."""
         self._put(_ALL, ())
 
     def _put(self, key: bytes, events: Sequence[Any]) -> None:

@@ -2,11 +2,11 @@
 
 One KV cache group may hold layers of several forms, such as MLA beside the keys of a sparse-attention indexer, or a
 draft model with other heads. Each form has its own `PagedCache` and namespace. All forms of a group use its block ids,
-and a prefix counts only where all of them have it.
+and a prefix is a hit only as far as all forms have it.
 
 A namespace describes the shape of a form, which does not always say which layers a chunk has, and in which order. Then
-it also names the layers: if a kind has several forms, if two kinds look alike, and in the cases of `_order_may_vary`.
-Other namespaces stay without: their chunks are on users' disks.
+the namespace also names the layers: if a kind has several forms, if two kinds look alike, and in the cases of
+`_order_may_vary`. Other namespaces omit the names, so that chunks already on users' disks keep their keys.
 
 This module reads vLLM's objects and never imports them, so that tests can replace them.
 """
@@ -36,9 +36,9 @@ rules of each number, even if they have different forms."""
 class _Form(NamedTuple):
     number: int
     kind: LayerKind
-    """With the format of these layers."""
+    """The layers' kind, with their own `KVCacheSpec`."""
     layers: dict[str, int]
-    """By name, the index of each one's group in the kind."""
+    """By layer name, the index of the layer's group in `kind.groups`."""
     is_alone: bool
     """Its kind has no other form in this worker."""
 
@@ -52,14 +52,23 @@ def worker_caches(
     replay = kinds.replay_tokens(cache_config)
     for number, kind, layers, is_alone in _forms(config, cache_config, tensors):
         cache = PagedCache(
-            [tensors[name] for name in layers], cache_config.num_blocks, list(layers.values()),
+            layers=[tensors[name] for name in layers],
+            num_blocks=cache_config.num_blocks,
+            rows=list(layers.values()),
             chunk_blocks=chunk_tokens // kinds.block_tokens(config, kind.spec),
-        )  # fmt: skip
+        )
         spec = identity.worker_cache_spec(
-            config, kind, cache, vllm_version, identity.attention_backend(config, next(iter(layers))), number=number,
-            replicas=getattr(cache_config, "kv_tp_replicas", 1), fp8_dtype=_fp8_dtype(cache), is_alone=is_alone,
-        )  # fmt: skip
-        if replay:  # what follows a replayed window differs a little from a full prefill
+            config=config,
+            kind=kind,
+            cache=cache,
+            vllm_version=vllm_version,
+            backend=identity.attention_backend(config, next(iter(layers))),
+            number=number,
+            replicas=getattr(cache_config, "kv_tp_replicas", 1),
+            fp8_dtype=_fp8_dtype(cache),
+            is_alone=is_alone,
+        )
+        if replay:  # KV cache after a replayed window differs slightly from that of a full prefill
             spec = replace(spec, layout=f"{spec.layout} replay {replay}")
         if cache.device.type == "cpu" and kinds.has_states(cache_config):
             # Chunks that were stored without `hybrid_config.pin_block_size` may be wrong.
@@ -81,7 +90,7 @@ def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, 
         return True  # VLLM_PP_LAYER_PARTITION says where a middle stage begins
     if len(cache_config.kv_cache_groups) == 1:
         return False
-    # vLLM deals the layers of a kind out to several groups, and orders them by group. If the kinds differ in their
+    # vLLM distributes the layers of a kind over several groups, and orders them by group. If the kinds differ in their
     # heads, it groups them by other rules for some values of VLLM_KV_CACHE_LAYOUT (``_get_packed_kv_cache_groups``).
     specs = [kind.spec for kind in kinds.kinds_of(cache_config)]
     heads = {tuple(getattr(spec, name, None) for name in ("num_kv_heads", "head_size", "dtype")) for spec in specs}
@@ -92,7 +101,7 @@ def _order_may_vary(cache_config: Any, layers: Sequence[str], stage: tuple[int, 
 def _forms(config: Any, cache_config: Any, tensors: Mapping[str, torch.Tensor]) -> Iterator[_Form]:
     groups, size = cache_config.kv_cache_groups, config.parallel_config.tensor_parallel_size
     for number, kind in enumerate(kinds.kinds_of(cache_config)):
-        rows = kind.rows_of(groups, tensors)  # none if they are in another stage of the pipeline
+        rows = kind.rows_of(groups, tensors)  # empty if the kind's layers are in another pipeline stage
         place = {name: (row, tensors[name].data_ptr(), tensors[name].shape) for name, row in rows.items()}
         told = {name: spec for group in kind.groups for name, spec in kinds.layer_specs(groups[group]).items()}
         specs = {place[name]: told[name] for name in rows if name in told}

@@ -4,8 +4,8 @@ The blocks of a chunk are gathered on the GPU, so that few large copies cross th
 layers evenly in one address range. So one call gathers or scatters the blocks of all layers: a call for each of 80
 layers took 25 to 50 times as much CPU time. After a fallback (`kvmesh.client.cuda`) each layer has its own call.
 
-Each direction has a stream of its own beside the model's, so a load does not wait behind saves. It has staging buffers
-on the GPU from the start: memory that is taken while the engine serves could be missing.
+Each direction has a stream of its own beside the model's, so a load does not wait behind saves. Its staging buffers are
+allocated at startup: while the engine serves, the GPU may be out of memory.
 
 Nothing here waits for the model. `MeshConnectorWorker` does, before it starts a copy.
 """
@@ -124,7 +124,7 @@ class GpuBlocks(cuda.CopyPath):
 
 
 class _Way:
-    """Copies up or down: their stream, and their buffers on the GPU. Devices without CUDA have no stream here."""
+    """One direction of copies: its CUDA stream and its staging buffers. Devices without CUDA have no stream here."""
 
     def __init__(self, device: torch.device, buffers: int, size_bytes: int) -> None:
         self._device = device
@@ -139,7 +139,7 @@ class _Way:
 
     @contextmanager
     def borrow(self) -> Iterator[torch.Tensor]:
-        """A buffer that nobody else uses during the block."""
+        """A staging buffer for exclusive use within the `with` block."""
         buffer = self._free.get()
         try:
             yield buffer
@@ -148,11 +148,11 @@ class _Way:
 
     @contextmanager
     def buffer(self, host: cuda.HostBytes) -> Iterator[torch.Tensor]:
-        """A buffer of the size of `host`. What the block does goes into the stream, and is done when it has ended."""
+        """A buffer of the size of `host`. The `with` block's work runs on the stream, and is complete on exit."""
         with self.borrow() as buffer, torch.cuda.stream(self._stream):
             try:
                 yield buffer[: sum(map(len, host.pieces))]
-            finally:  # after an error, too: what was started still uses the chunk
+            finally:  # after an error, too: copies that were launched still use the chunk
                 self._wait(host.is_pinned)
 
     def _wait(self, is_pinned: bool) -> None:
@@ -176,7 +176,7 @@ def _together(layers: Sequence[torch.Tensor]) -> torch.Tensor | None:
 
     From vLLM 0.34 on each layer has a storage of its own, within one reserved address range. So the view is made from
     the address. Its elements are exactly those of the layers: what lies between them is never touched, and may be
-    unmapped. It does not keep the memory; the layers do.
+    unmapped. The view does not keep the memory alive; the layers do.
     """
     first = layers[0]
     steps = {after.data_ptr() - before.data_ptr() for before, after in itertools.pairwise(layers)} or {0}

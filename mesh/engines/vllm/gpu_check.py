@@ -26,7 +26,7 @@ CHUNK_BLOCKS: Final = 16
 ORDERS: Final = ("LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC")
 """How vLLM's backends order a cache: layers, blocks, heads, tokens, content."""
 BUSY_CYCLES: Final = 50_000_000
-"""Some 30 ms."""
+"""GPU clock cycles: about 30 ms."""
 JOB_TIMEOUT_S: Final = 20.0
 
 ResultT = TypeVar("ResultT")
@@ -40,7 +40,7 @@ class Shape:
     layers: int
     heads: int
     token_bytes: int
-    """Of one head in one layer, keys and values."""
+    """The bytes per token of one head in one layer, keys and values."""
 
     @property
     def chunk_bytes(self) -> int:
@@ -58,9 +58,12 @@ class BareWorker:
 
     def __init__(self, mesh: Mesh, shape: Shape, chunks: int, order: str = "LBHNC", dtype: torch.dtype = torch.uint8):
         sizes = {
-            "L": shape.layers, "B": chunks * CHUNK_BLOCKS + 1, "H": shape.heads, "N": BLOCK_TOKENS,
+            "L": shape.layers,
+            "B": chunks * CHUNK_BLOCKS + 1,
+            "H": shape.heads,
+            "N": BLOCK_TOKENS,
             "C": shape.token_bytes // dtype.itemsize,
-        }  # fmt: skip
+        }
         self.memory = torch.empty([sizes[one] for one in order], dtype=dtype, device="cuda")
         layers = self.memory.permute([order.index(one) for one in "LBHNC"]).unbind()
         cache = PagedCache(layers, sizes["B"], chunk_blocks=CHUNK_BLOCKS)
@@ -68,9 +71,16 @@ class BareWorker:
         mesh.start_pinning(cache.gpu, wait=True, whole=True)
         pages = TensorSpec("uint8", (shape.heads, shape.layers, CHUNK_BLOCKS, cache.head_bytes))
         self._space = Namespace(
-            model="gpu check", revision=uuid.uuid4().hex, dtype="uint8", layers=shape.layers, kv_heads=shape.heads,
-            head_dim=1, layout="gpu check", chunk_tokens=BLOCK_TOKENS * CHUNK_BLOCKS, tensors={"pages": pages},
-        )  # fmt: skip
+            model="gpu check",
+            revision=uuid.uuid4().hex,
+            dtype="uint8",
+            layers=shape.layers,
+            kv_heads=shape.heads,
+            head_dim=1,
+            layout="gpu check",
+            chunk_tokens=BLOCK_TOKENS * CHUNK_BLOCKS,
+            tensors={"pages": pages},
+        )
         self._chunks, self._heads = chunks, shape.heads
         self._blocks = [range(1, sizes["B"])]  # 0 is the null block
         self._worker = MeshConnectorWorker(_SharedLink(lambda: mesh, mesh=mesh), {0: cache}, 0)
@@ -107,7 +117,7 @@ class BareWorker:
 
 
 class CopyPair:
-    """Calls to time, each of which moves `size_bytes`: a save and a load with their checksums, and plain copies."""
+    """Operations for a benchmark, each of `size_bytes`: a save and a load with their checksums, and plain copies."""
 
     def __init__(self, mesh: Mesh, shape: Shape, chunks: int) -> None:
         self.size_bytes = chunks * shape.chunk_bytes
@@ -119,7 +129,7 @@ class CopyPair:
         self.save()
 
     def renew(self) -> None:
-        """The next save is of another prompt."""
+        """Switch to a new prompt, so that the next save is not skipped as a duplicate."""
         self._new = self.saver.prompt(next(self._numbers))
 
     def save(self) -> None:
@@ -167,7 +177,7 @@ def wrong_bytes(mesh: Mesh, shape: Shape, order: str, dtype: torch.dtype) -> int
 
 
 def _keep_busy() -> None:
-    """Give the GPU something to do before what follows."""
+    """Occupy the GPU, so that the next kernels are still pending when a transfer starts."""
     torch.cuda._sleep(BUSY_CYCLES)  # type: ignore[no-untyped-call]  # noqa: SLF001 - torch's own tests use it
 
 

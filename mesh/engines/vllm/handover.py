@@ -2,17 +2,17 @@
 
     to the prefill engine    {"do_remote_decode": true}
     in its response          {"do_remote_prefill": true, "kvmesh_handover": {"tp": 1, "chains": [[tag, node, 7, 2]]}}
-    to the decode engine     what the response had
+    to the decode engine     the parameters of that response
 
-Our router asks both engines at once. It tells the decode engine which node to expect the prompt from, and how long it
-may take to begin: ``{"kvmesh_handover": {"tp": 1, "node": "p", "wait_s": 10, "id": "…"}}``. The prefill engine gets
-that id as ``kvmesh_handover_id``; behind other proxies it makes its own.
+Our router sends the request to both engines at once. The decode engine gets the prefill node's name, and how long the
+prefill may take to begin: ``{"kvmesh_handover": {"tp": 1, "node": "p", "wait_s": 10, "id": "…"}}``. The prefill engine
+gets that id as ``kvmesh_handover_id``; behind other proxies it makes its own.
 
 The prefill engine responds before its last chunks are saved, and holds their blocks until they are. Then it signals the
 id to its agent, as the router does if the prefill fails. The decode engine waits for the chunks or for that signal
-(`handover_wait`), and computes whatever did not come.
+(`handover_wait`), and prefills the chunks that did not arrive.
 
-Any client can send these fields. They name no address, block or key: only members of the mesh, which are asked for the
+Any client can send these fields. They name no address, block or key: only members of the mesh, which are polled for the
 keys of the request's own prompt. Waits and held blocks are bounded.
 """
 
@@ -36,7 +36,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 def tag_of(space: Namespace) -> str:
-    """Identifies a namespace to an engine that has it, and tells clients nothing of its keys."""
+    """A tag by which an engine recognizes its namespace, and which reveals nothing about chunk keys to clients."""
     return hashlib.blake2b(space.digest, digest_size=8, person=b"kvmesh-handover").hexdigest()
 
 
@@ -47,7 +47,7 @@ def is_for_decoder(request: Any) -> bool:
 
 
 def handover_of(request: Any) -> Handover | None:
-    """None unless another engine prefills this request."""
+    """The request's handover; None unless another engine prefills it."""
     return handover_in(getattr(request, "kv_transfer_params", None))
 
 
@@ -78,7 +78,7 @@ def _warn_once(why: str, _minute: int) -> None:
 
 
 def chains_of(handover: Handover, sources: Sequence[HeadSlice], tail_chunks: int) -> list[Chain]:
-    """The chain of each source; none if any is missing. All of a prompt is expected of a prefill that has not ended."""
+    """The chain of each source; empty if any is missing. From an unfinished prefill the whole prompt is expected."""
     if handover.node:
         return [Chain("", handover.node, len(source.keys), tail_chunks) for source in sources]
     by_space = {chain.space: chain for chain in handover.chains}

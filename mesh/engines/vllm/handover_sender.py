@@ -19,19 +19,19 @@ from kvmesh.protocol.handover import ID_CHARS_MAX, ID_FIELD, Chain, Handover, Pr
 HANDOVER_HOLD_S: Final = 10.0
 """How long a prefill engine holds the blocks of a finished request at most."""
 HANDOVER_HOLD_SHARE: Final = 2
-"""At most this fraction (1/n) of its blocks are held. Further requests are saved as any other."""
+"""At most this fraction (1/n) of the blocks is held. Further handovers are saved without holding their blocks."""
 
 
 class _Saving(NamedTuple):
     id: str
     tracker: RequestTracker
     held_blocks: int | None
-    """None: vLLM may reuse them."""
+    """None: the request's blocks are not held, and vLLM may reuse them."""
     until_s: float
 
 
 class HandoverSender:
-    """`nodes`: the agent of each worker, by rank. `signal` reports an end to them."""
+    """`nodes`: the agent of each worker, by rank. `signal` reports the end of a prefill to these agents."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class HandoverSender:
         return is_held, params
 
     def update(self) -> None:
-        """Signal the handovers that are saved, or whose time is over."""
+        """Signal the handovers that are saved or have timed out, and release their blocks."""
         for request_id, one in list(self._saving.items()):
             if not (is_saving := self._saves.saving_upto(one.tracker)) or self._clock() >= one.until_s:
                 del self._saving[request_id]

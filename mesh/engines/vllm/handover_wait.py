@@ -8,8 +8,8 @@
 | cancelled | the request has ended |
 | timed out | neither a chunk nor a signal came in time: the prefill engine hangs, or is of an older release |
 
-The first end is final. After a signal, each node is polled once more without waiting: that tells this node's agent
-where the chunks are. No I/O, clock or lock; `handover_waiter` drives it.
+The first end is final. After a signal, each node is polled once more without waiting, so that this node's agent learns
+where the chunks are. No I/O, clock or lock; `handover_waiter` drives the wait.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from kvmesh.protocol.handover import Handover, PrefillEnd
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 HANDOVER_WAIT_S: Final = 1.75
-"""How long one poll waits, and how long a save may take. With the time for the response, a silent node costs 2 s."""
+"""The timeout of one poll, and of a save. With the response's time, an unresponsive node delays decoding by 2 s."""
 HANDOVER_GRACE_S: Final = 0.5
 """How much longer the scheduler waits for a thread that is blocked by this node's own agent."""
 POLL_INTERVAL_S: Final = 0.25
-"""The least time between polls that bring nothing. An overloaded agent answers them at once."""
+"""The least time between polls that find no new chunk: an overloaded agent responds at once, without waiting."""
 
 
 class End(enum.StrEnum):
@@ -50,7 +50,7 @@ class ExpectedChain(NamedTuple):
 
 
 class Poll(NamedTuple):
-    """Ask `node` which of `keys` it holds, after a pause of `pause_s`. If it has none, it waits for up to `wait_s`."""
+    """After `pause_s`, query which of `keys` `node` holds. If it holds none, the node waits for up to `wait_s`."""
 
     node: str
     keys: Sequence[bytes]
@@ -58,7 +58,7 @@ class Poll(NamedTuple):
     pause_s: float
     batch: int
     is_final: bool
-    """It began after the signal."""
+    """The poll began after the prefill's end was signalled."""
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class _Batch:
 
     node: str
     unseen: dict[bytes, None] = field(default_factory=dict)
-    """Polls name only these, so the eviction of a chunk that was seen hides no progress."""
+    """The keys that no poll has found yet. Polls name only these, so evicting a seen chunk hides no progress."""
     awaited: set[bytes] = field(default_factory=set)
     is_settled: bool = False
 
@@ -79,9 +79,9 @@ class HandoverWait:
         self.handover = handover
         self.end: End | None = None
         self.why = ""
-        """Why it did not complete, for the log."""
+        """Why the wait did not complete, for the log."""
         self.is_node_silent = False
-        """The cluster index may still list that node, but a load from it would stall."""
+        """A prefill node was lost or timed out. The cluster index may still list it, but a load from it would stall."""
         self._batches: list[_Batch] = []
         self._signal: PrefillEnd | None = None
         self._prefill_s = handover.wait_s
@@ -117,7 +117,7 @@ class HandoverWait:
         self._settle(now)
 
     def next_poll(self, now: float) -> Poll | None:
-        """None if the wait has ended."""
+        """The next poll to make; None if the wait has ended."""
         if self.end is not None:
             return None
         index, batch = next((index, one) for index, one in enumerate(self._batches) if not one.is_settled)
@@ -164,7 +164,7 @@ class HandoverWait:
         self._finish(End.FAILED, why, now)
 
     def time_out(self, now: float) -> None:
-        """Nothing came in time."""
+        """Neither a chunk nor a signal arrived in time."""
         self.is_node_silent |= self.end is None
         self._finish(End.TIMED_OUT, "its chunks did not come in time", now)
 

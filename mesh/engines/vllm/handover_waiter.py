@@ -24,7 +24,7 @@ from kvmesh.transport.errors import KVMeshError
 
 POLLERS_MAX: Final = 16
 LISTENERS_MAX: Final = 10
-"""Beyond so many prefill nodes, they take turns. With the pollers, they leave connections for lookups and loads."""
+"""More prefill nodes than this share the listeners in turn. Both limits leave connections for lookups and loads."""
 
 Prefetch = Callable[[Mesh, set[bytes]], None]
 """Starts to fetch the chains that have these new chunks."""
@@ -39,24 +39,24 @@ class _Parked:
 
 
 class HandoverWaiter:
-    """Any thread may call it. One lock guards all waits."""
+    """Runs the pollers and listeners. Thread-safe: one lock guards all waits."""
 
     def __init__(self, link: AgentLink) -> None:
         self._link = link
         self._lock = threading.Lock()
         self._parked: dict[HandoverWait, _Parked] = {}
         self._unpolled: dict[HandoverWait, None] = {}
-        """The oldest first."""
+        """The parked waits that have no poller yet, the oldest first."""
         self._by_node: dict[str, set[HandoverWait]] = {}
         self._unheard: dict[str, None] = {}
         """The nodes of `_by_node` that have no listener."""
         self._cursors: dict[str, int] = {}
         self._signals: OrderedDict[str, PrefillEnd] = OrderedDict()
-        """By handover. A signal may come before its request."""
+        """Recent signals, by handover id: a signal may arrive before its request."""
         self._threads: Counter[str] = Counter()
 
     def park(self, wait: HandoverWait, prefetch: Prefetch, resume: Callable[[], None]) -> bool:
-        """Call `resume`, in another thread, when `wait` needs only `finish`. False, without that call, if it does."""
+        """Call `resume`, in another thread, once `wait` needs only `finish`. False, and no call, if it already does."""
         with self._lock:
             if (signal := self._signals.get(wait.handover.id)) is not None:
                 wait.prefill_ended(signal, time.monotonic())
@@ -83,7 +83,7 @@ class HandoverWaiter:
             self._resume_if_over(wait)
 
     def close(self) -> None:
-        """Cancel all waits. The threads end with their queries."""
+        """Cancel all waits. Each thread exits when its current query returns."""
         for wait in list(self._parked):
             self.update(wait, wait.cancel)
 
@@ -141,7 +141,7 @@ class HandoverWaiter:
             except Exception as error:  # noqa: BLE001 - the wait must end
                 _log_failure(error)
                 signals = Signals("lost")
-            if signals.state == "unsupported":  # its waits have only their pollers and timeouts
+            if signals.state == "unsupported":  # this node sends no signals: its waits rely on polls and timeouts
                 time.sleep(HANDOVER_WAIT_S)
             with self._lock:
                 self._hear(node, signals, time.monotonic())

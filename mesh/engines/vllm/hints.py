@@ -11,7 +11,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 def hint_of(request: Any) -> Hint | None:
-    """The hint of one of vLLM's requests. None if it has none that can be used."""
+    """The retention hint of one of vLLM's requests. None if it is absent or invalid."""
     return hint_in(getattr(request, "kv_transfer_params", None), "kv_transfer_params", log)
 
 

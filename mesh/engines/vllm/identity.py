@@ -1,9 +1,8 @@
 """Reads from vLLM's configuration what the content of an engine's cache depends on.
 
 Engines share chunks if they compute keys and values in the same way. They must have equal weights (by the bytes of
-their files), an equal configuration of the model, with overrides, and equal ways to compute and to store: dtype,
-quantization, cache dtype, backend. A field too many costs hits between engines that could have shared. A field too few
-would cost right answers.
+their files), an equal model configuration, with overrides, and equal dtype, quantization, KV cache dtype and attention
+backend. A needless field costs hits between engines that could have shared. A missing field would cause wrong output.
 
 vLLM decides whether prefixes can be reused at all. If its own prefix cache is off, nothing is shared.
 
@@ -42,7 +41,7 @@ from kvmesh.settings import parse_url
 from kvmesh.transport.errors import UnsupportedModelError
 
 _NO_DRAFT_LAYERS = ("ngram", "ngram_gpu", "suffix")
-"""The ways to speculate that have no layers, and so nothing in the cache."""
+"""The speculative decoding methods that have no layers, and so no KV cache."""
 _FROM_FILES = frozenset(
     {
         "auto", "hf", "fastsafetensors", "instanttensor", "mistral", "npcache", "pt", "runai_streamer",
@@ -51,7 +50,7 @@ _FROM_FILES = frozenset(
 )  # fmt: skip
 """The load formats whose weights come from the model's files."""
 _KV_HEADS = re.compile(r"^(?!linear_).*(key_value_heads|kv_heads?|head_kv|query_group|attention_groups)")
-"""Fields of a model's configuration. Those of linear attention describe recurrent states."""
+"""Matches the config fields that count KV heads. Those of linear attention describe recurrent states instead."""
 _RARE_SETTINGS = (
     ("model_config", "quantization_config"),
     ("model_config", "model_class_overrides"),
@@ -92,7 +91,7 @@ def _unsupported_reason(config: Any, cache_config: Any) -> str | None:
 
 def lookahead_tokens(config: Any) -> int:
     """How many tokens after a chunk change its bytes, too: a draft model with layers in the cache reads them."""
-    # vLLM 0.32 has only the first one. In 0.33 and 0.34 the second one is 0 if there is a connector.
+    # vLLM 0.32 has only the first attribute. In 0.33 and 0.34 the second one is 0 if there is a connector.
     names = ("num_prefill_lookahead_tokens", "num_hash_lookahead_tokens")
     return max(int(getattr(config, name, 0)) for name in names)
 
@@ -120,7 +119,7 @@ def worker_cache_spec(
     `fp8_dtype`: what fp8 is on this platform. `is_alone`: the kind has no other form. Raises `UnsupportedModelError`.
     """
     parallel, spec = config.parallel_config, kind.spec
-    # With DCP, ranks that have the same heads have other tokens. So each stores its own chunks, for its like alone.
+    # With DCP, ranks with the same heads hold different tokens. So each stores its own chunks, for equal ranks only.
     has_all_tokens = kinds.dcp_size(config) == 1
     replicas = max(replicas, _replicas(config, kind, is_alone=is_alone)) if has_all_tokens else 1
     has_heads = cache.heads == getattr(spec, "num_kv_heads", None)  # a recurrent state has none
@@ -159,9 +158,9 @@ def _has_slots_like_heads(spec: Any) -> bool:
 def _replicas(config: Any, kind: LayerKind, *, is_alone: bool) -> int:
     """How many consecutive ranks of tensor parallelism hold the same heads of these layers.
 
-    vLLM says it only of MLA. Other attention is replicated if the model has fewer KV heads than ranks. The layers of
-    one model, and those of a draft model, may differ in their heads, and vLLM does not tell which has how many. So
-    ranks count as equal only if they are so for every number of KV heads in these configurations.
+    vLLM reports this only for MLA. Other attention is replicated if the model has fewer KV heads than ranks. The layers
+    of a model and of its draft model may differ in their KV heads, and vLLM does not expose the count per layer. So
+    ranks count as replicas only if they are for every number of KV heads in these configurations.
     """
     size: int = config.parallel_config.tensor_parallel_size
     if size == 1 or kind.is_state:
@@ -182,7 +181,7 @@ def _replicas(config: Any, kind: LayerKind, *, is_alone: bool) -> int:
 
 
 def _kv_head_fields(value: Any, name: str = "") -> Iterator[Any]:
-    """The values of all fields of a configuration that count KV heads. 0 for one that gives them in another way."""
+    """The values of all config fields that count KV heads. 0 for a field that gives the count only indirectly."""
     if isinstance(value, dict):
         for key, one in value.items():
             yield from _kv_head_fields(one, str(key))
@@ -196,8 +195,8 @@ def _kv_head_fields(value: Any, name: str = "") -> Iterator[Any]:
 
 
 def attention_backend(config: Any, layer_name: str) -> str:
-    """The attention backend, with the code of one that is not vLLM's, and on a CPU the instructions for which it packs
-    the blocks."""
+    """Identifies the attention backend: its name, its code if that is not vLLM's, and on a CPU the instruction set for
+    which it packs the blocks."""
     layer = config.compilation_config.static_forward_context[layer_name]
     backend = layer.get_attn_backend()
     parts = [backend.get_name(), code_fingerprint(class_code(backend, "vllm")), getattr(layer, "isa", "")]
@@ -205,7 +204,7 @@ def attention_backend(config: Any, layer_name: str) -> str:
 
 
 def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, backend: str, fp8_dtype: str) -> str:
-    """Engine, backend and block format. It has vLLM's release, since a release may change the format without notice."""
+    """Engine, backend and block format. Includes vLLM's release, which may change the format without notice."""
     release = ".".join(vllm_version.split("+")[0].split(".")[:2])
     machine = platform.machine() if cache.device.type == "cpu" else cache.device.type
     cache_dtype, spec = config.cache_config.cache_dtype, kind.spec
@@ -220,7 +219,7 @@ def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, 
     if _has_slots_like_heads(spec):
         layout += f" slots {spec.num_head_slots}"
     if (size := kinds.dcp_size(config)) > 1:
-        # In a worker: with NixlConnector beside us, vLLM changes the interleave size after the configuration was made.
+        # Read in a worker: beside NixlConnector, vLLM changes the interleave size after the configuration was made.
         layout += f" dcp {size} interleave {config.parallel_config.cp_kv_cache_interleave_size}"
     if kind.reach is not None:
         layout += f" {'restart' if kind.restarts else 'reach'} {kind.reach + kind.restarts}"
@@ -237,14 +236,14 @@ def model_name(config: Any) -> str:
 
 
 def served_names(config: Any) -> list[str]:
-    """The names of the model in requests."""
+    """The served model names, which clients use in requests."""
     model = config.model_config
     names = getattr(model, "served_model_name", None) or model.model
     return [names] if isinstance(names, str) else list(names)
 
 
 def model_revision(config: Any, revision: str | None = None) -> str:
-    """Names all that keys and values are computed with: weights, configuration, dtype.
+    """A fingerprint of all that the KV cache is computed with: weights, configuration, dtype.
 
     `revision`: the user's name for the weights, those of a draft model included, and for code that is not vLLM's.
     Without one, the files are read, which may take seconds. Raises `OSError` if they are not found.
@@ -259,14 +258,14 @@ def model_revision(config: Any, revision: str | None = None) -> str:
         chosen = getattr(getattr(config, section, None), name, None)
         if chosen and chosen != "auto":
             how[name] = str(chosen)
-    if model.using_transformers_backend():  # nothing promises that it computes what vLLM's own implementation does
+    if model.using_transformers_backend():  # its KV cache may differ from that of vLLM's own implementation
         how["implementation"] = model.architecture
     if '"longrope"' in json.dumps(how["config"], default=str):
-        how["max_model_len"] = model.max_model_len  # it decides between the short and the long factors
+        how["max_model_len"] = model.max_model_len  # selects LongRoPE's short or long factors
     if revision is None and (load_format := getattr(load, "load_format", "auto")) not in _FROM_FILES:
         raise FileNotFoundError(f"load_format is {load_format}: the weights do not come from the model's files")
     speculative = getattr(config, "speculative_config", None)
-    if speculative is not None and speculative.method not in _NO_DRAFT_LAYERS:  # its layers are in the cache, too
+    if speculative is not None and speculative.method not in _NO_DRAFT_LAYERS:  # the draft's layers are cached, too
         how["draft"] = [speculative.method, _draft(config, speculative, revision)]
     if (media := getattr(model, "multimodal_config", None)) is not None:
         how["media"] = [getattr(media, name, None) for name in ("mm_processor_kwargs", "media_io_kwargs")]
@@ -283,7 +282,7 @@ def model_revision(config: Any, revision: str | None = None) -> str:
 
 
 def _foreign_code(model: Any, folder: Path) -> set[Path]:
-    """The files of the model's code that is not vLLM's: its own, and a package's that has added it to vLLM."""
+    """The model's source files outside vLLM: its remote code, and a plugin package that has registered the model."""
     files = model_code(folder, model.code_revision) if model.trust_remote_code else set()
     if (added := model.registry.models.get(model.architecture)) is not None:
         module = added.module_name if hasattr(added, "module_name") else added.model_cls.__module__
@@ -292,7 +291,7 @@ def _foreign_code(model: Any, folder: Path) -> set[Path]:
 
 
 def _draft(config: Any, speculative: Any, revision: str | None) -> Any:
-    """What the layers of a draft model are computed with, besides its method."""
+    """The configuration and weights that a draft model's KV cache depends on."""
     draft = getattr(speculative, "draft_model_config", None)
     if draft is None or draft.model == config.model_config.model:
         return "in the model"
@@ -307,7 +306,7 @@ def _path(config: Any, model: Any) -> Path:
 
 
 def media_marks(features: Any) -> list[tuple[int, int, bytes]]:
-    """The images, sounds and so on of a prompt: (first token, end, identifier)."""
+    """The multimodal inputs of a prompt: (first token, end, identifier)."""
     marks = []
     for feature in features or ():
         first = feature.mm_position.offset

@@ -14,11 +14,11 @@ What a block contains does not matter here: heads, MLA's latent vectors, an inde
 copied as bytes (`forms`). So a new model shares as long as it uses these managers. Any other manager is refused, also a
 subclass: it exists because its blocks follow other rules.
 
-Groups that vLLM's own prefix cache does without are left out. A ring buffer is empty at a block boundary, and vLLM
+Groups that vLLM's own prefix cache skips are left out. A ring buffer is empty at a block boundary, and vLLM
 recomputes a replayed window after each hit, ours included (``get_loaded_kv_cache_group_ids``).
 
-Layers of one kind are stored together, apart from those of other kinds. So an agent that needs room can evict windows
-alone: most of them are never the end of a hit.
+Layers of one kind are stored together, apart from those of other kinds. So a full agent can evict sliding-window chunks
+alone: most of them are never at the end of a hit.
 
 This module reads vLLM's objects and never imports them, so that tests can replace them.
 """
@@ -43,7 +43,7 @@ _MANAGER_OF_SPEC: Final = {
     "ChunkedLocalAttentionSpec": _CHUNKED,
     "MambaSpec": _STATE,
 }
-"""Up to vLLM 0.34 a group does not name its manager: the class of its layers' format implies it."""
+"""Up to vLLM 0.34 a group does not name its manager: the class of its layers' `KVCacheSpec` implies it."""
 
 
 @dataclass(frozen=True)
@@ -53,9 +53,9 @@ class LayerKind:
     groups: tuple[int, ...]
     """vLLM's KV cache groups of such layers."""
     spec: Any
-    """The format of the first one. All have its block size."""
+    """The `KVCacheSpec` of the first layer. All layers of the kind have its block size."""
     reach: int | None
-    """How many of the tokens so far the next token needs at most; None: all."""
+    """How many preceding tokens the next token attends to at most; None: all."""
     is_state: bool
     restarts: bool = False
     """The window does not slide: it starts anew after every `reach` + 1 tokens."""
@@ -101,7 +101,7 @@ def dcp_size(config: Any) -> int:
 
 
 def block_tokens(config: Any, spec: Any) -> int:
-    """The tokens that one block id stands for. With DCP each rank has a block of that id, with its share of them
+    """The tokens that one block id stands for. With DCP each rank has a block of that id, with its share of the tokens
     (vLLM's ``resolve_dcp_kv_block_size``)."""
     size = dcp_size(config)
     return int(spec.block_size) * (size if size > 1 and spec.dcp_sharded else 1)
@@ -113,7 +113,7 @@ def replay_tokens(cache_config: Any) -> int:
 
 
 def layer_specs(group: Any) -> Mapping[str, Any]:
-    """The format of each of a group's layers in this stage of a pipeline. Empty if they all have the group's."""
+    """The `KVCacheSpec` of each of a group's layers in this pipeline stage. Empty if they all have the group's."""
     specs: Mapping[str, Any] = _about(group, "kv_cache_specs", {})
     return specs
 
@@ -151,12 +151,12 @@ def _shared_groups(cache_config: Any) -> Iterator[tuple[int, Any]]:
 
 
 def _about(group: Any, name: str, default: Any) -> Any:
-    """A property of a group. Up to vLLM 0.34 its format has it."""
+    """An attribute of a group. Up to vLLM 0.34 it is on the group's `KVCacheSpec`."""
     return getattr(getattr(group, "kv_cache_spec", group), name, default)
 
 
 def _specs(group: Any) -> list[Any]:
-    """The different formats of a group's layers: in all stages of a pipeline, as far as vLLM tells them."""
+    """The distinct `KVCacheSpec`s of a group's layers: of all pipeline stages, as far as vLLM exposes them."""
     specs = getattr(group, "unprojected_specs", ()) or list(layer_specs(group).values()) or [group.kv_cache_spec]
     return [spec for index, spec in enumerate(specs) if spec not in specs[:index]]
 

@@ -1,6 +1,6 @@
-"""Makes vLLM's own cache events for `events`.
+"""Makes vLLM's own KV events for `events`.
 
-Imported only if vLLM publishes events. So a release in which they have other names loses only these.
+Imported only if vLLM publishes events. So a release that renames these types breaks only the events.
 """
 
 from __future__ import annotations

@@ -12,12 +12,12 @@ from kvmesh.engines.vllm.saves import BlockIds
 def load_parts(
     caches: Sequence[WorkerCacheSpec], chunks: range, chunk_tokens: int, tokens: range, block_ids: BlockIds
 ) -> dict[int, LoadPart]:
-    """By form of layers, what a hit on `tokens` needs of `chunks`. vLLM has the tokens before them. Without slices."""
+    """By form of layers, what a hit on `tokens` needs of `chunks`; vLLM has the earlier tokens. See `add_slices`."""
     parts: dict[int, LoadPart] = {}
     for cache in {cache.kind: cache for cache in caches}.values():
         needed = max(tokens.stop - cache.needed_tokens(tokens.stop), tokens.start) // chunk_tokens
         if not (own := range(max(needed, chunks.start), chunks.stop)):
-            continue  # vLLM has them, or no window reaches them
+            continue  # vLLM already has these chunks, or they are outside the window
         indexes = cache.block_indexes(own, chunk_tokens)
         cached = tokens.start // cache.block_tokens  # other requests may use these blocks
         filled = [[block_ids[group][i] if i >= cached else NULL_BLOCK_ID for i in indexes] for group in cache.groups]
@@ -31,7 +31,7 @@ def add_slices(
     chunks: int,
     slices_of: Callable[[WorkerCacheSpec], Sequence[HeadSlice]],
 ) -> None:
-    """Say where each worker finds its heads of `parts`, which end with the first `chunks` keys of its slices."""
+    """Add to `parts` the source of each worker's heads. Each part ends at chunk number `chunks` of its slices."""
     for cache in caches:
         if (part := parts.get(cache.kind)) is not None:
             part.slices[cache.rank] = tuple(

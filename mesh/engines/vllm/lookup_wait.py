@@ -1,7 +1,7 @@
 """How long vLLM's scheduler waits for lookups: between two steps, and for one request in all.
 
-All requests wait for what the scheduler waits for. But a lookup that misses the wait costs its request a whole step, or
-its hit. Runs in the scheduler's thread.
+Blocking the scheduler delays all requests. But a lookup that outlasts the wait costs its request a whole step, or its
+cache hit. Runs in the scheduler's thread.
 """
 
 from __future__ import annotations
@@ -18,23 +18,22 @@ ENGINE_LOOKUP_WAIT_S: Final = 0.001
 """How long the scheduler may wait for the agent between two steps, for all requests together."""
 ENGINE_STEP_SHARE: Final = 0.02
 ENGINE_LOOKUP_WAIT_S_MAX: Final = 0.02
-"""After a long step it may wait for this share of the step's time, up to this bound."""
+"""After a long step the scheduler may wait for `ENGINE_STEP_SHARE` of the step's time, up to this bound."""
 ENGINE_NEW_LOOKUP_SHARE: Final = 0.5
-"""For a lookup that was just asked it may wait longer, within that bound: while all running requests together lose no
-more than this share of a step."""
+"""For a new lookup the scheduler may wait longer, up to `ENGINE_LOOKUP_WAIT_S_MAX`: until all running requests together
+have lost this share of a step."""
 ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
-"""If the agent has not answered by then, the prompt is computed. `ENGINE_LOOKUP_SHARE` may allow more time."""
+"""Without a response from the agent by then, the prompt is prefilled. `ENGINE_LOOKUP_SHARE` may allow more time."""
 ENGINE_LOOKUP_SHARE: Final = 0.1
-"""A lookup may take this share of the time that computing the prompt takes, if that is longer than
-`ENGINE_LOOKUP_TIMEOUT_S`."""
+"""A lookup may take this share of the prompt's prefill time, if that is longer than `ENGINE_LOOKUP_TIMEOUT_S`."""
 PAUSE_FACTOR: Final = 9.0
 """An engine that only waits for handovers pauses for this many times the CPU time of its step."""
 PAUSE_S_MAX: Final = 0.1
-"""A pause delays a new request."""
+"""The longest pause: a request that arrives during a pause is delayed by it."""
 
 
 class LookupWait:
-    """`clock` is that of `PrefixLookup.asked_at`."""
+    """The scheduler's time budget for lookups. `clock` is that of `PrefixLookup.asked_at`."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -43,7 +42,7 @@ class LookupWait:
         self.step_planned()
 
     def step_planned(self) -> None:
-        """The time for waiting begins anew."""
+        """Reset the time budget for the next step."""
         self._planned_at, self._waited_s, self._cpu_s = time.monotonic(), 0.0, time.thread_time()
 
     def pause(self, answered: threading.Event, requests: Collection[RequestTracker]) -> None:
@@ -54,7 +53,7 @@ class LookupWait:
             answered.wait(min(PAUSE_FACTOR * (time.thread_time() - self._cpu_s), PAUSE_S_MAX))
 
     def wait_for(self, lookup: PrefixLookup, running: int) -> bool:
-        """Wait as long as there is time before the next step of `running` requests. Returns whether it is done."""
+        """Wait for a lookup within this step's budget, with `running` requests. Returns whether the lookup is done."""
         start, share = time.monotonic(), ENGINE_STEP_SHARE
         is_new = self._clock() - lookup.asked_at < ENGINE_LOOKUP_WAIT_S_MAX
         if is_new and lookup.wait is None and not self._is_agent_hung:
@@ -65,7 +64,7 @@ class LookupWait:
         return is_done
 
     def gives_up(self, lookup: PrefixLookup) -> bool:
-        """Whether the prompt of a lookup that is not done is computed without it."""
+        """Whether to abandon an unfinished lookup, and prefill its prompt."""
         if self._is_agent_hung:
             return True
         timeout_s = max(ENGINE_LOOKUP_TIMEOUT_S, ENGINE_LOOKUP_SHARE * lookup.rate.deadline_s(len(lookup.tokens)))

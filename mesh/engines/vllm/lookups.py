@@ -1,8 +1,8 @@
-"""Asks the agent which chunks of a prompt the mesh has, in threads beside the scheduler.
+"""Looks up at the agent which chunks of a prompt the mesh has, in threads beside the scheduler.
 
-vLLM's scheduler runs between two steps of the model, so all requests wait for what it waits for. Therefore threads of
-our own compute the keys and ask the agent, which answers from memory in a fifth of a millisecond. Between two steps the
-scheduler waits for results only briefly (`lookup_wait`), and looks again at the next step.
+vLLM's scheduler runs between two steps of the model, so blocking it delays all requests. Therefore background threads
+compute the chunk keys and query the agent, which responds from memory in 0.2 ms. Between two steps the scheduler waits
+for results only briefly (`lookup_wait`), and checks again at the next step.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ HANDOVER_LOAD_S_MIN: Final = 2.0
 HANDOVER_LOAD_FACTOR: Final = 2.0
 """A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
 ENGINE_SHARDINGS_S: Final = 10.0
-"""The greatest age of the list of tensor-parallel sizes in the cluster."""
+"""How long the list of the cluster's tensor-parallel sizes is cached."""
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
@@ -50,7 +50,7 @@ FindSpaces = Callable[[], dict[CacheId, Namespace]]
 
 @dataclass(eq=False)
 class PrefixLookup:
-    """One question to the agent: which chunks of a prompt can be loaded? With its result."""
+    """One lookup at the agent, and its result: which chunks of a prompt can be loaded."""
 
     tokens: Sequence[int]
     """The tokens that may be loaded. The model must compute at least the last one of the prompt."""
@@ -61,9 +61,9 @@ class PrefixLookup:
     """If this is false, only the keys are needed."""
     asked_at: float
     prefetches: bool = False
-    """The agent is to start fetching what can be loaded."""
+    """Whether the agent should also prefetch the loadable chunks."""
     wait: HandoverWait | None = None
-    """Another engine prefills the prompt: the lookup is answered when this wait has ended."""
+    """Set if another engine prefills the prompt: the lookup completes only after this wait."""
     tail_tokens: int = 0
     """The length of the short chunks of a tail (`chains`). 0: no tail is looked for."""
     done: threading.Event = field(default_factory=threading.Event)
@@ -73,28 +73,36 @@ class PrefixLookup:
     chains: dict[bytes, list[bytes]] = field(default_factory=dict)
     """The keys of whole chunks, by the digest of their namespace."""
     loadable_chunks: int = 0
-    """How many chunks, from the front, can be loaded for every worker."""
+    """How many leading chunks can be loaded for every worker."""
     local_chunks: int = 0
-    """How many of them are in this node."""
+    """How many of the loadable chunks this node holds."""
     tail_chunks: int = 0
-    """How many short chunks can be loaded behind them."""
+    """How many short chunks can be loaded after the loadable chunks."""
     is_tail_local: bool = False
     writer_tp_size: int | None = None
-    """The tensor-parallel size of the engine that stored them; None: our own."""
+    """The tensor-parallel size of the engine that stored the chunks; None: our own."""
     reason: str = ""
     """Why no more can be loaded, if that is due to other shards or kinds of layers than the first."""
 
     def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
-        """The same question, with the namespaces and the keys that are known."""
+        """A repeat of this lookup, which reuses its namespaces and chunk keys."""
         return PrefixLookup(
-            self.tokens, self.media, self.spaces, self.rate, self.wants_load, now, prefetches,
-            tail_tokens=self.tail_tokens, by_cache=self.by_cache, chains=dict(self.chains),
+            tokens=self.tokens,
+            media=self.media,
+            spaces=self.spaces,
+            rate=self.rate,
+            wants_load=self.wants_load,
+            asked_at=now,
+            prefetches=prefetches,
+            tail_tokens=self.tail_tokens,
+            by_cache=self.by_cache,
+            chains=dict(self.chains),
             writer_tp_size=self.writer_tp_size,
-        )  # fmt: skip
+        )
 
 
 class LookupClient:
-    """Answers lookups in threads of its own. `caches`: those of all workers, full attention first."""
+    """Runs lookups in background threads. `caches`: the caches of all workers, full attention first."""
 
     def __init__(self, link: AgentLink, caches: dict[CacheId, WorkerCacheSpec]) -> None:
         self.link = link
@@ -110,7 +118,7 @@ class LookupClient:
         """Set whenever a lookup is done."""
 
     def submit(self, lookup: PrefixLookup) -> None:
-        """Have a thread answer it."""
+        """Queue a lookup for the threads. Its `done` is set when it has a result."""
         self._queue.put(lookup)
 
     def close(self) -> None:
@@ -132,10 +140,10 @@ class LookupClient:
             self.answered.set()
 
     def _answer(self, lookup: PrefixLookup) -> bool:
-        """False if the lookup waits for a handover, and will be submitted again."""
+        """Fill in a lookup's result. False if the lookup waits for a handover, and will be submitted again."""
         is_new, spaces = not lookup.by_cache, lookup.by_cache or lookup.spaces()
         length = min((len(_chain(lookup, space)) for space in spaces.values()), default=0)
-        lookup.by_cache = spaces  # now that all keys are known
+        lookup.by_cache = spaces  # set last: the scheduler takes it to mean that all keys are known
         if not lookup.wants_load or not (length or lookup.wait):
             return True
         if lookup.wait is not None and is_new and self._park(lookup, lookup.wait):
@@ -183,7 +191,7 @@ class LookupClient:
         return self.handovers.park(wait, prefetch, functools.partial(self.submit, lookup))
 
     def _finish_handover(self, mesh: Mesh, lookup: PrefixLookup, wait: HandoverWait) -> None:
-        """End the wait, and set the deadline for loading what has come."""
+        """End the wait, and set the deadline for loading the handed-over chunks."""
         self.handovers.finish(mesh, wait)
         if wait.why:
             warn_of_recompute(wait.why)
@@ -194,7 +202,7 @@ class LookupClient:
             lookup.rate = PrefillRate(deadline_s=min(max(deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S))
 
     def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
-        """Start to fetch what the workers of this node will load. A prefetch takes whole chunks only."""
+        """Prefetch the chunks that this node's workers will load. A prefetch cannot take a part of a chunk."""
         for cache, source, node in self._sources(lookup, lookup.writer_tp_size):
             if source.byte_range is None and node in ("", mesh.node):
                 needed = cache.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)
@@ -203,9 +211,9 @@ class LookupClient:
     def _count_loadable(
         self, mesh: Mesh, lookup: PrefixLookup, tp_size: int | None
     ) -> tuple[int, int, int | None, str]:
-        """How many chunks there are for every worker, if engines of this tensor-parallel size stored them.
+        """How many chunks are worth loading for every worker, if engines of this tensor-parallel size stored them.
 
-        Returns the last four fields of a `PrefixLookup`.
+        Returns `loadable_chunks`, `local_chunks`, `writer_tp_size` and `reason` of a `PrefixLookup`.
         """
         sources = self._sources(lookup, tp_size)
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
@@ -233,7 +241,7 @@ class LookupClient:
                 break
         costs_s = _costs_s(times, chunks, chunk_tokens)
         chunks = chunks_worth_loading(costs_s, chunk_tokens, rate, deadline_s)
-        reason = ""  # the agent knows why the first source ends
+        reason = ""  # the agent itself knows the miss reason of the first source
         if min(costs_s[chunks:], default=math.inf) < math.inf:
             reason = Reason.DEADLINE if rate is None else Reason.SLOWER_THAN_COMPUTING
         elif offered and chunks < offered[0]:
@@ -241,7 +249,7 @@ class LookupClient:
         return chunks, min(local, chunks), tp_size, reason
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
-        """How much of the tail behind the loadable chunks there is for every worker."""
+        """Set how many short chunks after the loadable chunks are worth loading for every worker."""
         size, (rate, told) = lookup.tail_tokens, _rates(lookup.rate)
         times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
         chunks, first, deadline_s = CHAIN_CHUNKS_MAX, 0, 0.0
@@ -261,8 +269,8 @@ class LookupClient:
             lookup.tail_chunks = chunks_worth_loading(_costs_s(times, chunks, size, first), size, rate, deadline_s)
 
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice, str]]:
-        """All slices that must be there, each once for each node that needs it: workers with equal heads share them.
-        Empty if one cannot exist."""
+        """The slices that a load needs, each once per node: workers with equal heads share a slice. Empty if some
+        worker's heads cannot be taken from this tensor-parallel size."""
         found: dict[Any, tuple[WorkerCacheSpec, HeadSlice, str]] = {}
         for cache_id in lookup.by_cache:
             cache, slices = self._caches[cache_id], self.head_slices(lookup, cache_id, tp_size)
@@ -301,8 +309,8 @@ def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, c
 
 
 def _rates(rate: PrefillRate) -> tuple[float | None, float | None]:
-    """The prefill rate that a load has to beat, and the one that the agent is told. The agent passes that on to routers
-    as the engine's, so it gets none that is weighted."""
+    """The prefill throughput that a load has to beat, and the one to send to the agent. The agent passes the latter on
+    to routers as the engine's, so it is None if `load_weight` has scaled it."""
     own, weight = rate.break_even_tokens_per_s, rate.load_weight
     return (own, own) if own is None or weight == 1 else (own / weight, None)
 
@@ -310,10 +318,10 @@ def _rates(rate: PrefillRate) -> tuple[float | None, float | None]:
 def _costs_s(
     times: Sequence[tuple[WorkerCacheSpec, Sequence[float]]], chunks: int, chunk_tokens: int, first: int = 0
 ) -> list[float]:
-    """For each length of a prefix, from one chunk on: how long it takes to fetch what all workers need of it.
+    """For each prefix length, from one chunk on: the time to fetch the chunks that all workers need for it.
 
-    They fetch at the same time, and most often over one link, so their times add up. `times`: those of each source,
-    for the chunks from `first` on.
+    The workers fetch concurrently, and mostly over one link, so their times add up. `times`: each source's fetch time
+    per chunk, from chunk `first` on.
     """
     costs_s = [0.0] * chunks
     for cache, fetch_s in times:
@@ -332,7 +340,7 @@ def _common_fields(field_of: Callable[[str], Any]) -> tuple[Any, ...]:
 
 
 def _chain(lookup: PrefixLookup, space: Namespace) -> list[bytes]:
-    """The keys of a prompt in `space`, computed once: those of as many chunks as a chain may have."""
+    """The chunk keys of a prompt in `space`, at most `CHAIN_CHUNKS_MAX`. They are cached in the lookup."""
     if space.digest not in lookup.chains:
         tokens = lookup.tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens + space.lookahead_tokens]
         lookup.chains[space.digest] = chain_of(space, tokens, lookup.media)

@@ -1,9 +1,9 @@
-"""Makes vLLM name an image, a sound and so on alike on all nodes that have the same model.
+"""Makes vLLM's multimodal hashes equal on all nodes that have the same model.
 
-vLLM's name of an image is a hash of its content and of the model's path, as it was typed. So nodes that have the model
-in folders of other names would not share a prompt with an image. The path is replaced by what is in the folder: the
-processor's files, and the ends of the weight files. These tell fine-tuned models apart, since vLLM may also use the
-names for a cache of encoded images that several models share.
+vLLM hashes an image's content together with the model's path, as it was typed. So nodes that have the model in
+different folders would not share a prompt with an image. The path is replaced by a digest of the folder: the
+processor's files, and both ends of each weight file. The weights distinguish fine-tuned models, since vLLM may also use
+the hashes for an encoder cache that several models share.
 
 Runs in vLLM's API server.
 """
@@ -20,13 +20,13 @@ from kvmesh.engines.weights import local_model_path, processor_fingerprint, weig
 
 _END_BYTES = 1 << 16
 NAMED_BY_CLIENT: Final = "named by the client: "
-"""The beginning of names that are no hash of the content."""
+"""The prefix of identifiers that a client has chosen, and that are not content hashes."""
 
 log = logging.getLogger("vllm.kvmesh")
 
 
 def name_models_by_content() -> None:
-    """Replace the function of vLLM that names images. If vLLM has none of this kind, nothing changes."""
+    """Wrap vLLM's ``ProcessorInputs.get_mm_hashes``. Does nothing if this vLLM has no such method."""
     try:
         from vllm.multimodal.processing.inputs import ProcessorInputs
 
@@ -53,7 +53,7 @@ def model_content(model: str) -> str:
     """A name for the model at a path, or with this name on the Hub, by the content of its folder."""
     try:
         return _content(model)
-    except OSError:  # not cached: on a first start, vLLM names a dummy image before it has downloaded the weights
+    except OSError:  # not cached: on a first start, vLLM hashes a dummy image before it has downloaded the weights
         return Path(model).name
 
 

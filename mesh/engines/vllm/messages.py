@@ -42,17 +42,17 @@ class WorkerCacheSpec:
     layout: str
     """Engine, backend, block format, and whatever else the order of the bytes depends on."""
     sliceable: bool = True
-    """The heads of a block are apart, so an engine of another tensor-parallel size can take some of them."""
+    """A block's heads are separable, so an engine of another tensor-parallel size can load some of them."""
     kind: int = 0
     """The number of this form of layers (`forms`). In all workers it stands for the same `groups`."""
     groups: tuple[int, ...] = (0,)
     """vLLM's KV cache groups of these layers: indexes in a request's lists of block ids."""
     reach: int | None = None
-    """See `kinds`."""
+    """How many preceding tokens a token attends to at most; None: all. See `kinds`."""
     is_state: bool = False
     """The layers are recurrent. vLLM reports which block holds a state."""
     restarts: bool = False
-    """See `kinds`."""
+    """Chunked attention: the window restarts instead of sliding. See `kinds`."""
     shards_max: int | None = None
     """At a larger tensor-parallel size, the heads are not split further; None: unknown."""
 
@@ -109,7 +109,7 @@ class LoadPart:
 
     `NULL_BLOCK_ID` where nothing is to be written: at the beginning, and at the same indexes in all lists."""
     is_all_or_nothing: bool
-    """It is of use only if all of it arrives."""
+    """The part is useful only if all of its chunks arrive."""
     slices: dict[int, tuple[HeadSlice, ...]] = field(default_factory=dict)
     """For each worker, by rank, where its heads come from."""
 
@@ -130,21 +130,18 @@ class LoadJob:
     """After a partial load, vLLM continues at the first invalid block. If this is false, it discards the whole load."""
     deadline_s: float
     tails: dict[int, LoadPart] = field(default_factory=dict)
-    """The same for the tail (`chains`), which is of use only if all `parts` arrive."""
+    """The parts of the tail (`chains`), which is useful only if all `parts` arrive."""
 
     @cached_property
     def num_blocks(self) -> int:
-        """The number of blocks that wait for this load. The forms of a group have the same ones."""
+        """The number of blocks that wait for this load. The forms of one group share their blocks."""
         parts = (*self.parts.values(), *self.tails.values())
         return len({block for part in parts for block in part.filled_block_ids(part.chunks)})
 
 
 @dataclass(frozen=True, slots=True)
 class SaveJob:
-    """Store chunks for one form of layers, unless something else is written to their blocks.
-
-    See `StepPlan.cancelled_saves`.
-    """
+    """Store chunks for one form of layers, unless vLLM reuses their blocks (`StepPlan.cancelled_saves`)."""
 
     job_id: int
     kind: int
@@ -153,8 +150,7 @@ class SaveJob:
     block_ids: Sequence[Sequence[int]]
     """The blocks of the chunks: a list for each group of these layers."""
     deadline_s: float
-    """A chunk is not stored again if another node has it, and if it could be fetched within this time and sooner than
-    it is computed."""
+    """A chunk is not saved if it can be fetched from a peer within this time, and faster than it is prefilled."""
     prefill_tokens_per_s: float | None
     ttl_s: float | None = None
     label: str = ""
@@ -170,24 +166,24 @@ class StepPlan:
     loads: Sequence[LoadJob] = ()
     saves: Sequence[SaveJob] = ()
     cancelled_saves: Sequence[int] = ()
-    """Saves that must not go on, by `job_id`: from this step on their blocks hold something else."""
+    """The saves to cancel, by `job_id`: vLLM overwrites their blocks from this step on."""
     wants_cache_specs: bool = False
     """The workers have to report `StepReport.cache_specs`."""
     released: Sequence[str] = ()
-    """Finished requests whose blocks were held for a handover. vLLM frees them when the workers name them."""
+    """Finished requests whose blocks were held for a handover. vLLM frees the blocks when the workers report them."""
 
 
 @dataclass(slots=True)
 class StepReport:
-    """What has ended in the workers since their last report."""
+    """The loads and saves that the workers have finished since their last report."""
 
     step: int = 0
     completed_saves: Counter[int] = field(default_factory=Counter)
     """For each save, by `job_id`, how many workers have ended it."""
     partial_loads: dict[str, int] = field(default_factory=dict)
-    """For each load that brought less than was offered, by request: how many of its chunks are good, from the front."""
+    """For each partial load, by request: how many of its leading chunks arrived."""
     load_reasons: dict[str, str] = field(default_factory=dict)
-    """For these loads: why, as in `Hit.missing`."""
+    """For each partial load, by request: the miss reason, as in `Hit.missing`."""
     load_s: dict[str, float] = field(default_factory=dict)
     """For each load that has ended, by request: how long it took."""
     counts: Counter[str] = field(default_factory=Counter)

@@ -1,4 +1,4 @@
-"""Puts our values into vLLM's types: what vLLM carries between the two sides of the connector, and its block pool."""
+"""Adapters to vLLM's types: the metadata that it carries between scheduler and workers, and its block pool."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class MeshConnectorMetadata(base.KVConnectorMetadata):  # type: ignore[misc]
     """Takes a step's plan to the workers.
 
     If a model has recurrent states, vLLM clears and copies blocks at the start of a step. Its newer model runner does
-    so before it calls a hook. So this object cancels the saves in question as soon as it is unpickled in a worker.
+    so before it calls a hook. So this object applies `StepPlan.cancelled_saves` as soon as it is unpickled in a worker.
     """
 
     workers: ClassVar[weakref.WeakSet[MeshConnectorWorker]] = weakref.WeakSet()
-    """Those of this process."""
+    """The workers of this process."""
 
     def __init__(self, plan: StepPlan) -> None:
         self.__setstate__({"plan": plan})
@@ -63,5 +63,5 @@ class BlockPoolAdapter:
 
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         watched = [self._blocks[block] for block in blocks]
-        self._touch(watched)  # `unpin_blocks` takes one use of each block away
+        self._touch(watched)  # `unpin_blocks` decrements each block's reference count
         self._unpin(watched, lambda block: reused(block.block_id))

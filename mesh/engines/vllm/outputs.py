@@ -1,16 +1,15 @@
-"""What encoders of images, audio and video put out, in the mesh: `EncoderOutputs` moves it, `OutputLookups` looks for
-it.
+"""Multimodal encoder outputs in the mesh: `EncoderOutputs` loads and saves them, `OutputLookups` tracks lookups.
 
 An output has the shape ``[rows, width]``. It is stored in pieces of a fixed number of rows, the last one padded. A part
 of an output is of no use, so all pieces are fetched or none. Its width is in a small chunk of its own, since vLLM does
-not tell it to an engine that only loads. That chunk is read only if the output does not have the expected width: when
-a read of 4 bytes is delayed, the agent takes the peer for slow (`kvmesh.fetch.rates`), and refuses the pieces.
+not expose it to an engine that only loads. That chunk is read only if the output does not have the expected width: one
+delayed read of 4 bytes makes the agent rate the peer as slow (`kvmesh.fetch.rates`), and refuse to fetch the pieces.
 
 An output is named by a digest of the encoder's input. vLLM's identifier alone is not enough: clients can choose it, and
-the scheduler cannot always tell that.
+the scheduler cannot always detect that.
 
-vLLM ends an engine whose worker lacks an output that its scheduler has promised. So `OutputLookups` promises only what
-is in this process. It is asked between two steps of the engine, and never waits."""
+vLLM crashes if a worker lacks an output that its scheduler has promised. So `OutputLookups` promises only outputs that
+are already in this process. It is called between two steps of the engine, and never blocks."""
 
 from __future__ import annotations
 
@@ -32,17 +31,16 @@ from kvmesh.transport.limits import GIB
 
 OUTPUT_DEADLINE_S: Final = 1.0
 OUTPUT_GRACE_S: Final = 0.25
-"""How long after the deadline a request goes on without an answer of the agent."""
+"""How long after the deadline a request still waits for the agent's response."""
 LOOKUP_REPEAT_S: Final = 1.0
 """A miss of this age is looked up again if its request still waits. The age doubles with each repeat."""
 LOOKUP_REPEATS_MAX: Final = 5
 OUTPUT_THREADS: Final = 2
-"""With more, a hook of the scheduler would wait for longer than 10 ms for its turn."""
+"""With more threads, a hook of the scheduler would wait for longer than 10 ms for the GIL."""
 HELD_BYTES_MAX: Final = GIB
-"""Outputs that wait in the scheduler's process for their requests. Further ones are computed."""
+"""The limit on loaded outputs that wait in the scheduler's process for their requests. Further ones are encoded."""
 PIECE_ROWS: Final = ((1024, 64), (1 << 40, 256))
-"""(Rows of an output at most, rows of a piece). With more pieces, each get takes longer; with fewer, more is
-padding."""
+"""(Most rows of an output, rows per piece). Smaller pieces make a get slower; larger ones need more padding."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -53,17 +51,17 @@ class Medium(NamedTuple):
     identifier: str
     rows: int
     end: int
-    """The first token behind it."""
+    """The first token after its placeholders."""
     inputs: Mapping[str, Any] | None
     """The encoder's arguments: vLLM's `MultiModalKwargsItem`."""
 
     @property
     def is_shared(self) -> bool:
-        """Whether its output is looked for, and stored."""
+        """Whether this input's encoder output is looked up and saved."""
         return bool(self.inputs) and NAMED_BY_CLIENT not in self.identifier
 
     def digest(self) -> str:
-        """The name of its output. This reads all pixels, so it is for a thread."""
+        """The name of the encoder output. Hashes all pixels, so keep it off the scheduler's thread."""
         assert self.inputs is not None
         digest = hashlib.sha256(repr(self.identifier).encode())
         for part in _parts([(name, self.inputs[name].data) for name in sorted(self.inputs)]):
@@ -77,7 +75,7 @@ class EncoderOutputs:
     def __init__(
         self, link: AgentLink, *, model: str, tenant: str, dtype: torch.dtype, deadline_s: float, width: int = 1
     ) -> None:
-        """`width`: the expected one, until an output has another."""
+        """`width`: the expected width of outputs, until a loaded output has another."""
         self._width = width
         self._link = link
         self._model = model
@@ -132,15 +130,22 @@ class EncoderOutputs:
 
     def _space(self, kind: str, revision: str, salt: str, dtype: str, shape: tuple[int, ...]) -> Namespace:
         return Namespace(
-            model=f"{self._model} {kind}", revision=revision, tenant=salted(self._tenant, salt), dtype=dtype, layers=1,
-            kv_heads=1, head_dim=shape[-1], chunk_tokens=shape[0], layout="vllm encoder",
+            model=f"{self._model} {kind}",
+            revision=revision,
+            tenant=salted(self._tenant, salt),
+            dtype=dtype,
+            layers=1,
+            kv_heads=1,
+            head_dim=shape[-1],
+            chunk_tokens=shape[0],
+            layout="vllm encoder",
             tensors={"rows": TensorSpec(dtype, shape)},
-        )  # fmt: skip
+        )
 
 
 @dataclass(slots=True)
 class _Lookup:
-    """The search for one output. Its thread sets `name` and `output`."""
+    """The lookup of one output. Its thread sets `name` and `output`."""
 
     medium: Medium
     began_s: float
@@ -161,7 +166,7 @@ class OutputLookups:
         repeats_max: int = LOOKUP_REPEATS_MAX,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`load` gets an output's name, its rows, a salt and whether this is its first lookup, in a thread."""
+        """`load` runs in a thread, with an output's name, its rows, a salt and whether this is its first lookup."""
         self._repeats_max = repeats_max
         self._load = load
         self._deadline_s = deadline_s
@@ -169,15 +174,15 @@ class OutputLookups:
         self._threads = ThreadPoolExecutor(OUTPUT_THREADS, "kvmesh-encoder")
         self._asked: dict[str, _Lookup] = {}
         self._resident: set[str] = set()
-        """In the engine's own encoder cache."""
+        """The identifiers in the engine's own encoder cache."""
         self._promised: dict[str, torch.Tensor] = {}
-        """In this step."""
+        """The outputs promised to vLLM in this step."""
         self._hangs: Future[None] | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
 
     def are_known(self, media: Iterable[Medium], computed: int, salt: str) -> bool:
-        """Whether all media behind the first `computed` tokens were looked for. Begins to look for them, and repeats
-        stale misses. A request waits only for the first repeat: else it would lose each step that takes long."""
+        """Whether the lookups of all media after the first `computed` tokens are done. Starts them, and repeats stale
+        misses. A request waits only for the first repeat: else it would miss a step after every long step."""
         known = True
         for medium in media:
             if medium.end <= computed or medium.identifier in self._resident or not medium.is_shared:
@@ -206,24 +211,24 @@ class OutputLookups:
         return output is not None
 
     def name_of(self, medium: Medium) -> str | None:
-        """The name under which its output is stored; ask before `take`. None if that is not known yet, or if the lookup
-        was that of another request, which may have other pixels under this identifier."""
+        """The name under which a medium's output is stored; call before `take`. None if it is not known yet, or if the
+        lookup was another request's, which may have other pixels under this identifier."""
         lookup = self._asked.get(medium.identifier)
         return lookup.name if lookup is not None and lookup.medium.inputs is medium.inputs else None
 
     def take(self, identifier: str) -> torch.Tensor | None:
-        """The output gets its place in the engine's cache: this one, or None if it is encoded."""
+        """vLLM has allocated encoder cache for an output. Returns the promised output; None if it must be encoded."""
         self.forget([identifier])
         self._resident.add(identifier)
         return self._promised.pop(identifier, None)
 
     def end_step(self, freed: Iterable[str]) -> None:
-        """The step is planned. `freed`: what has left the engine's cache."""
+        """The step is planned. `freed`: the identifiers that vLLM has evicted from its encoder cache."""
         self._promised = {}
         self._resident.difference_update(freed)
 
     def forget(self, identifiers: Iterable[str]) -> None:
-        """Nobody waits for these outputs any more."""
+        """Drop the lookups of these outputs, which no request waits for."""
         for identifier in identifiers:
             lookup = self._asked.pop(identifier, None)
             if lookup is not None and lookup.job is not self._hangs:
@@ -234,7 +239,7 @@ class OutputLookups:
         self._asked, self._promised, self._resident = {}, {}, set()
 
     def close(self) -> None:
-        """Look for nothing more."""
+        """Cancel queued lookups, and stop the threads."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -257,7 +262,7 @@ class OutputLookups:
 
 
 def medium_of(feature: Any) -> Medium:
-    """From one of the `mm_features` of vLLM's request."""
+    """Convert one of the `mm_features` of vLLM's request."""
     position = feature.mm_position
     return Medium(str(feature.identifier), position.get_num_embeds(), position.offset + position.length, feature.data)
 

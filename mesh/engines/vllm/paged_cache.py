@@ -1,15 +1,15 @@
 """Copies blocks between an engine's paged cache and the bytes of chunks.
 
-vLLM keeps its cache in blocks of some tokens. A block's content is copied as it is. On a CPU it does not even have the
-order that its shape says: the keys are transposed, and stand before the values. So the smallest part that can be told
-apart is one head of one block. A chunk has the blocks of its tokens from all layers:
+vLLM keeps its KV cache in blocks of tokens. A block is copied as opaque bytes. On a CPU its memory order does not even
+match its shape: the keys are transposed, and precede the values. So the smallest separable unit is one head of one
+block. A chunk has the blocks of its tokens from all layers:
 
     [heads, layers, blocks, bytes]      uint8; `bytes`: one head of one block, keys and values
 
 Heads come first, so that an engine of another tensor-parallel size finds its heads in one piece.
 
-On a CPU numpy copies: torch would start a team of threads for each thread that copies, beside those that compute. For
-GPUs see `gpu_blocks`.
+On a CPU, numpy does the copying: torch would start a thread pool for each copying thread, which would compete with the
+model's threads. For GPUs see `gpu_blocks`.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class PagedCache:
             self._changed.wait_for(lambda: not self._copies)
 
     def wake(self) -> None:
-        """The memory is there again, at the same addresses."""
+        """Allow copies again: the cache's memory is back, at the same addresses."""
         with self._changed:
             self._asleep = False
 

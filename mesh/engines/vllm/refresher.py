@@ -1,10 +1,10 @@
 """Repeats the lookups of requests that wait in vLLM's queue.
 
 Under load a request waits for seconds. Meanwhile other engines store its prefix, or the mesh evicts it. So its lookup
-is repeated when vLLM is about to schedule it and the answer is stale, and from time to time while it is near the head
+is repeated when vLLM is about to schedule it and the result is stale, and from time to time while it is near the head
 of the queue. The latter also prefetches, so that the transfer overlaps the wait.
 
-A request never loses its turn for a repeated lookup: until the new answer is there, the old one counts. Runs in the
+A request never loses its turn for a repeated lookup: until the new result arrives, the old one is used. Runs in the
 scheduler's thread, and never waits.
 """
 
@@ -18,18 +18,18 @@ from kvmesh.engines.vllm.lookups import PrefixLookup
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 
 LOOKUP_FRESH_S: Final = 0.025
-"""An older answer is stale for a request that is scheduled."""
+"""An older lookup is stale for a request that is being scheduled."""
 QUEUE_HEAD_REQUESTS: Final = 8
 QUEUE_HEAD_INTERVAL_S: Final = 0.25
 REFRESH_CALLS_PER_S: Final = 200.0
-"""Calls to the agent, of which a lookup makes one for each worker and kind of layers. Each takes some 0.2 ms of the
-scheduler's process."""
+"""The rate limit on calls to the agent. A lookup makes one for each worker and kind of layers, and each call takes
+about 0.2 ms in the scheduler's process."""
 REFRESH_BURST: Final = 32.0
-"""Lookups at once. Half of them are kept for requests that are being scheduled."""
+"""The largest burst of repeated lookups. Half of it is reserved for requests that are being scheduled."""
 
 
 class LookupRefresher:
-    """The repeated lookups of one engine. `calls`: how many one lookup makes."""
+    """The repeated lookups of one engine. `calls`: how many calls to the agent one lookup makes."""
 
     def __init__(self, submit: Callable[[PrefixLookup], None], calls: int) -> None:
         self._submit = submit
@@ -38,11 +38,11 @@ class LookupRefresher:
         self._counted_at = 0.0
 
     def refresh(self, tracker: RequestTracker, now: float) -> None:
-        """vLLM is about to schedule this request."""
+        """Repeat the lookup of a request that vLLM is about to schedule, if it is stale."""
         self._refresh(tracker, now, LOOKUP_FRESH_S, 0.0, prefetches=False)
 
     def refresh_head(self, waiting: Iterable[RequestTracker], now: float) -> None:
-        """These requests stay in the queue for another step, the oldest first."""
+        """Repeat lookups, with prefetch, for the head of the queue. `waiting`: the oldest first."""
         for tracker in itertools.islice(waiting, QUEUE_HEAD_REQUESTS):
             tracker.adopt_newer()
             lookup = tracker.lookup

@@ -1,11 +1,12 @@
-"""What the scheduler side tells the agent: how busy the engine is, where each prompt came from, and what to keep.
+"""The scheduler side's reports to the agent: the engine's queue, each prompt's cache hits, and retention hints.
 
-One thread sends all of it, in order: the report of a request ends earlier retention hints for its chunks, so it must
+One thread sends all reports, in order: a request's report ends earlier retention hints for its chunks, so it must
 arrive before the request's own hint.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import queue
@@ -18,7 +19,11 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.handover import handover_of
+from kvmesh.engines.vllm.hints import hint_of, is_warm_up
+from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import HeadSlice
+from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.transport.errors import KVMeshError
@@ -27,7 +32,7 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 ENGINE_TELL_S: Final = 3.0
 """How often an idle engine reports its models. Its agent forgets engines that report nothing."""
 PEERS_RATE_INTERVAL_S: Final = 1.0
-"""How often an engine without a prefill rate asks for that of its peers."""
+"""How often an engine that has measured no prefill throughput queries that of its peers."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -41,10 +46,10 @@ class EngineLoad(NamedTuple):
 
 
 class Keeping(NamedTuple):
-    """A request has ended and said something of its chunks."""
+    """The retention hint of a finished request."""
 
     chains: Sequence[Sequence[bytes]]
-    """Their keys in the caches of all workers."""
+    """The request's chunk keys in the caches of all workers."""
     hint: Hint
 
 
@@ -52,7 +57,7 @@ class ScheduledRequest(NamedTuple):
     """The prefill of a request begins. See `Mesh.report_request`."""
 
     slices: Callable[[], Sequence[HeadSlice]]
-    """Its chunks for all workers; none if its namespaces are not known yet."""
+    """Returns the request's chunks for all workers; none if its namespaces are not known yet."""
     prompt_tokens: int
     engine_tokens: int
     loaded_tokens: int
@@ -74,6 +79,35 @@ class EndedPrefill(NamedTuple):
 Report = EngineLoad | Keeping | ScheduledRequest | EndedPrefill
 
 
+def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handovers: bool) -> ScheduledRequest:
+    """Where the tokens of a request's prompt come from. `handovers`: whether this engine accepts handovers."""
+    request, lookup, cached = tracker.request, tracker.lookup, tracker.cached_tokens
+    own = cached if tracker.loaded_from is None else min(cached, tracker.loaded_from)
+    return ScheduledRequest(
+        slices=functools.partial(lookups.all_slices, lookup) if lookup is not None else list,
+        prompt_tokens=request.num_tokens,
+        engine_tokens=own,
+        loaded_tokens=cached - own,
+        load_s=tracker.load_s,
+        reason=tracker.load_reason or (lookup.reason if lookup is not None else ""),
+        is_warm_up=is_warm_up(request),
+        is_handover=handovers and handover_of(request) is not None,
+        label=tracker.label,
+    )
+
+
+def keeping_report(tracker: RequestTracker) -> Keeping | None:
+    """The retention hint of a finished request. None if it has no hint, or if its chunk keys are not known."""
+    hint, lookup = hint_of(tracker.request), tracker.lookup
+    if hint is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
+        return None
+    chains = {
+        space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
+        for cache_id, space in lookup.by_cache.items()
+    }
+    return Keeping([chain for chain in (*chains.values(), *tracker.tail_keys) if chain], hint)
+
+
 class Reporter:
     """Sends the reports of one engine."""
 
@@ -87,8 +121,8 @@ class Reporter:
         *,
         serves_all: bool,
     ) -> None:
-        """For routers: `serves` gives the models of this engine by their names in requests, and `url` is where it takes
-        them. `role`, `serves_all`: see `Mesh.tell_load`."""
+        """For routers: `serves` returns the engine's namespaces by served model name, and `url` is its endpoint.
+        `role`, `serves_all`: see `Mesh.tell_load`."""
         self._link = link
         self._rate = rate
         self._serves = serves
@@ -99,7 +133,7 @@ class Reporter:
         threading.Thread(target=self._run, name="kvmesh-reports", daemon=True).start()
 
     def send(self, report: Report) -> None:
-        """Have the thread tell the agent."""
+        """Queue a report for the thread. Never blocks."""
         self._queue.put(report)
 
     def close(self) -> None:
@@ -129,7 +163,7 @@ class Reporter:
     def _send(self, mesh: Mesh, report: Report) -> None:
         if isinstance(report, Keeping):
             hint, chains = report.hint, report.chains
-            if hint.keep_s == 0:  # in one call, or a request's own tail would look like another prompt that goes on
+            if hint.keep_s == 0:  # in one call: else the request's own tail would look like another prompt's suffix
                 keys = list(dict.fromkeys(itertools.chain(*chains)))
                 if len(keys) <= CHAIN_CHUNKS_MAX:
                     mesh.keep(keys, 0)
@@ -142,7 +176,7 @@ class Reporter:
         elif isinstance(report, EngineLoad):
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))
-            rate = self._rate.measured_tokens_per_s  # routers assume a current mean for an engine without one
+            rate = self._rate.measured_tokens_per_s  # if None, routers assume the current mean of other engines
             mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
         else:
             fields = report._asdict()
@@ -153,13 +187,13 @@ class Reporter:
             mesh.report_request(space, chains, part=part, prefill_tokens_per_s=self._rate.tokens_per_s, **fields)
 
     def _ask_peers(self, mesh: Mesh, space: Namespace | None) -> None:
-        """An engine that has only loaded so far has not measured a prefill."""
+        """Adopt the peers' prefill throughput: an engine that has only loaded so far has measured none."""
         if self._rate.measured_tokens_per_s is None and space is not None and time.monotonic() >= self._ask_peers_at:
             self._rate.assume(mesh.peers_prefill_rate(space))
             self._ask_peers_at = time.monotonic() + PEERS_RATE_INTERVAL_S
 
     def _connect(self) -> None:
-        """Connect before the first request, which should not wait for that, and log the result."""
+        """Connect early, so that the first request does not wait for the connection, and log the result."""
         try:
             with self._link.use() as mesh:
                 node = mesh.stats()["node"]

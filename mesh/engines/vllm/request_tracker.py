@@ -1,4 +1,4 @@
-"""What the scheduler side knows of a request."""
+"""The scheduler side's state of each request."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ REQUEST_FIELDS: Final = (
 
 @dataclass(eq=False)
 class RequestTracker:
-    """A request that vLLM has and has not finished."""
+    """An unfinished request of vLLM."""
 
     request: Any
     """vLLM's own object, which changes with each step."""
     media: Media
     spaces: FindSpaces
     lookup: PrefixLookup | None = None
-    """The last one. None after an error, and after the weights may have changed: nothing more is saved."""
+    """The current lookup. None after an error, and after the weights may have changed: nothing more is saved."""
     newer: PrefixLookup | None = None
-    """A repetition of it that has not taken its place yet (`refresher`)."""
+    """A repeated lookup that has not replaced `lookup` yet (`refresher`)."""
     considered_at: float = 0.0
-    """When vLLM last asked what can be loaded."""
+    """When vLLM last called `get_num_new_matched_tokens` for the request."""
     preemptions_at_lookup: int = 0
     """How often the request had been preempted at the last lookup."""
     # Loading:
@@ -38,45 +38,44 @@ class RequestTracker:
     retried: bool = False
     """The chunks that did arrive in a partial load were offered once more."""
     idle_offers: int = 0
-    """Offers in a row while the engine was idle."""
+    """Consecutive offers of a load that vLLM did not accept while the engine was idle."""
     offered_from: int = 0
-    """The tokens that vLLM had itself at the last offer."""
+    """The tokens that vLLM already had at the last offer of a load."""
     loaded_from: int | None = None
-    """The same for its load; None if there was none, or if vLLM has discarded it."""
+    """The token at which the load began; None if there was no load, or if vLLM has discarded it."""
     load_s: float = 0.0
-    """How long the workers took for its loads."""
+    """How long the request's slowest load took in the workers."""
     load_reason: str = ""
-    """Why its last load was partial, or why there was none."""
+    """Why the last load was partial, or why there was none."""
     announced_chunks: int = 0
-    """How many chunks, from the front, are candidates for cache events."""
+    """How many leading chunks are candidates for KV events."""
     # Saving:
     is_kept: bool = False
-    """It has a `keep_s` or a decode engine, which count on this node's copies. So it saves also what peers have."""
+    """A `keep_s` hint or a decode engine relies on this node's copies, so chunks that peers have are saved, too."""
     hands_over: bool = False
-    """Another engine will decode it (`handover`)."""
+    """Another engine will decode the request (`handover`)."""
     preemptions_at_start: int = -1
-    """How often the request had been preempted when it last began to run: for the first time, or again after a
-    preemption."""
+    """The request's preemption count when it last began to run; -1 before its first step."""
     cached_tokens: int = 0
-    """The tokens that it had at that moment without computing them."""
+    """The tokens that were cached or loaded when the request last began to run."""
     keys: dict[CacheId, list[bytes]] = field(default_factory=dict)
-    """The keys of its chunks in each worker's cache, as far as they were needed."""
+    """The request's chunk keys in each worker's cache, computed on demand."""
     label: str = ""
-    """Of its hint."""
+    """The label of the request's retention hint."""
     saved_chunks: int = 0
-    """How many chunks, from the front, need no save any more."""
+    """How many leading chunks need no further save."""
     has_saved_hit_end: bool = False
-    """The tail where its cache hit ended needs no save any more."""
+    """The tail at the end of the cache hit needs no further save."""
     has_passed_prompt: bool = False
-    """The tail at the end of its prompt needs no save any more."""
+    """The tail at the end of the prompt needs no further save."""
     tail_keys: list[list[bytes]] = field(default_factory=list)
-    """The chains of the tails that it has saved."""
+    """The chains of the request's saved tails."""
     pending_saves: list[int] = field(default_factory=list)
     """Saves, by `job_id`, that wait for the output of their step."""
 
     @property
     def awaits_handover(self) -> bool:
-        """Whether another engine is computing its prompt."""
+        """Whether the request waits for another engine to prefill its prompt."""
         return self.lookup is not None and self.lookup.wait is not None and not self.lookup.done.is_set()
 
     def adopt_newer(self) -> None:

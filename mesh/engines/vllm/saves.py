@@ -4,18 +4,18 @@ These rules keep wrong bytes out of the mesh:
 
 - A chunk is saved when the scheduler has *processed* the output of the step that computed its last token. By then a GPU
   has written it, it contains no draft token, and it does not change any more.
-- What a request found in vLLM's prefix cache may be computed by another request in the same step. So nothing of a
-  request is saved before its own first output.
+- Blocks that a request found in vLLM's prefix cache may still be computed by another request in the same step. So
+  nothing of a request is saved before its own first output.
 - Blocks are not held while they are saved: vLLM has all of its cache for requests, and may empty it at any time. It
-  tells us when it reuses one of the blocks. Then the save is cancelled, and the workers learn of it before the step
-  that writes there.
+  calls back when it reuses one of the blocks. Then the save is cancelled, and the workers learn of that before the step
+  that overwrites the block.
 - Sliding-window and recurrent layers release blocks while the request runs: as soon as vLLM has processed the output of
   the step that filled them. So these saves are recorded with that step, while the request still has the blocks. They
   start after its output.
 - A draft model's layers have read some tokens beyond a chunk, so its save also waits until these are accepted.
 - With speculative decoding, the block of a recurrent state holds drafts until vLLM has copied the accepted state there.
-  So states are never taken by position: vLLM names each one. It may do so after a step's output, and release the block
-  before we hear of it. A state counts only if vLLM's prefix cache still has its block.
+  So states are never taken by position: vLLM reports each state's block. It may do so after a step's output, and
+  release the block before the report arrives. A state is saved only if vLLM's prefix cache still has its block.
 
 A tail (`chains`) is saved where another request is likely to continue: at the end of a request, at the end of a prompt
 that is handed over, and where a cache hit has ended, since a shared prefix ends there. While requests wait, vLLM may
@@ -47,10 +47,10 @@ BlockIds = Sequence[Sequence[int]]
 """The blocks of a request: a list for each of vLLM's KV cache groups."""
 
 HIT_ENDS_MAX: Final = 4096
-"""The last chunks of hits that the planner remembers, so that it guesses at the tail behind each only once."""
+"""How many hits' last chunks are remembered, so that the tail after each is saved speculatively only once."""
 
 _job_ids = itertools.count()
-"""Unique in a process, also if it has several engines: see `metadata.MeshConnectorMetadata`."""
+"""Unique per process, even with several engines: `metadata.MeshConnectorMetadata` cancels saves in all its workers."""
 
 
 class BlockPool(Protocol):
@@ -70,18 +70,18 @@ class _ActiveSave:
     tracker: RequestTracker
     kind: int
     chunks: range
-    """Their indexes in the prompt."""
+    """The chunks' indexes in the prompt."""
     block_ids: BlockIds
     keys: Sequence[bytes] = ()
-    """Those of the first worker that saves. Empty while the save waits for an output."""
+    """The chunk keys of the first worker that saves. Empty while the save waits for an output."""
     is_cancelled: bool = False
-    """Its blocks hold something else by now."""
+    """vLLM has reused one of the save's blocks."""
     is_tail: bool = False
-    """Then `chunks` are the indexes of its short chunks in the tail."""
+    """If true, `chunks` are indexes of short chunks within the tail."""
 
 
 class SavePlanner:
-    """The saves of one engine, until all workers have ended them. `caches`: those of its workers."""
+    """Tracks one engine's saves until all workers have finished them. `caches`: the caches of all workers."""
 
     def __init__(
         self,
@@ -133,14 +133,14 @@ class SavePlanner:
         return new, cancelled
 
     def count_completed(self, counts: Counter[int]) -> None:
-        """For each of these saves, so many workers have ended it."""
+        """Record finished saves. `counts`: by `job_id`, how many more workers have finished each."""
         self._completed.update(counts)
         for job_id in counts:
             if self._completed[job_id] >= len(self._savers[self._active[job_id].kind]):
                 del self._completed[job_id], self._active[job_id]
 
     def _reused(self, block: int) -> None:
-        """Something else will be written to this block."""
+        """Cancel the saves that read this block: vLLM is about to overwrite it."""
         for job_id in self._readers.pop(block, ()):
             save = self._active.get(job_id)
             if save is None or save.is_cancelled:
@@ -150,7 +150,7 @@ class SavePlanner:
                 save.tracker.saved_chunks = min(save.tracker.saved_chunks, save.chunks.start)
             if save.keys and self._new.pop(job_id, None) is None:
                 self._cancelled.append(job_id)
-            else:  # the workers do not know of it
+            else:  # the save was not sent to the workers yet
                 self._drop(job_id)
 
     def _drop(self, job_id: int) -> None:
@@ -162,7 +162,7 @@ class SavePlanner:
     def add_pending_saves(
         self, tracker: RequestTracker, tokens: int, block_ids_of: Callable[[], BlockIds], states: BoundaryStates
     ) -> None:
-        """A step is about to compute `tokens` tokens of a request. Record what layers will release after it."""
+        """Before a step computes `tokens` tokens of a request, record saves of blocks that vLLM releases after it."""
         first = tracker.request.num_computed_tokens
         chunks = range(first // self._chunk_tokens, (first + tokens) // self._chunk_tokens)
         for cache, *_ in self._savers.values():
@@ -172,13 +172,13 @@ class SavePlanner:
                 self._add_windows(tracker, cache, chunks, block_ids_of())
         self.stop_at_handover(tracker, first + tokens)
         if tracker.hands_over and first <= (end := self._handed_tokens(tracker)) < first + tokens:
-            for save in self._tail_saves(tracker, end, block_ids_of()):  # this step reads what a decode engine needs
+            for save in self._tail_saves(tracker, end, block_ids_of()):  # this step still has the blocks to hand over
                 self._add_waiting(save)
 
     def _add_windows(self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds) -> None:
         if self._chunk_block_ids(cache, chunks[:1], block_ids) is None:
-            chunks = chunks[1:]  # vLLM has released a part of it in an earlier step
-        # The last chunks may depend on drafts, or on tokens that never come. The others do not wait for them.
+            chunks = chunks[1:]  # vLLM has released a part of the first chunk in an earlier step
+        # The last chunks' lookahead tokens may be drafts, or never come. A separate save keeps the others from waiting.
         known = max(0, (tracker.request.num_tokens - self._ahead) // self._chunk_tokens - chunks.start)
         for some in filter(None, (chunks[:known], chunks[known:])):
             self._add_pending(tracker, cache, some, self._chunk_block_ids(cache, some, block_ids))
@@ -215,7 +215,7 @@ class SavePlanner:
     def save(self, tracker: RequestTracker, block_ids_of: Callable[[], BlockIds]) -> None:
         """Save the chunks of a request that were completed since the last call.
 
-        Its lookup must be done, and no load of it may be active.
+        The request's lookup must be done, and it must have no active load.
         """
         if not (final := self._final_tokens(tracker)):
             return
@@ -229,7 +229,7 @@ class SavePlanner:
                     new = range(first, chunks)
                     if (block_ids := self._chunk_block_ids(cache, new, block_ids_of())) is not None:
                         self._start(next(_job_ids), _ActiveSave(tracker, cache.kind, new, block_ids))
-        # These chunks have their output, so what waited for it is saved, too.
+        # The output for these chunks is processed, so their pending saves can start.
         waiting = {job_id: self._active[job_id] for job_id in tracker.pending_saves if job_id in self._active}
         tracker.pending_saves = [job_id for job_id, one in waiting.items() if one.is_tail or one.chunks.stop > chunks]
         ready = {job_id: self._active.pop(job_id) for job_id in waiting if job_id not in tracker.pending_saves}
@@ -262,7 +262,7 @@ class SavePlanner:
         return end if tracker.has_saved_hit_end else min(end, tracker.cached_tokens + size - lookup.tail_tokens)
 
     def _final_tokens(self, tracker: RequestTracker) -> int:
-        """How many tokens of a request, from the front, may be saved."""
+        """How many leading tokens of a request have final KV cache, which may be saved."""
         request = tracker.request
         computed: int = request.num_computed_tokens - request.num_in_flight_tokens
         if tracker.preemptions_at_start != request.num_preemptions or computed <= tracker.cached_tokens:
@@ -270,14 +270,14 @@ class SavePlanner:
         return max(0, min(computed, int(request.num_tokens) - self._ahead))
 
     def _save_hit_end(self, tracker: RequestTracker, final: int, block_ids_of: Callable[[], BlockIds]) -> None:
-        """A hit that ends within a chunk shows where a shared prefix ends. One that ends with a chunk does not: then
-        all blocks of the next chunk are saved, and later requests take as many as they share."""
+        """Save the tail where the cache hit ended. A hit that ends within a chunk shows where a shared prefix ends. One
+        on a chunk boundary does not: then the longest tail is saved, and later requests load as much as they share."""
         lookup, end, size = tracker.lookup, tracker.cached_tokens, self._chunk_tokens
         assert lookup is not None
         found = lookup.loadable_chunks * size + lookup.tail_chunks * lookup.tail_tokens
         is_guess, last = end % size == 0, end + size - lookup.tail_tokens
         if is_guess and end and final < last:
-            return  # if it never gets there, the tail at its end has these blocks
+            return  # if the request ends before `last`, `save_end` saves these blocks
         tracker.has_saved_hit_end = True
         if not lookup.tail_tokens or not size <= end < CHAIN_CHUNKS_MAX * size or found >= end + is_guess:
             return
@@ -302,7 +302,7 @@ class SavePlanner:
                 self._start_tail(job_id, self._active.pop(job_id), end)
 
     def stop_at_handover(self, tracker: RequestTracker, computed: int) -> None:
-        """Have vLLM end a step where a decode engine will continue: only then is there a recurrent state.
+        """Have vLLM end a step where a decode engine will continue: recurrent states exist only at the ends of steps.
 
         vLLM stops at a request's ``shared_prefix_boundary``, which its own offloading connector sets, too. A boundary
         that it has found itself comes first. `computed`: the tokens that the request has before its next step.
@@ -313,7 +313,7 @@ class SavePlanner:
                 tracker.request.shared_prefix_boundary = end
 
     def _handed_tokens(self, tracker: RequestTracker) -> int:
-        """How much of a prompt a decode engine loads."""
+        """How many tokens of the prompt a decode engine loads."""
         request, size = tracker.request, (tracker.lookup and tracker.lookup.tail_tokens) or self._chunk_tokens
         return max(0, int(request.num_tokens - request.num_output_tokens) - max(self._ahead, 1)) // size * size
 
@@ -322,14 +322,14 @@ class SavePlanner:
             self._start_tail(next(_job_ids), save, end)
 
     def _tail_saves(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> list[_ActiveSave]:
-        """For the whole blocks between the last whole chunk and the token `end`. None if a window that a hit there
-        needs has been released."""
+        """The saves of the whole blocks between the last whole chunk and the token `end`. Empty if vLLM has released a
+        sliding window that a hit at `end` needs."""
         size, chunks = tracker.lookup.tail_tokens if tracker.lookup else 0, end // self._chunk_tokens
         if not size or end % self._chunk_tokens < size or chunks >= CHAIN_CHUNKS_MAX:
             return []
         saves, first = [], chunks * self._chunk_tokens // size
         for kind, (cache, *_) in self._savers.items():
-            # Where chunked attention starts anew, a hit needs none. But a decode engine waits for the last one.
+            # Where chunked attention restarts, a hit needs no block. But a decode engine waits for the last block.
             own = range(max(first, min(cache.needed_chunks(end // size, size).start, end // size - 1)), end // size)
             if (blocks := self._chunk_block_ids(cache, own, block_ids, size)) is not None:
                 saves.append(
@@ -352,7 +352,7 @@ class SavePlanner:
         self._start(job_id, save, tails)
 
     def _start(self, job_id: int, save: _ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
-        """Have the workers save it. It becomes active when nothing can fail any more, since it would never end."""
+        """Queue a save for the workers. It is marked active last, since after an exception it would never finish."""
         tracker, savers = save.tracker, self._savers[save.kind]
         slices = {
             rank: replace(one, keys=one.keys[save.chunks.start : save.chunks.stop])
@@ -413,8 +413,8 @@ def _tail_ttl_s(tracker: RequestTracker) -> float:
 
 
 def _held_chunks(tracker: RequestTracker) -> int:
-    """How many chunks of a request, from the front, need no save. A lookup from before the request waited says nothing:
-    the mesh may have lost them, and the workers find out."""
+    """How many leading chunks of a request the mesh already has. A stale lookup, from before the request waited, counts
+    as 0: the mesh may have evicted the chunks, and the workers look them up again."""
     lookup = tracker.lookup
     if lookup is None or tracker.bypass or tracker.considered_at - lookup.asked_at > LOOKUP_FRESH_S:
         return 0

@@ -2,14 +2,14 @@
 
 The methods have the names of vLLM's hooks that call them:
 
-    on_new_request                a new request: asks the mesh, in another thread
+    on_new_request                a new request: starts its lookup, in another thread
     get_num_new_matched_tokens    how many tokens could be loaded; None while that is not known. See `refresher`
-    update_state_after_alloc      vLLM has blocks for them: a load
+    update_state_after_alloc      vLLM has allocated blocks for those tokens: plans a load
     build_connector_meta          one step: its loads, and a save for each chunk that was completed
-    update_connector_output       what the workers have ended
+    update_connector_output       the loads and saves that the workers have finished
     request_finished              for a decode engine: see `handover`
 
-These rules keep answers right; those for saves are in `saves`:
+These rules keep the model's output correct; the rules for saves are in `saves`:
 
 - The last token is never loaded: the model computes it to choose the next one.
 - A load begins where vLLM's own prefix cache ends, so it never writes to blocks that other requests use.
@@ -35,13 +35,13 @@ from kvmesh.engines.vllm.chains import Media
 from kvmesh.engines.vllm.handover import handover_of, is_for_decoder
 from kvmesh.engines.vllm.handover_sender import HandoverSender
 from kvmesh.engines.vllm.handover_wait import HandoverWait
-from kvmesh.engines.vllm.hints import hint_of, is_warm_up
+from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LookupRefresher
-from kvmesh.engines.vllm.reports import EngineLoad, Keeping, Reporter, ScheduledRequest
+from kvmesh.engines.vllm.reports import EngineLoad, Reporter, keeping_report, scheduled_report
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
@@ -50,14 +50,14 @@ from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
 
 ENGINE_ASK_AGAIN_S: Final = 1.0
-"""When a lookup that found no namespace is repeated, so that at least the request's chunks are saved."""
+"""A lookup that found no namespace is repeated after this time, so that at least the request's chunks are saved."""
 ENGINE_LOAD_INTERVAL_S: Final = 0.5
-"""The time between two reports to the agent of how busy the engine is."""
+"""The interval between `EngineLoad` reports to the agent."""
 ENGINE_LOADS_SHARE: Final = 2
 """At most this fraction (1/n) of the cache's blocks may wait for loads."""
 ENGINE_IDLE_OFFERS_MAX: Final = 8
-"""How often vLLM may find no room for a request's load while nothing runs or loads. Then the request is computed: vLLM
-asks for more free blocks for a load than for a prefill, and would wait for them for ever."""
+"""How often vLLM may fail to allocate blocks for a load while the engine is idle. Then the request is prefilled: vLLM
+needs more free blocks for a load than for a prefill, and would wait for them for ever."""
 TAIL_ALONE_S: Final = 0.02
 """A load costs its request a step. So a tail is loaded without any whole chunk only if its prefill takes longer."""
 
@@ -67,7 +67,7 @@ log = logging.getLogger("vllm.kvmesh")
 
 
 class MeshConnectorScheduler:
-    """The requests of one engine. `caches`: those of all workers, full attention first."""
+    """Tracks the requests of one engine. `caches`: the caches of all workers, full attention first."""
 
     def __init__(
         self,
@@ -117,11 +117,11 @@ class MeshConnectorScheduler:
         self._clock = clock
         self._requests: dict[str, RequestTracker] = {}
         self._waiting: dict[str, RequestTracker] = {}
-        """Those that have neither run nor loaded yet, the oldest first."""
+        """The requests that have neither run nor loaded yet, the oldest first."""
         self._quiet_tokens: dict[str, int] = {}
-        """By running request: steps that compute fewer tokens of it, together, leave nothing to save."""
+        """By running request: how many more tokens it must compute before there can be anything to save."""
         self._loads: dict[str, LoadJob] = {}
-        """By request, until all workers have ended the load."""
+        """The active loads, by request, until all workers have finished them."""
         self._new_loads: list[LoadJob] = []
         self._partial_loads: dict[str, int] = {}
         """For each load that some worker has ended early, by request: how many of its chunks are good."""
@@ -137,7 +137,7 @@ class MeshConnectorScheduler:
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
-        """A new request. Another thread calls `spaces`."""
+        """Track a new request and start its lookup. A lookup thread calls `spaces`."""
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
         tracker.hands_over = self._handovers and self._wants_saves and is_for_decoder(request)
         hint = hint_of(request) or Hint()
@@ -149,20 +149,20 @@ class MeshConnectorScheduler:
 
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> int | None:
         """How many tokens can be loaded after the first `computed`, which vLLM has. None: not known yet."""
-        self._quiet_tokens.pop(request.request_id, None)  # it may have been preempted
+        self._quiet_tokens.pop(request.request_id, None)  # the request may have been preempted
         if (tracker := self._requests.get(request.request_id)) is not None:
             self._saves.stop_at_handover(tracker, computed)
         if tracker is None or tracker.bypass or not self._wants_loads:
             return 0
         if tracker.preemptions_at_lookup != request.num_preemptions:
-            self._look_up(tracker)  # it has lost its blocks, and has more tokens than before
+            self._look_up(tracker)  # preempted: the request has more tokens than at its last lookup
         tracker.considered_at = self._clock()
         self._refresher.refresh(tracker, tracker.considered_at)
         if tracker.newer is not None and self._wait_for(tracker.newer):
             tracker.adopt_newer()
         lookup = tracker.lookup
         assert lookup is not None
-        wait = lookup.wait  # waiting for it here pays only if the prefill has ended
+        wait = lookup.wait  # blocking on a handover's lookup pays only if the remote prefill has ended
         if wait is not None and not (lookup.done.is_set() if wait.handover.wait_s else self._wait_for(lookup)):
             if not wait.is_overdue(time.monotonic()):
                 return None
@@ -229,7 +229,7 @@ class MeshConnectorScheduler:
         add_slices(tails, self._caches, len(tail), lambda one: [tail_slice(lookup, one, s, chunks) for s in whole(one)])
 
     def local_tokens(self, request: Any, tokens: int) -> int:
-        """How many of the `tokens` tokens that are loaded for a request were in this node."""
+        """How many of the `tokens` tokens that are loaded for a request were local hits, in this node's agent."""
         tracker = self._requests.get(request.request_id)
         if tracker is None or tracker.lookup is None:
             return 0
@@ -238,7 +238,7 @@ class MeshConnectorScheduler:
         return min(tokens, max(0, lookup.local_chunks * self._chunk_tokens - first) + max(0, tail))
 
     def _look_up(self, tracker: RequestTracker, chunks: int | None = None) -> None:
-        """Ask the agent for a request, or only for its first `chunks` chunks."""
+        """Start a lookup of a request's tokens, or only of its first `chunks` chunks."""
         request = tracker.request
         tracker.preemptions_at_lookup = request.num_preemptions
         # The last token is not loaded, but a draft model may read it ahead.
@@ -265,7 +265,7 @@ class MeshConnectorScheduler:
         return self._lookup_wait.wait_for(lookup, running=len(self._requests) - len(self._waiting))
 
     def _is_being_loaded(self, tracker: RequestTracker, computed: int) -> bool:
-        """Whether another request waits for the same chunk. Once it is there, vLLM's prefix cache has it for both."""
+        """Whether another request is loading the same chunk. vLLM's prefix cache will then serve both requests."""
         lookup = tracker.lookup
         assert lookup is not None
         cache = self._caches[0]
@@ -280,7 +280,7 @@ class MeshConnectorScheduler:
     def reset_cache(self) -> None:
         """The weights may have changed, and vLLM's own cache was emptied.
 
-        Nothing that was computed before is saved, and nothing more is loaded for the requests that there are.
+        Nothing that was computed before is saved, and nothing more is loaded for existing requests.
         """
         for tracker in self._requests.values():
             self._cancel_wait(tracker)
@@ -298,12 +298,11 @@ class MeshConnectorScheduler:
         block_ids_of: Callable[[str], BlockIds],
         states: Mapping[str, BoundaryStates] = _NO_STATES,
     ) -> StepPlan:
-        """Plan the next step. `scheduled`: the tokens that it computes of each request. `states`: those that it
-        leaves."""
+        """Plan a step. By request: `scheduled`, the tokens to compute; `states`, the resulting recurrent states."""
         decoded, quiet = 0, self._quiet_tokens
         quiet.update((request_id, 0) for request_id, left in states.items() if left and request_id in quiet)
         # This loop runs for every request in every step, and adds to the inter-token latency. Most requests decode and
-        # complete no chunk: for them it reads no object.
+        # complete no chunk: for those, the loop does not touch the tracker.
         for request_id, computes in scheduled.items():
             if (tokens_left := quiet.get(request_id, 0) - computes) > 0:
                 quiet[request_id] = tokens_left
@@ -333,12 +332,12 @@ class MeshConnectorScheduler:
     def _plan_request(
         self, tracker: RequestTracker, computes: int, block_ids_of: Callable[[str], BlockIds], states: BoundaryStates
     ) -> int:
-        """Plan the saves of a request in a step. Returns how many of the tokens that it `computes` are decoded."""
+        """Plan a request's saves for a step that `computes` tokens of it. Returns how many are decode tokens."""
         request = tracker.request
         if tracker.preemptions_at_start != request.num_preemptions:
             self._begin_running(tracker)
         self._save(tracker, functools.partial(block_ids_of, request.request_id), computes, states)
-        left: int = request.num_tokens - request.num_computed_tokens  # beyond its known tokens it computes drafts
+        left: int = request.num_tokens - request.num_computed_tokens  # tokens scheduled beyond these are drafts
         save_at = self._saves.next_save_at(tracker, saves=self._wants_saves) if left <= 1 else 0
         self._quiet_tokens[request.request_id] = save_at - request.num_computed_tokens - computes
         return computes if left <= 1 else max(0, computes - left)
@@ -348,29 +347,16 @@ class MeshConnectorScheduler:
         is_first = tracker.preemptions_at_start < 0
         tracker.preemptions_at_start = tracker.request.num_preemptions
         tracker.cached_tokens = tracker.request.num_computed_tokens
-        tracker.saved_chunks = 0  # the mesh may have lost them while the request waited
+        tracker.saved_chunks = 0  # the mesh may have evicted the chunks while the request waited
         self._saves.drop_pending_saves(tracker)
         self._waiting.pop(tracker.request.request_id, None)
         if is_first:
-            self._report_request(tracker)
-
-    def _report_request(self, tracker: RequestTracker) -> None:
-        """Tell the agent where the tokens of a prompt come from."""
-        lookup, cached = tracker.lookup, tracker.cached_tokens
-        own = cached if tracker.loaded_from is None else min(cached, tracker.loaded_from)
-        self._reporter.send(
-            ScheduledRequest(
-                functools.partial(self._lookups.all_slices, lookup) if lookup is not None else list,
-                tracker.request.num_tokens, own, cached - own, tracker.load_s,
-                tracker.load_reason or (lookup.reason if lookup is not None else ""), is_warm_up(tracker.request),
-                self._handovers and handover_of(tracker.request) is not None, tracker.label,
-            )
-        )  # fmt: skip
+            self._reporter.send(scheduled_report(tracker, self._lookups, handovers=self._handovers))
 
     def request_finished(self, request: Any, block_ids: BlockIds) -> tuple[bool, dict[str, Any] | None]:
-        """The request has ended in some way. It still has its blocks.
+        """The request has finished or was aborted. It still has its blocks.
 
-        Returns whether it holds them until a `StepPlan` releases them, and the parameters for a decode engine.
+        Returns whether the blocks are held until a `StepPlan` releases them, and the parameters for a decode engine.
         """
         self._waiting.pop(request.request_id, None)
         self._quiet_tokens.pop(request.request_id, None)
@@ -379,7 +365,8 @@ class MeshConnectorScheduler:
             self._cancel_wait(tracker)
             self._save(tracker, lambda: block_ids, is_end=True)
             self._saves.drop_pending_saves(tracker)
-            self._keep(tracker)
+            if (keeping := keeping_report(tracker)) is not None:
+                self._reporter.send(keeping)
             if not self._requests:
                 self._report_load()
             if tracker.hands_over:
@@ -387,19 +374,8 @@ class MeshConnectorScheduler:
                 return self._sender.finish(tracker, block_ids, is_prefilled=is_prefilled)
         return False, None
 
-    def _keep(self, tracker: RequestTracker) -> None:
-        """Tell the agent what the request has said of its chunks."""
-        hint, lookup = hint_of(tracker.request), tracker.lookup
-        if hint is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
-            return
-        chains = {
-            space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
-            for cache_id, space in lookup.by_cache.items()
-        }
-        self._reporter.send(Keeping([chain for chain in (*chains.values(), *tracker.tail_keys) if chain], hint))
-
     def _report_load(self) -> None:
-        """Tell the agent how busy this engine is. Routers ask it."""
+        """Report the engine's queue to the agent, for routers."""
         requests = [one.request for one in self._requests.values() if not one.awaits_handover]
         queue_tokens = sum(max(request.num_tokens - request.num_computed_tokens, 0) for request in requests)
         self._reporter.send(EngineLoad(queue_tokens, len(self._requests)))
@@ -429,13 +405,13 @@ class MeshConnectorScheduler:
                 if computes:
                     self._saves.add_pending_saves(tracker, computes, block_ids_of, states)
             except Exception:
-                # Nor is it tried again. The loads of this step must still go out.
+                # Do not raise: the loads of this step must still go out. The request's save is not retried.
                 log.exception("internal error in kvmesh: a request's KV cache was not saved")
                 tracker.lookup = None
         self._add_candidates(tracker)
 
     def _add_candidates(self, tracker: RequestTracker) -> None:
-        """Offer the new chunks of a request to the cache events."""
+        """Make a request's new chunks candidates for KV events (`events`)."""
         lookup = tracker.lookup
         if self._add_candidate is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
             return
@@ -468,23 +444,23 @@ class MeshConnectorScheduler:
                 self._continue_after(request_id, load, good_chunks)
 
     def close(self) -> None:
-        """Ask the agent nothing more."""
+        """Stop the lookup and report threads."""
         self._lookups.close()
         self._reporter.close()
 
     @property
     def has_active_saves(self) -> bool:
-        """Whether the engine has to take steps, since it learns only with them that saves have ended."""
+        """Whether the engine must keep stepping: the workers report finished saves only with a step's output."""
         return self._saves.has_active_saves or self._sender.is_busy
 
     def take_counts(self) -> Counter[str]:
         """The counts since the last call, for the engine's metrics."""
-        counts = +self.counts  # without those that are 0
+        counts = +self.counts  # drops zero counts
         self.counts.clear()
         return counts
 
     def _continue_after(self, request_id: str, load: LoadJob, good: int) -> None:
-        """A load was partial: only its first `good` chunks are there."""
+        """Handle a partial load, of which only the first `good` chunks arrived."""
         tracker = self._requests.get(request_id)
         self.counts["short_loads"] += 1
         if tracker is None:
@@ -493,7 +469,7 @@ class MeshConnectorScheduler:
             tracker.loaded_from = None
         good += tracker.offered_from // self._chunk_tokens
         if load.reports_invalid_blocks or tracker.retried or tracker.bypass or not good:
-            tracker.bypass = True  # else it would be offered the same again, for ever
+            tracker.bypass = True  # else the failing load would be offered again, for ever
         else:
             tracker.retried = True
             self._look_up(tracker, good)

@@ -50,8 +50,8 @@ def source_shards(
 ) -> list[tuple[Namespace, tuple[int, int], tuple[int, int]]]:
     """Where the heads of a worker with this cache are, if engines of this tensor-parallel size stored them.
 
-    For each of their workers: its namespace, which of its heads, and which heads of ours these are. Empty if the heads
-    cannot be taken from there.
+    For each source worker: its namespace, the range of its heads to read, and the range of our heads to fill. Empty if
+    the heads cannot be resharded from that size.
     """
     rank, own_size = cache.shard
     tp_size = min(tp_size, cache.shards_max or tp_size)

@@ -29,7 +29,7 @@ def isolate_if_unshareable(request: Any) -> bool:
         request.block_hashes.clear()
         request.update_block_hashes()
         return True
-    # The tokens of a session may be taken back, and embeddings have no tokens.
+    # A resumable session may retract tokens, and prompt embeddings have no token ids to hash.
     return bool(request.resumable or request.prompt_embeds is not None)
 
 

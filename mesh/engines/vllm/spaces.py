@@ -1,9 +1,9 @@
-"""The namespaces of one vLLM engine's workers, by tenant and adapter.
+"""The namespaces of one vLLM engine's workers, by tenant and LoRA adapter.
 
-vLLM's ``cache_salt`` is our tenant. It is the key of every hash, so only those who know it find a chunk. An adapter
-(LoRA) changes the weights, so the content of its files is part of the revision.
+vLLM's ``cache_salt`` is our tenant. It keys every hash, so only clients that know the salt can hit a chunk. A LoRA
+adapter changes the weights, so the content of its files is part of the revision.
 
-Until the weights were read, requests are neither loaded nor saved. Any thread may ask.
+Until the weights were read, requests are neither loaded nor saved. Any thread may call this module.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 
 ADAPTERS_TOLD_MAX: Final = 32
-"""Routers learn of the adapters of the last requests, at most this many."""
+"""At most this many of the most recently used LoRA adapters are reported to routers."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -53,17 +53,16 @@ class CacheSpaces:
         self._change = ""
         self._known: dict[tuple[str, str], dict[CacheId, Namespace]] = {}
         self._adapters: dict[str, tuple[Any, str, str]] = {}
-        """By their names in requests, as in vLLM's own cache: the version of the files, their content, and what it is
-        called here."""
+        """By adapter name, as in vLLM's own cache: (version of the files, their fingerprint, name in the revision)."""
         self._seen: deque[Any] = deque(maxlen=ADAPTERS_TOLD_MAX)
 
     def of(self, salt: str | None, adapter: Any, change: str | None = None) -> FindSpaces:
-        """A function that gives the namespaces for a request. `adapter`: its `LoRARequest`, if it has one. `change`: in
-        place of that of `change_revision`."""
+        """A function that returns a request's namespaces. `adapter`: its `LoRARequest`, if it has one. `change`:
+        overrides the value from `change_revision`."""
         tenant = salted(self._tenant, salt or "")
         if adapter is not None:
             with contextlib.suppress(ValueError):
-                self._seen.remove(adapter)  # vLLM takes all with one name for equal
+                self._seen.remove(adapter)  # vLLM's `LoRARequest`s are equal if their names are
             self._seen.append(adapter)
         change = self._change if change is None else change
 
@@ -80,7 +79,7 @@ class CacheSpaces:
                     for which, cache in self._caches.items()
                 }
                 if len(self._known) >= SPACES_MAX:
-                    self._known = {}  # there may be a tenant for each user: their namespaces are made again
+                    self._known = {}  # bounded, as there may be a tenant per user; namespaces are rebuilt on demand
                 self._known[tenant, revision] = spaces
             return spaces
 
@@ -89,7 +88,7 @@ class CacheSpaces:
     def served(self, names: list[str]) -> dict[str, Namespace]:
         """The namespaces in which the first worker stores requests without a salt, for routers.
 
-        Their names are those of the model, and of adapters of the last requests. Empty while the weights are read.
+        By served model name, and by name of each recently used LoRA adapter. Empty while the weights are read.
         """
         found = {}
         for name, adapter in [*((name, None) for name in names), *((a.lora_name, a) for a in list(self._seen))]:
@@ -103,10 +102,10 @@ class CacheSpaces:
         self._change = change
 
     def _adapter(self, adapter: Any) -> str:
-        """The name of an adapter's content.
+        """The name of a LoRA adapter in the revision: the fingerprint of its files.
 
-        If its files were replaced, nobody knows when the engine loads the new ones. Even after that, vLLM's own cache
-        may have blocks of the old ones. So from then on no other engine is known to have the same adapter.
+        If the files were replaced, it is unknown when the engine reloads them, and vLLM's prefix cache may keep blocks
+        of the old adapter even after that. So the name then gets a random suffix, which no other engine shares.
         """
         key, path = adapter.lora_name, Path(adapter.lora_path)
         version = adapter.lora_path, files_version(path) if path.exists() else ()  # files of the Hub do not change

@@ -1,7 +1,7 @@
 """Passes the connector's counts to vLLM, which shows them as a line in its log and as counters at ``/metrics``.
 
-vLLM itself counts how many prompt tokens came from the mesh (``vllm:external_prefix_cache_hits``, and ``usage`` in an
-answer).
+vLLM itself counts how many prompt tokens came from the mesh (``vllm:external_prefix_cache_hits``, and ``usage`` in a
+response).
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _COUNTERS = {
 
 
 class Counts:
-    """The statistics of one interval, for any kind of vLLM's connectors: with a `data` that is a dict."""
+    """The statistics of one interval: a mixin for the stats class of any vLLM connector whose `data` is a dict."""
 
     counters: Mapping[str, str] = _COUNTERS
-    """What is counted, with its meaning."""
+    """The counters' names and help texts."""
     data: dict[str, int]
 
     def reset(self) -> None:
@@ -81,4 +81,4 @@ class MeshStats(Counts, metrics.KVConnectorStats):  # type: ignore[misc]
 
 
 class MeshPromMetrics(PromCounts, metrics.KVConnectorPromMetrics):  # type: ignore[misc]
-    """The same for Prometheus."""
+    """The counts of `MeshConnector`, for Prometheus."""

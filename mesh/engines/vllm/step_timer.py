@@ -1,4 +1,4 @@
-"""Measures how fast a vLLM engine computes prompts, by its steps. Has no clock and does no I/O."""
+"""Measures a vLLM engine's prefill throughput from the duration of its steps. Has no clock and does no I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from kvmesh.engines.rate import PrefillRate
 
 DECODED_SHARE_MAX: Final = 0.25
-"""Steps with a larger share of decode tokens are not timed: decoding is bound by memory, and far slower a token."""
+"""Steps with a larger share of decode tokens are not timed: decoding is memory-bound, and far slower per token."""
 
 
 class StepTimer:
@@ -21,7 +21,7 @@ class StepTimer:
         self._output_at = 0.0
 
     def planned(self, step: int, tokens: int, now: float, *, decoded: int = 0) -> None:
-        """A step that computes `tokens` tokens goes to the workers. `decoded` of them are not of prompts."""
+        """A step that computes `tokens` tokens goes to the workers. `decoded` of them are decode tokens."""
         if decoded <= DECODED_SHARE_MAX * tokens:
             self._steps.append((step, tokens, now))
 
@@ -30,6 +30,6 @@ class StepTimer:
         while self._steps and self._steps[0][0] <= step:
             number, tokens, planned_at = self._steps.popleft()
             if number == step:
-                # Steps may overlap. Then each takes the time from the output before it to its own.
+                # Steps may overlap. An overlapping step is timed from the previous output to its own.
                 self._rate.observe(tokens, now - max(planned_at, self._output_at))
         self._output_at = now

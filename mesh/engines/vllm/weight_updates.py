@@ -10,7 +10,7 @@ it shares only with itself. Replicas share again if the user names the training 
 - No update has begun since, and no reset has followed a forward pass. vLLM resets a connector when the weights may
   change, which may be through a worker extension that we do not see.
 
-vLLM tells a connector neither of updates nor of versions. `watch_engine` learns of both from its engine core.
+vLLM notifies a connector of neither updates nor versions. `watch_engine` intercepts both in vLLM's engine core.
 
 Runs in the scheduler's thread, as the engine core's utility calls do.
 """
@@ -48,9 +48,9 @@ class WeightUpdates:
         self._on_change = on_change
         self._versions: set[str] = set(DEFAULT_VERSIONS)
         self._new_name = ""
-        """That of a new version, until the first forward pass after it."""
+        """The name for a new version, until the first forward pass after it."""
         self.name = ""
-        """What the revision has besides the starting weights."""
+        """The suffix of the revision that identifies updated weights. Empty before the first update."""
         self.own_name = ""
         """A name for the same weights that no other engine has. Empty before the first update."""
 
@@ -76,13 +76,13 @@ class WeightUpdates:
         self.check_cache()
 
     def check_cache(self) -> None:
-        """vLLM's cache may have been emptied: it does not always tell its connectors."""
+        """Adopt a new version's name if vLLM's prefix cache is empty: vLLM does not always report a reset."""
         if self._new_name and self.name != self._new_name and self._is_cache_empty():
             self.name = self._new_name
             self._on_change()
 
     def forward_pass(self) -> None:
-        """A step computes tokens."""
+        """A step computes tokens: after this, a new version's name cannot be adopted."""
         if self._new_name and self.name != self._new_name:
             log.warning(
                 "kvmesh shares no KV cache until the next weight version: vLLM's prefix cache has blocks of older "
@@ -96,7 +96,7 @@ class WeightUpdates:
 
 
 def watch_engine(updates: WeightUpdates) -> bool:
-    """Tell `updates` of the calls to the engine core that is making the caller. Returns whether there is one."""
+    """Hook `updates` into the engine core that is constructing the caller. False if none is on the call stack."""
     frame = inspect.currentframe()
     while frame is not None and not hasattr(type(frame.f_locals.get("self")), "set_weight_version"):
         frame = frame.f_back

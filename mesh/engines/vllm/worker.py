@@ -1,16 +1,16 @@
 """The worker side: moves chunks between the mesh and the engine's blocks, in threads of its own.
 
-A load copies each chunk as it arrives. It ends with the deadline at the latest, and reports how many chunks are good,
-from the front. The scheduler has the model compute the rest. This holds for every failure: an agent that is not there
-or goes away, a peer that dies, a checksum that does not match, an error of our own.
+A load copies each chunk as it arrives. It ends with the deadline at the latest, and reports how many leading chunks
+arrived. The scheduler has the model prefill the rest. This holds for every failure: an agent that is absent or exits, a
+peer that dies, a checksum mismatch, an internal error.
 
-A save first asks which chunks the mesh has already, and does not copy those. Saves wait for one thread, so they take
-one core at most. vLLM may give their blocks to other requests meanwhile. It tells us before anything is written there,
-and we discard what was copied since.
+A save first looks up which chunks the mesh already has, and skips those. Saves share one thread, so they take one core
+at most. vLLM may give a save's blocks to other requests meanwhile. The save is then cancelled before anything is
+written there, and chunks copied after that are discarded.
 
-On a GPU, the model may still have to do what vLLM has launched: a drafter writes its layers after the output that
-vLLM's scheduler waits for, and blocks that are free may still be written to. So every copy first waits for the work
-that was launched before its step.
+On a GPU, kernels that vLLM has launched may still be pending: a drafter writes its layers after the output that vLLM's
+scheduler waits for, and free blocks may still be written to. So every copy first waits for the work that was launched
+before its step.
 
 Nothing is loaded layer by layer while the model computes other layers. Loading is a small part of the TTFT of a remote
 cache hit, so little could be hidden. And all requests of a step would wait for its slowest layer.
@@ -45,14 +45,14 @@ from kvmesh.transport.errors import KVMeshError
 ENGINE_LOAD_THREADS: Final = 4
 """Loads that run at the same time in one worker."""
 ENGINE_THREADS_START_S: Final = 5.0
-"""How long a thread waits at the start for the others."""
+"""How long a new pool thread waits for the others to start."""
 
 log = logging.getLogger("vllm.kvmesh")
 
 
 @dataclass(slots=True)
 class _Progress:
-    """A part of a load, and how many of its chunks are there, from the front."""
+    """A part of a load, and how many of its leading chunks have arrived."""
 
     kind: int
     part: LoadPart
@@ -70,11 +70,11 @@ class MeshConnectorWorker:
         self._loaders = _threads(ENGINE_LOAD_THREADS, "kvmesh-loads", self._device)
         self._savers = _threads(1, "kvmesh-saves", self._device)
         self._wait_for_model: Callable[[], object] = lambda: None
-        """Waits for what the model had to do before the current step."""
+        """Blocks until the GPU work that was launched before the current step is done."""
         self._cancelled_loads: dict[str, threading.Event] = {}
-        """For each load, by request: set if its result is of no use."""
+        """For each load, by request: set once the load is cancelled."""
         self._cancelled_saves: dict[int, threading.Event] = {}
-        """For each save, by `job_id`: set if its blocks hold something else."""
+        """For each save, by `job_id`: set once vLLM reuses its blocks."""
         self._lock = threading.Lock()
         self._loaded: set[str] = set()
         self._failed: set[str] = set()
@@ -87,13 +87,13 @@ class MeshConnectorWorker:
 
     # --- vLLM's thread ---------------------------------------------------------------------------------------------
     def cancel_saves(self, saves: Iterable[int]) -> None:
-        """Something else is about to be written to the blocks of these saves."""
+        """Cancel these saves, by `job_id`: vLLM is about to overwrite their blocks."""
         for job_id in saves:
             if (cancelled := self._cancelled_saves.get(job_id)) is not None:
                 cancelled.set()
 
     def note_model_work(self) -> None:
-        """A step begins: its copies wait for all that was launched before it, and for nothing of the step itself."""
+        """Call at the start of a step: its copies wait for earlier GPU work, but not for the step's own."""
         if self._device.type == "cuda":
             launched = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
             launched.record()
@@ -102,7 +102,7 @@ class MeshConnectorWorker:
     def start_kv_transfers(self, plan: StepPlan) -> None:
         """Start the loads and saves of a step."""
         if not self._may_pin and self._device.type == "cuda":
-            self._may_pin = True  # vLLM has captured its CUDA graphs, which registering would spoil
+            self._may_pin = True  # only after vLLM's CUDA graph capture, which registering host memory would break
             self._loaders.submit(self._connect)
         self._report.step = plan.step if plan.tokens else self._report.step
         for load in plan.loads:
@@ -114,7 +114,7 @@ class MeshConnectorWorker:
                 self._savers.submit(self._save, save, cancelled, self._wait_for_model)
 
     def cancel_loads(self, request_ids: Collection[str]) -> None:
-        """These requests have finished, so their loads are of no use. They end soon."""
+        """Cancel the loads of these finished requests. Does not wait for the loads to end."""
         for request_id in request_ids:
             if (cancelled := self._cancelled_loads.get(request_id)) is not None:
                 cancelled.set()
@@ -152,7 +152,7 @@ class MeshConnectorWorker:
             cache.sleep()
 
     def wake(self) -> None:
-        """The cache's memory is there again."""
+        """The cache's memory is allocated again."""
         for cache in self._caches.values():
             cache.wake()
 
@@ -165,9 +165,9 @@ class MeshConnectorWorker:
 
     # --- the threads -----------------------------------------------------------------------------------------------
     def _connect(self) -> None:
-        """Connect to the agent, so that the first load does not wait for that. On a GPU, begin to register the arena.
+        """Connect to the agent, so that the first load need not. On a GPU, begin to register the arena with CUDA.
 
-        It is called after each job, too: the agent may have been restarted, and it must learn of a fallback."""
+        Also called after each job: the agent may have restarted, and must learn of a fallback to slower GPU copies."""
         with contextlib.suppress(KVMeshError), self._link.use() as mesh:
             if self._may_pin:
                 mesh.start_pinning(*(cache.gpu for cache in self._caches.values() if cache.gpu is not None))
@@ -187,7 +187,7 @@ class MeshConnectorWorker:
                 wanted = None
                 for one in parts:
                     if wanted is not None and (one.part.is_all_or_nothing or not wanted):
-                        break  # after a partial load, only the front of the other forms is of use
+                        break  # after a partial load, the other forms are useful only for the same prefix
                     until = start + load.deadline_s
                     one.good = min(
                         self._load_slice(load, one, _front(source, wanted), until, cancelled, wait_for_model, counts)
@@ -203,7 +203,7 @@ class MeshConnectorWorker:
         self._connect()
 
     def _end_load(self, load: LoadJob, whole: list[_Progress], tails: list[_Progress], counts: Counter[str]) -> None:
-        """A load has ended."""
+        """Record a load's result for the scheduler side: its counts, and the blocks that it did not fill."""
         parts = whole + tails
         invalid = {
             block
@@ -235,7 +235,7 @@ class MeshConnectorWorker:
         wait_for_model: Callable[[], object],
         counts: Counter[str],
     ) -> int:
-        """Fill some heads of the blocks. Returns how many chunks are good, from the front."""
+        """Fill the heads of `source` in the blocks. Returns how many leading chunks arrived."""
         kind, part = progress.kind, progress.part
         shape = list(next(iter(source.space.tensors.values())).shape)
         shape[0] = source.heads[1] - source.heads[0]
@@ -250,7 +250,7 @@ class MeshConnectorWorker:
 
         if cancelled.is_set():
             return 0
-        # The lookup has priced the chunks of all workers together, so only the deadline counts here.
+        # The lookup has compared fetch and prefill time for all workers together, so only the deadline applies here.
         deadline_s = max(0.0, until - time.monotonic())
         loaded = self._link.load(
             source.space, source.keys, copy, deadline_s=deadline_s, part=source.part, is_reported=True
@@ -294,7 +294,7 @@ class MeshConnectorWorker:
 
         def copy(index: int, view: Any) -> None:
             self._caches[save.kind].read(_chunk_block_ids(save.block_ids, index, len(keys)), view)
-            check()  # after the copy, since vLLM writes to the blocks only after this event was set
+            check()  # after the copy: vLLM overwrites the blocks only after `cancelled` is set
 
         check()
         with self._link.use() as mesh:
@@ -324,11 +324,11 @@ def _chunk_block_ids(block_ids: Sequence[Sequence[int]], index: int, chunks: int
 
 
 def _threads(count: int, name: str, device: torch.device) -> ThreadPoolExecutor:
-    """Threads that run already. If one had to be started later, that could fail while vLLM waits for a load."""
+    """A pool whose threads are all started. Starting one later could fail while vLLM waits for a load."""
 
     def begin() -> None:
         if device.type == "cuda":
-            torch.cuda.set_device(device)  # a new thread has GPU 0, and would take memory there
+            torch.cuda.set_device(device)  # a new thread defaults to GPU 0, and would allocate memory there
         if device.type == "cpu":
             # vLLM binds a worker to the cores that compute, and leaves other cores for work like this.
             with contextlib.suppress(OSError):
