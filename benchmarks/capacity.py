@@ -64,8 +64,9 @@ def _get(started: Sequence[Agent], numbers: range) -> tuple[float, int]:
         with started[number % 2].mesh.get(SPACE, keys, deadline_s=DEADLINE_S) as hit:
             found += hit.count
             late += time.monotonic() - began_s > DEADLINE_S + DEADLINE_SLACK_S
-            if not all(torch.equal(view, _content(key)) for key, view in zip(keys, hit, strict=False)):
-                raise RuntimeError("a chunk has wrong bytes")
+            for key, view in zip(keys, hit, strict=False):
+                if not (isinstance(view, torch.Tensor) and torch.equal(view, _content(key))):
+                    raise RuntimeError("a chunk has wrong bytes")
     return 100 * found / (len(numbers) * PROMPT_CHUNKS), late
 
 

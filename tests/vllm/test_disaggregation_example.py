@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+import kvmesh
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
@@ -40,7 +41,11 @@ def test_the_example_disaggregates(tmp_path):
         request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
         with contextlib.suppress(OSError), urllib.request.urlopen(request, timeout=60) as response:
             cached = (json.load(response)["usage"]["prompt_tokens_details"] or {}).get("cached_tokens")
-            return response.headers["x-kvmesh-prefill-node"] and cached == 768
+            if response.headers["x-kvmesh-prefill-node"]:
+                assert not cached
+                with kvmesh.connect(environment["KVMESH_SOCKET"]) as mesh:
+                    rows = mesh.last_gets(2)["gets"]
+                return any(row["kind"] == "handover" and row["prompt_tokens"]["computed"] == 800 - 768 for row in rows)
         return False
 
     command = [EXAMPLE, model, *FLAGS, "--dtype=float32", "--enforce-eager", "--enable-prompt-tokens-details"]

@@ -111,10 +111,16 @@ def check(pair, prompt, answer, cached=None):
     pair.check(answer, pair.right(prompt, 4))
 
 
-def check_some(pair, prompts, answers):
+def loaded_by_decoder(pair, requests):
+    """Of its last requests: the tokens of the prompt, and those that it did not compute."""
+    rows = [row["prompt_tokens"] for row in pair.plane.nodes["b"].mesh.last_gets(requests)["gets"]]
+    return sorted((sum(row.values()), sum(row.values()) - row["computed"]) for row in rows)
+
+
+def check_some(pair, prompts, answers, cached=None):
     step = 5 if len(prompts) > 20 else 2
     for prompt, answer in zip(prompts[::step], answers[::step], strict=True):
-        check(pair, prompt, answer)
+        check(pair, prompt, answer, cached)
 
 
 def test_every_handover_is_found_singly_and_in_bursts(pair):
@@ -139,9 +145,11 @@ def test_behind_kvmesh_router(pair, router):
     half, ask = len(prompts) // 2, functools.partial(answer_of, router, max_tokens=4)
     with ThreadPoolExecutor(3 if pair.case.states else 32) as pool:  # on a CPU, such a model prefills for seconds
         answers = [*map(ask, prompts[:half]), *pool.map(ask, prompts[half:])]
-    assert [answer.cached for answer in answers] == [loadable(pair, prompt) for prompt in prompts]
+    assert [answer.cached for answer in answers] == [0] * len(prompts)
+    handed_over = sorted((len(prompt), loadable(pair, prompt)) for prompt in prompts)
+    wait_until(lambda: loaded_by_decoder(pair, len(prompts)) == handed_over, 10, "the decoder has loaded all")
     wait_until(lambda: counted() == [at_a + len(prompts), at_b], 10, "only the prefiller has counted the prompts")
-    check_some(pair, prompts, answers)
+    check_some(pair, prompts, answers, 0)
     pair.empty(pair.a)
     assert prefill_node(router, prompts[0] + text()[:100]) == "", "a cached prompt skips the prefiller"
 
@@ -245,6 +253,6 @@ def test_a_prefiller_that_is_killed_under_load_fails_no_request(pair, router, vi
         answers = [pool.submit(answer_of, router, prompt, 4) for prompt in prompts]
         wait_until(lambda: pair.a.metric("vllm:num_requests_running"), 60, "it prefills")
         (pair.a if victim == "engine" else pair.plane.nodes["a"].process).kill()
-    assert any(answer.result().cached < loadable(pair, one) for one, answer in zip(prompts, answers, strict=True))
     for prompt, answer in zip(prompts, answers, strict=True):
-        check(pair, prompt, answer.result(), answer.result().cached)
+        check(pair, prompt, answer.result(), 0)
+    assert any(loaded < loadable(pair, range(tokens)) for tokens, loaded in loaded_by_decoder(pair, len(prompts)))
