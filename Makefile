@@ -122,8 +122,9 @@ manifests: $(MADE)/helm ## render deploy/kubernetes.yaml and router.yaml from th
 test-image: $(MADE)/dev $(MADE)/package ## build the image with buildah on a base from debootstrap, and start an agent
 	@KVMESH_TEST_IMAGE=1 $(BIN)/python -m pytest -q tests/deploy/test_image.py $(ARGS)
 
-# One version for all artifacts. A chart's must be SemVer, and an image's tag has no plus sign.
-VERSION = $(shell $(BIN)/python setup.py --version)
+# One version for all artifacts: a release's is without its commit. A chart's must be SemVer, and an image's tag has no
+# plus sign.
+VERSION = $(shell $(BIN)/python setup.py --version | sed -E 's/^([0-9.]+)[+].*/\1/')
 IMAGE ?= kvmesh
 BUILDER ?= $(firstword $(foreach one,docker podman buildah,$(shell command -v $(one))))
 
@@ -138,7 +139,7 @@ image: $(MADE)/venv ## the container image, as IMAGE:VERSION; with docker, podma
 
 dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the packaged chart, in dist/
 	@rm -rf dist
-	@$(BIN)/python -c 'from setuptools import build_meta; build_meta.build_sdist("dist")' >/dev/null
+	@KVMESH_BUILD_VERSION="$(VERSION)" $(BIN)/python -c 'from setuptools import build_meta; build_meta.build_sdist("dist")' >/dev/null
 	@$(PIP) wheel --no-deps --no-build-isolation --wheel-dir dist dist/*.tar.gz
 	@version="$(VERSION)"; .venv/helm/bin/helm package deploy/helm --destination dist \
 		--version "$${version/.dev/-dev.}" --app-version "$$version" >/dev/null

@@ -10,12 +10,13 @@ from setuptools import Extension, find_packages, setup
 from setuptools.command.build_py import build_py
 
 ROOT = Path(__file__).parent
-NEXT_RELEASE = "0.2.0"
+RELEASE = "0.2.0"
+"""Between releases, the next one with ``.dev``: see CONTRIBUTING.md."""
 
 
 def version() -> str:
-    """``0.2.0.devN+gHASH``, where N counts the commits up to this one. So a commit's version is above its parents',
-    and ``pip install -U`` from git upgrades. N is 0 where the history is missing or shallow."""
+    """``0.2.0+N.gHASH``, or between releases ``0.3.0.devN+gHASH``. N counts the commits up to this one, so that ``pip
+    install -U`` from git upgrades; it is 0 in a shallow clone."""
     if given := os.environ.get("KVMESH_BUILD_VERSION"):
         return given
     if (sdist := ROOT / "PKG-INFO").exists():
@@ -24,8 +25,8 @@ def version() -> str:
         is_shallow, commit = git("rev-parse", "--is-shallow-repository", "HEAD").split()
         count = 0 if is_shallow == "true" else int(git("rev-list", "--count", "HEAD"))
     except (OSError, subprocess.CalledProcessError):
-        return f"{NEXT_RELEASE}.dev0"
-    return f"{NEXT_RELEASE}.dev{count}+g{commit[:7]}"
+        return f"{RELEASE}0" if RELEASE.endswith(".dev") else RELEASE
+    return f"{RELEASE}{count}+g{commit[:7]}" if RELEASE.endswith(".dev") else f"{RELEASE}+{count}.g{commit[:7]}"
 
 
 def git(*arguments: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -34,7 +35,7 @@ def commit(source: Path) -> str:
     """Make a commit. Returns the version that it must build."""
     run(*GIT, "commit", "--allow-empty", "--message", "A change", cwd=source)
     hashes = run("git", "log", "--format=%H", cwd=source).split()
-    return f"0.2.0.dev{len(hashes)}+g{hashes[0][:7]}"
+    return f"0.2.0+{len(hashes)}.g{hashes[0][:7]}"
 
 
 def version_of(source: Path, **variables: str) -> str:
@@ -65,12 +66,18 @@ def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Pat
     assert version_of(source / f"kvmesh-{expected}") == expected
 
 
-def test_without_history_the_version_is_an_argument_or_the_lowest(source: Path, tmp_path: Path) -> None:
-    commit_hash = commit(source).partition("+")[2]
+@pytest.mark.parametrize(
+    ("release", "shallow", "plain"), [("0.2.0", "0.2.0+0.", "0.2.0"), ("0.3.0.dev", "0.3.0.dev0+", "0.3.0.dev0")]
+)
+def test_without_history_the_version_is_an_argument_or_the_lowest(source: Path, release, shallow, plain) -> None:
+    setup = source / "setup.py"
+    setup.write_text(re.sub(r'RELEASE = ".*"', f'RELEASE = "{release}"', setup.read_text()))
+    run("git", "add", ".", cwd=source)
+    commit_hash = commit(source)[-8:]
     run("git", "clone", "--depth=1", f"file://{source}", "shallow", cwd=source)
-    assert version_of(source / "shallow") == f"0.2.0.dev0+{commit_hash}"
+    assert version_of(source / "shallow") == shallow + commit_hash
     shutil.rmtree(source / "shallow/.git")
-    assert version_of(source / "shallow", KVMESH_BUILD_VERSION="") == "0.2.0.dev0"
+    assert version_of(source / "shallow", KVMESH_BUILD_VERSION="") == plain
     assert version_of(source / "shallow", KVMESH_BUILD_VERSION="0.2.0.dev7") == "0.2.0.dev7"
 
 
