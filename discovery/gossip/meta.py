@@ -42,7 +42,7 @@ FOREIGN_ROLE: Final = "serf"
 """How a member that is none of ours is listed when its own tags name no role that can be shown, or one of ours."""
 _TAGS: Final = 255
 _OWN: Final = frozenset({"role", "kvmesh", "mesh_port", "epoch", "key", "moves"})
-_FACTS_FIRST: Final = ("features", "purge", "disks", "host", "version", "gpus", "cpus", "memory_bytes", "boot")
+_FACTS_FIRST: Final = ("features", "purge", "disks", "cache", "host", "version", "gpus", "cpus", "memory_bytes", "boot")
 _VERSION_MAX: Final = 255
 _ROLE_CHARS_MAX: Final = 64
 _NUMBER: Final = re.compile(r"0|[1-9][0-9]{0,19}")

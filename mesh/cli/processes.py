@@ -194,7 +194,7 @@ class AgentFlags:
 def agent(*, config: Config = None, node: AgentNodeFlags, own: AgentFlags, output: OutputFlags) -> int:
     """Run this host's agent. It keeps KV cache in host memory and shares it peer-to-peer."""
     settings = own.settings(node, output.log_level)
-    from kvmesh.node.agent import run
+    from kvmesh.node.agent_process import run
 
     return output.run(run, settings)
 

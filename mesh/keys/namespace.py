@@ -35,7 +35,6 @@ import contextlib
 import hashlib
 import itertools
 import json
-import math
 import operator
 import struct
 import sys
@@ -47,7 +46,10 @@ from typing import TYPE_CHECKING, Any, Final, SupportsIndex
 import numpy as np
 
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
-from kvmesh.keys.parts import Part, Range, part_of
+from kvmesh.keys.parts import Part, Range, part_of_bytes, part_of_kv, part_of_tensor
+from kvmesh.keys.tensor_spec import DTYPE_BYTES as DTYPE_BYTES
+from kvmesh.keys.tensor_spec import TensorSpec as TensorSpec
+from kvmesh.keys.tensor_spec import is_size
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, KEY_BYTES, KIB
@@ -63,12 +65,6 @@ TENSORS_PER_CHUNK_MAX: Final = 1024
 NAMESPACE_BYTES_MAX: Final = 64 * KIB
 """The size of a namespace in its canonical form."""
 
-
-DTYPE_BYTES: dict[str, int] = {
-    "float64": 8, "float32": 4, "float16": 2, "bfloat16": 2, "float8_e4m3fn": 1, "float8_e5m2": 1,
-    "int64": 8, "int32": 4, "int16": 2, "int8": 1, "uint8": 1, "bool": 1,
-}  # fmt: skip
-"""The dtypes that a chunk's tensors may have, by torch's names, and the bytes of one element."""
 
 ROOT_KEY = bytes(KEY_BYTES)
 """The parent of a chain's first key."""
@@ -92,26 +88,6 @@ def with_parents(chain: Sequence[bytes]) -> list[Key]:
 def parent_of(key: bytes, before: bytes = ROOT_KEY) -> bytes:
     """The key before `key` in its chain; `before` if `key` does not have it."""
     return key.parent if isinstance(key, Key) else before
-
-
-@dataclass(frozen=True, slots=True)
-class TensorSpec:
-    """The dtype (as torch names it, such as "bfloat16") and shape of one contiguous, row-major tensor of a chunk."""
-
-    dtype: str
-    shape: tuple[int, ...]
-
-    def __post_init__(self) -> None:
-        if self.dtype not in DTYPE_BYTES:
-            raise NamespaceError(f"dtype {self.dtype!r} is not known: use one of {', '.join(DTYPE_BYTES)}")
-        if not isinstance(self.shape, (tuple, list)) or not self.shape or not all(_is_size(n) for n in self.shape):
-            raise NamespaceError(f"tensor shape {self.shape!r} must be one or more positive sizes")
-        object.__setattr__(self, "shape", tuple(self.shape))  # a list, as it comes from JSON
-
-    @property
-    def bytes(self) -> int:
-        """The size of the tensor in bytes."""
-        return math.prod(self.shape) * DTYPE_BYTES[self.dtype]
 
 
 @dataclass(frozen=True)
@@ -148,7 +124,7 @@ class Namespace:
                 raise NamespaceError(f"namespace field {name!r} must not be empty")
         for name in ("layers", "kv_heads", "head_dim", "chunk_tokens"):
             value = getattr(self, name)
-            if not _is_size(value):
+            if not is_size(value):
                 raise NamespaceError(f"namespace field {name!r} must be a positive integer, not {value!r}")
         if type(self.lookahead_tokens) is not int or self.lookahead_tokens < 0:
             raise NamespaceError(f"namespace field 'lookahead_tokens' must be 0 or more, not {self.lookahead_tokens!r}")
@@ -246,7 +222,18 @@ class Namespace:
         Pass one of: `layers` and/or `heads` (layout "torch" only; heads count within this shard); `tensor`, the name of
         one tensor; `byte_range` within the chunk. Raises `NamespaceError`.
         """
-        return part_of(self, layers=layers, heads=heads, tensor=tensor, byte_range=byte_range)
+        if (layers is not None or heads is not None) + (tensor is not None) + (byte_range is not None) != 1:
+            raise NamespaceError("a part is layers and heads, or one tensor, or one byte_range: pass one of the three")
+        if byte_range is not None:
+            return part_of_bytes(byte_range, self.chunk_bytes)
+        if tensor is not None:
+            if tensor not in self.tensors:
+                raise NamespaceError(f"this namespace has no tensor {tensor!r}, only {', '.join(self.tensors)}")
+            offset, spec = self.placements[tensor]
+            return part_of_tensor(spec, offset)
+        if self.layout != "torch" or list(self.tensors) != ["kv"]:
+            raise NamespaceError("only layout 'torch' can be sliced by layers and heads: pass tensor or byte_range")
+        return part_of_kv(self.tensors["kv"], layers, heads)
 
     def chain(self, token_ids: Tokens) -> list[bytes]:
         """The chunk keys of a prompt: one per whole chunk, each a hash of the prefix up to that chunk's end.
@@ -344,10 +331,6 @@ def _shard(value: Sequence[SupportsIndex]) -> tuple[int, int]:
     if not 0 <= rank < size:
         raise NamespaceError(f"namespace field 'shard' is ({rank}, {size}): the rank must be from 0 to size-1")
     return rank, size
-
-
-def _is_size(value: object) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and value > 0
 
 
 def _check_text(what: str, value: object) -> None:

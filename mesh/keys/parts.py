@@ -19,13 +19,11 @@ import math
 import operator
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, SupportsIndex
+from typing import SupportsIndex
 
+from kvmesh.keys.tensor_spec import TensorSpec
 from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.interface import Slice
-
-if TYPE_CHECKING:
-    from kvmesh.keys.namespace import Namespace
 
 Range = Sequence[SupportsIndex]
 """(first, end), without `end` itself."""
@@ -43,42 +41,29 @@ class Part:
     """The strides of that view within a whole chunk, in elements. A part that is fetched on its own is contiguous."""
 
 
-def part_of(
-    space: Namespace,
-    *,
-    layers: Range | None,
-    heads: Range | None,
-    tensor: str | None,
-    byte_range: Range | None,
-) -> Part:
-    """See `Namespace.part`."""
-    kinds = [layers is not None or heads is not None, tensor is not None, byte_range is not None]
-    if sum(kinds) != 1:
-        raise NamespaceError("a part is layers and heads, or one tensor, or one byte_range: pass one of the three")
-    if byte_range is not None:
-        first, end = _range("byte_range", byte_range, space.chunk_bytes)
-        return Part(Slice(first, end - first), "uint8", (end - first,), (1,))
-    if tensor is not None:
-        if tensor not in space.tensors:
-            raise NamespaceError(f"this namespace has no tensor {tensor!r}, only {', '.join(space.tensors)}")
-        start, spec = space.placements[tensor]
-        return Part(Slice(start, spec.bytes), spec.dtype, spec.shape, _strides(spec.shape))
-    return _layers_and_heads(space, layers, heads)
+def part_of_bytes(byte_range: Range, chunk_bytes: int) -> Part:
+    """A range of a chunk's bytes."""
+    first, end = _range("byte_range", byte_range, chunk_bytes)
+    return Part(Slice(first, end - first), "uint8", (end - first,), (1,))
 
 
-def _layers_and_heads(space: Namespace, layers: Range | None, heads: Range | None) -> Part:
-    if space.layout != "torch" or list(space.tensors) != ["kv"]:
-        raise NamespaceError("only layout 'torch' can be sliced by layers and heads: pass tensor or byte_range")
-    spec = space.tensors["kv"]
+def part_of_tensor(spec: TensorSpec, offset: int) -> Part:
+    """One tensor, which begins at `offset` in its chunk."""
+    return Part(Slice(offset, spec.bytes), spec.dtype, spec.shape, _strides(spec.shape))
+
+
+def part_of_kv(spec: TensorSpec, layers: Range | None, heads: Range | None) -> Part:
+    """Layers and heads of a chunk whose only tensor is ``[layers, 2, kv_heads, chunk_tokens, head_dim]``."""
+    all_layers, _, kv_heads, chunk_tokens, head_dim = spec.shape
     item_bytes = spec.bytes // math.prod(spec.shape)
-    layer, layer_end = _range("layers", (0, space.layers) if layers is None else layers, space.layers)
-    head, head_end = _range("heads", (0, space.kv_heads) if heads is None else heads, space.kv_heads)
-    head_bytes = space.chunk_tokens * space.head_dim * item_bytes
-    row_bytes = space.kv_heads * head_bytes  # K, or V, of one layer
-    shape = (layer_end - layer, 2, head_end - head, space.chunk_tokens, space.head_dim)
+    layer, layer_end = _range("layers", (0, all_layers) if layers is None else layers, all_layers)
+    head, head_end = _range("heads", (0, kv_heads) if heads is None else heads, kv_heads)
+    head_bytes = chunk_tokens * head_dim * item_bytes
+    row_bytes = kv_heads * head_bytes  # K, or V, of one layer
+    shape = (layer_end - layer, 2, head_end - head, chunk_tokens, head_dim)
     rows = 2 * (layer_end - layer)
     offset = 2 * layer * row_bytes + head * head_bytes
-    if head_end - head == space.kv_heads:
+    if head_end - head == kv_heads:
         part = Slice(offset, rows * row_bytes)
     else:
         part = Slice(offset, (head_end - head) * head_bytes, row_bytes, rows)

@@ -48,13 +48,15 @@ from kvmesh.node.adoption import Adopter
 from kvmesh.node.drain import Drain
 from kvmesh.node.leaving import Leaving
 from kvmesh.node.memory import memory_now
-from kvmesh.node.preallocation import preallocate
-from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
+from kvmesh.node.process import MeshProcess, OpenTransport, epoch_now, open_node
 from kvmesh.node.spill import Spiller
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery
 from kvmesh.queries.local_node import LocalNode
+from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
+from kvmesh.queries.usage import Usage
+from kvmesh.routing.loads import EngineLoads
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
@@ -136,6 +138,9 @@ class Agent:
         self.held = HeldChunks(self.store, self.disk, self._provenance)
         self.inspector = Inspector(self.store, arena)
         self.leases = ClientLeaseTable(self.store)
+        self.engines = EngineLoads(tuple(parse_url(url, flag="--engine") for url in settings.engines))
+        self.usage = Usage()
+        self._misses: MissReasons
         self.node: MeshProcess
         self._directory: Directory
         self.fetcher: Fetcher
@@ -171,7 +176,7 @@ class Agent:
                 "fallback_engines": len(self._gpu_fallbacks),
                 "fallbacks": [{"pid": pid, "error": error} for pid, error in self._gpu_fallbacks.items()],
             },
-            "gets": self.node.queries.usage.stats(),
+            "gets": self.usage.stats(),
             **({"disk": self.disk.stats()} if self.disk.disks else {}),
         }
 
@@ -183,7 +188,7 @@ class Agent:
             stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
         self.engine_events = EngineEvents(
-            self.settings.engine_events, _space_in(self.settings.engine_space), self.node.queries.engines, self._in_gpu
+            self.settings.engine_events, _space_in(self.settings.engine_space), self.engines, self._in_gpu
         )
         stack.push_async_callback(self.inspector.close)
         stack.push_async_callback(self.held.peers.close)
@@ -198,6 +203,9 @@ class Agent:
             fetcher=self.fetcher,
             directory=self._directory,
             queries=self.node.queries,
+            engines=self.engines,
+            usage=self.usage,
+            misses=self._misses,
             held=self.held,
             tenants=self.tenants,
             on_space=self._describe,
@@ -267,7 +275,7 @@ class Agent:
             referrals=Referrals(node.discovery, node.transport.call, node.transport.backend),
             named=self._directory,
         )
-        urls = tuple(parse_url(url, flag="--engine") for url in self.settings.engines)
+        self._misses = MissReasons(node.discovery, self._directory.named)
         self.held.on_delete = self.fetcher.cancel
         self.held.peers = PeerLabels(self.store.retention, node.discovery, node.transport.call)
         self.fetcher.reads.on_peer_read = self.held.peers.reading
@@ -292,7 +300,9 @@ class Agent:
             journal=self.journal,
             fetcher=self.fetcher,
             labels=labels,
-            engine_urls=urls,
+            engines=self.engines,
+            usage=self.usage,
+            misses=self._misses,
             prefetch=self._prefetch,
             paths=self._paths,
             directory=self._directory,
@@ -411,28 +421,6 @@ def _space_in(path: Path | None) -> Namespace | None:
         raise SettingsError(f"cannot read --engine-space {path}: {error.strerror}") from None
     except NamespaceError as error:
         raise SettingsError(f"--engine-space {path}: {error}") from None
-
-
-def run(settings: AgentSettings, on_ready: Ready) -> None:
-    """Run an agent until SIGTERM, SIGINT or a drain. Raises `SettingsError` if it cannot listen or has no memory."""
-
-    async def main(stopping: asyncio.Event) -> None:
-        async with open_agent(settings) as agent:
-            on_ready(agent.facts())
-            agent.leaving.on_drained = stopping.set
-            # Huge pages are allocated already.
-            tasks: list[asyncio.Task[Any]] = (
-                [] if settings.huge_pages else [asyncio.create_task(preallocate(agent.arena))]
-            )
-            await stopping.wait()
-            stopping.clear()  # a second signal ends the drain
-            ends = [asyncio.create_task(agent.leave()), asyncio.create_task(stopping.wait())]
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            for task in (*tasks, *ends):
-                task.cancel()
-            await asyncio.gather(*tasks, *ends, return_exceptions=True)
-
-    run_until_signal(main)
 
 
 @contextlib.asynccontextmanager

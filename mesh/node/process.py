@@ -223,7 +223,7 @@ async def _open_http(
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
     health = Health(node.discovery, lambda: node.fault(), lambda: node.is_stopping, joins=bool(settings.join))
     api, port = Api(node.queries, node.discovery), listening.getsockname()[1]
-    routes = [*health.routes(), *api.routes(), *SelectionApi(node.queries.route).routes()]
+    routes = [*health.routes(), *api.routes(), *SelectionApi(node.queries.views.route).routes()]
     stack.push_async_callback(await serve(listening, guard, routes))
     if settings.http_loopback and bind not in ("0.0.0.0", "127.0.0.1", "::") and (local := listen("127.0.0.1", port)):  # noqa: S104
         stack.callback(local.close)

@@ -13,7 +13,10 @@ from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery
+from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
+from kvmesh.queries.usage import Usage
+from kvmesh.routing.loads import EngineLoads
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
 from kvmesh.tiers.purge import NodePurger
@@ -27,7 +30,9 @@ class LocalNode(NamedTuple):
     journal: Journal
     fetcher: Fetcher
     labels: Labels
-    engine_urls: tuple[str, ...]
+    engines: EngineLoads
+    usage: Usage
+    misses: MissReasons
     prefetch: Callable[[PrefetchQuery], int]
     """Starts to fetch a chain. Returns how many chunks are on their way."""
     paths: Callable[[], list[dict[str, Any]]]

@@ -50,8 +50,8 @@ class _Stats(msgspec.Struct):
 class Top:
     """Asks the agents of the cluster."""
 
-    def __init__(self, discovery: Discovery, own: Callable[[], NodeUsage], call: Call) -> None:
-        """`own` gives this node's part, `call` asks other nodes."""
+    def __init__(self, discovery: Discovery, own: Callable[[], NodeUsage] | None, call: Call) -> None:
+        """`own` gives this node's part, if it is an agent; `call` asks other nodes."""
         self._discovery = discovery
         self._own = own
         self._call = call
@@ -95,7 +95,7 @@ class Top:
         }
 
     async def _ask(self, member: Member) -> NodeUsage | None:
-        if member.name == self._discovery.identity.name:
+        if member.name == self._discovery.identity.name and self._own is not None:
             return self._own()
         if member.state is MemberState.FAILED:
             return None

@@ -85,7 +85,7 @@ class RouterTasks:
 
     async def _follow(self) -> None:
         while True:
-            self._engines.update_from_agents(await self._node.queries.route.loads())
+            self._engines.update_from_agents(await self._node.queries.views.route.loads())
             await asyncio.sleep(LOAD_FRESH_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -145,7 +145,7 @@ async def open_router(
         new_connections = await stack.enter_async_context(open_session(keep=False))
         proxy = Proxy(
             engines,
-            node.queries.route.routes,
+            node.queries.views.route.routes,
             tasks.prefetch,
             new_connections,
             max_wait_s=settings.max_wait_s,

@@ -10,8 +10,11 @@ from dataclasses import dataclass, field
 from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace
+from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.queries.tenants import Tenants
+from kvmesh.queries.usage import Usage
+from kvmesh.routing.loads import EngineLoads
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
@@ -32,6 +35,9 @@ class AgentContext:
     fetcher: Fetcher
     directory: Directory
     queries: QueryHandler
+    engines: EngineLoads
+    usage: Usage
+    misses: MissReasons
     held: HeldChunks
     tenants: Tenants
     on_space: Callable[[Namespace], list[str]]

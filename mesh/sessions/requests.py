@@ -26,12 +26,12 @@ from kvmesh.transport.limits import DEADLINE_MAX_S
 
 def count_request(context: AgentContext, engine: int, space: Namespace | None, report: RequestReport) -> int:
     """Count the report of the process `engine`. Returns how many chunks of the prompt were not computed."""
-    queries, now = context.queries, time.monotonic()
+    now = time.monotonic()
     cached = report.engine_tokens + report.loaded_tokens
     if cached > report.prompt_tokens:
         raise CallerError(f"{cached} cached tokens exceed the prompt length of {report.prompt_tokens}")
     chains = [chain_of(blob) for blob in report.chains]
-    rate = queries.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
+    rate = context.engines.tell_rate(engine, now, report.prefill_tokens_per_s)
     keys = chains[0] if chains and space is not None else ()
     wanted = FetchRequest(b"", 1, 1, now)
     if space is not None:
@@ -41,7 +41,7 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
         context.held.label(chain, report.label)
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
-    misses = _misses(context.fetcher, queries.misses, keys, found, wanted, report.reason)
+    misses = _misses(context.fetcher, context.misses, keys, found, wanted, report.reason)
     for miss in misses if report.is_handover else ():
         if miss.reason in (Reason.ABSENT, Reason.LATE, Reason.HOLDER_GONE, Reason.OTHER_NAMESPACE):
             miss.reason = Reason.HANDOVER_FAILED
@@ -52,9 +52,9 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
         kind, engine, "" if space is None else space.model, now, report.load_s,
         len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
     )  # fmt: skip
-    record.label = queries.label_of(keys)
+    record.label = context.held.provenance.shown.of_prompt(keys)
     served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
-    queries.usage.count_request(record, keys, wanted, rate or queries.engines.rate(now), served_as)
+    context.usage.count_request(record, keys, wanted, rate or context.engines.rate(now), served_as)
     if kind == "request":
         context.tenants.count_request(wanted.space_id, tokens)
     return found

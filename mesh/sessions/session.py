@@ -100,7 +100,7 @@ class Session(asyncio.Protocol):
             if not self._context.connections[self._engine]:
                 del self._context.connections[self._engine]
                 self._context.gpu_fallbacks.pop(self._engine, None)
-                self._context.queries.engines.ended(self._engine)
+                self._context.engines.ended(self._engine)
                 if self._engine in self._context.engine_pids:
                     self._context.engine_pids.remove(self._engine)
                     log.info("the engine with pid %d has disconnected", self._engine)
@@ -224,7 +224,7 @@ class Session(asyncio.Protocol):
                 return None
             case protocol.LoadReport():
                 self._note_engine()
-                self._context.queries.engines.tell(
+                self._context.engines.tell(
                     self._engine,
                     time.monotonic(),
                     queue_tokens=request.queue_tokens,
@@ -313,13 +313,13 @@ class Session(asyncio.Protocol):
         if request.decides:
             self._context.held.retention.used(keys)
             self._context.held.served(keys[found.chunks :], ())  # a get asks for the others
-            misses = self._context.queries.misses.find(keys, found.chunks, found.reason, wanted.space_id)
+            misses = self._context.misses.find(keys, found.chunks, found.reason, wanted.space_id)
             took_s = time.monotonic() - now
             found_by = GetRecord(
                 "lookup", self._engine, space.model, now, took_s, len(keys), found.chunks, 0, 0, misses,
                 space.chunk_tokens,
             )  # fmt: skip
-            self._context.queries.usage.count_lookup(found_by)
+            self._context.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
         local = local if node else self._context.held.prefix_length(keys, local)  # with those on disk
         fetch_s = self._context.fetcher.fetch_times(keys, found.missing, wanted, node) if request.each else []
@@ -335,7 +335,7 @@ class Session(asyncio.Protocol):
         self, request: ChainRequest, space: Namespace, now: float, part: Slice | None = None
     ) -> FetchRequest:
         """What to fetch for a request. The request also says how fast its engine computes, and nothing else does."""
-        rate = self._context.queries.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
+        rate = self._context.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
         # A client may send any number as its deadline.
         within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
         return FetchRequest.of(space, now + within_s, rate, part)
@@ -393,7 +393,7 @@ class Session(asyncio.Protocol):
                 request.id,
                 context.store,
                 context.fetcher,
-                context.queries.misses,
+                context.misses,
                 self._send,
                 functools.partial(self._end_get, space, request.is_reported),
                 lease,
@@ -428,16 +428,15 @@ class Session(asyncio.Protocol):
         """Count a get that is over. The client has its answer already."""
         self._context.held.served(() if is_reported else keys, keys[:found])  # a request counts once
         if is_reported:
-            self._context.queries.usage.count_chunks(found, fetched)
+            self._context.usage.count_chunks(found, fetched)
             return
         took_s, moved = time.monotonic() - began_s, fetched * wanted.size_bytes
         got = GetRecord(
             "get", self._engine, space.model, began_s, took_s, len(keys), found, fetched, moved, misses,
             space.chunk_tokens,
         )  # fmt: skip
-        queries = self._context.queries
-        rate = wanted.prefill_tokens_per_s or queries.engines.rate(began_s)
-        queries.usage.count_get(got, keys, wanted, space.shard[1], rate)
+        rate = wanted.prefill_tokens_per_s or self._context.engines.rate(began_s)
+        self._context.usage.count_get(got, keys, wanted, space.shard[1], rate)
 
     def _done(self, lease: ClientLease) -> None:
         """End a lease if nothing is leased by it any more, and nothing will be."""

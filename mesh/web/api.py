@@ -45,11 +45,11 @@ class Api:
     def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
         self._queries = queries
         self._discovery = discovery
-        self.overview = Overview(queries, discovery)
+        self.overview = Overview(queries.views, discovery)
 
     def routes(self) -> list[web.RouteDef]:
         """All paths."""
-        documents = {"nodes": self._queries.nodes, "map": self._queries.map, "stats": self._queries.stats}
+        documents = {"nodes": self._queries.views.nodes, "map": self._queries.views.map, "stats": self._queries.stats}
         return [
             *(web.get(path, partial(_file, PAGE / name)) for path, name in PAGE_PATHS.items()),
             web.get("/metrics", self._metrics),
@@ -64,7 +64,7 @@ class Api:
         ]
 
     async def _top(self, _: web.Request) -> web.Response:
-        return json_response(await self._queries.top.document())
+        return json_response(await self._queries.views.top.document())
 
     async def _overview_document(self, _: web.Request) -> web.Response:
         return web.Response(body=await self.overview.document(), content_type="application/json")
@@ -76,28 +76,28 @@ class Api:
 
     async def _locate(self, request: web.Request) -> web.Response:
         _, keys = await self._prompt(await read(request, Prompt))
-        return json_response(await self._queries.about_chain(LocateQuery(pack_keys(keys))))
+        return json_response(await self._queries.views.about_chain(LocateQuery(pack_keys(keys))))
 
     async def _explain(self, request: web.Request) -> web.Response:
         space, keys = await self._prompt(await read(request, Prompt))
         text, sizes = msgspec.json.encode(descriptions.describe(space)), (space.chunk_tokens, space.chunk_bytes)
         query = ExplainQuery(pack_keys(keys), space.id_bytes, text, *sizes, GET_DEADLINE_DEFAULT_S)
-        return json_response(await self._queries.about_chain(query))
+        return json_response(await self._queries.views.about_chain(query))
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)
         keys = [] if prompt.label else (await self._prompt(prompt))[1]
-        return json_response(self._queries.inspect(keys, prompt.label))
+        return json_response(self._queries.reports.inspect(keys, prompt.label))
 
     async def _models(self, _: web.Request) -> web.Response:
         """The models that engines serve, by their names in requests."""
-        agents = (await self._queries.route.agents()).values()
+        agents = (await self._queries.views.route.agents()).values()
         return json_response({"models": sorted({name for agent in agents for name in agent.models})})
 
     async def _prompt(self, prompt: Prompt) -> tuple[Namespace, list[bytes]]:
         """The namespace and the keys of a prompt."""
         is_complete = prompt.space is not None and prompt.token_ids is not None
-        return await resolve_prompt(prompt, () if is_complete else (await self._queries.route.agents()).values())
+        return await resolve_prompt(prompt, () if is_complete else (await self._queries.views.route.agents()).values())
 
 
 async def _document(make: Callable[[], object], _: web.Request) -> web.Response:

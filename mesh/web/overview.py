@@ -24,7 +24,7 @@ import msgspec
 from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.reasons import SOURCES
-from kvmesh.queries.query_handler import QueryHandler
+from kvmesh.queries.cluster_views import ClusterViews
 from kvmesh.queries.top import RouterUsage
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.web import history
@@ -53,8 +53,8 @@ log = logging.getLogger(__name__)
 class Overview:
     """Makes the document of one process."""
 
-    def __init__(self, queries: QueryHandler, discovery: Discovery) -> None:
-        self._queries = queries
+    def __init__(self, views: ClusterViews, discovery: Discovery) -> None:
+        self._views = views
         self._discovery = discovery
         self._history = history.History()
         self._asking = asyncio.Lock()
@@ -66,11 +66,11 @@ class Overview:
         """The document as JSON."""
         async with self._asking:  # callers that wait here find a fresh document
             if time.monotonic() - self._made_at >= FRESH_S:
-                nodes, top = self._queries.nodes(), await self._queries.top.document()
+                nodes, top = self._views.nodes(), await self._views.top.document()
                 now, received = time.monotonic(), {node["name"]: node.get("received") for node in top["nodes"]}
                 rates = bytes_per_s(self._received, received, now - self._made_at)
                 self._made_at, self._received = now, received
-                loads, routers = await asyncio.gather(self._queries.route.loads(), self._queries.top.routers())
+                loads, routers = await asyncio.gather(self._views.route.loads(), self._views.top.routers())
                 document = overview(nodes, self._discovery.map, top, rates, loads, routers)
                 self._made = msgspec.json.encode(document | {"history": self._history.document(now)})
             return self._made
@@ -88,7 +88,7 @@ class Overview:
                     log.exception("internal error: the web UI's history lacks a sample")
 
     async def _sample(self) -> None:
-        top, routers = await asyncio.gather(self._queries.top.document(), self._queries.top.routers())
+        top, routers = await asyncio.gather(self._views.top.document(), self._views.top.routers())
         counts: dict[str, history.Counts] = {
             node["name"]: {"bytes": node["bytes_in"], **{one: node["prompt_tokens"].get(one, 0) for one in SOURCES}}
             for node in top["nodes"]

@@ -10,7 +10,7 @@ import pytest
 
 from kvmesh.discovery.gossip.keys import KeysResult, NodeKeys
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint, key_from_text, key_to_text
-from kvmesh.queries.query_handler import keys_document
+from kvmesh.queries.node_commands import keys_document
 from kvmesh.web.guard import token
 from tests.mesh.cli.fakes import Cli, FakeClusterClient
 

@@ -147,7 +147,7 @@ def test_a_hit_that_is_left_after_its_last_report_was_sent_keeps_no_more_than_it
     agents.wait(b, lambda: 20 in [run.run_chunks for run in b.node.discovery.map.runs(chain)])
     with mesh.get(SPACE, chain, deadline_s=10) as hit:
         view = next(iter(hit))
-        wait_until(lambda: agents.do(lambda: b.node.queries.usage.stats()["gets"]) == 1, 10, "the get is over")
+        wait_until(lambda: agents.do(lambda: b.usage.stats()["gets"]) == 1, 10, "the get is over")
     wait_until(lambda: leases(b, agents) == 1, 10, "only the view has a lease")
     assert torch.equal(view, tensor(SPACE, 0))
     with mesh.get(SPACE, chain) as hit:

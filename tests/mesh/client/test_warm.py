@@ -152,7 +152,7 @@ def test_a_new_model_is_warmed_beside_the_old_one(
 ) -> None:
     mesh.warm(engine.url, texts(2))
     stored(mesh, engine)
-    new, loads = replace(SPACE, revision="new"), agents.entered["a"].node.queries.engines
+    new, loads = replace(SPACE, revision="new"), agents.entered["a"].engines
     url = engine.url if tells_url else ""
     agents.do(
         lambda: loads.tell(1, time.monotonic(), serves={"m": namespace_to_json(new).decode()}, url=url, serves_all=True)

@@ -135,14 +135,14 @@ def test_what_a_peer_took_before_it_failed_is_handed_over_again(agents, monkeypa
     a, b, c = nodes(agents, a=16, b=64, c=room)
     for seed in (1, 2):
         put(a, chain(seed), pin=True)
-    local = b.agent.node.queries._local
+    local = b.agent.node.queries.reports.local
 
     async def adopt_once(query):
         if b.agent.store.retention.pinned:
             raise ProtocolError("it has failed")
         return await local.adopt(query)
 
-    b.agent.node.queries._local = local._replace(adopt=adopt_once)
+    b.agent.node.queries.reports.local = local._replace(adopt=adopt_once)
     document = a.mesh.drain()
     assert [(one["name"], one["pinned"]) for one in document["nodes"]] == [("c", 8 - lost)]
     assert (document["lost"]["pinned"], len(c.agent.store.retention.pinned)) == (lost, 8 - lost)

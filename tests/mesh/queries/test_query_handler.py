@@ -86,7 +86,7 @@ def member(name: str, **fields: Any) -> Member:
 
 
 def nodes(*members: Member) -> dict[str, dict[str, Any]]:
-    found = handler(FakeDiscovery(*members)).nodes()["nodes"]
+    found = handler(FakeDiscovery(*members)).views.nodes()["nodes"]
     return {node["name"]: node for node in found}
 
 
@@ -114,7 +114,7 @@ def test_the_own_head_is_as_new_as_can_be_and_a_controller_has_none():
 
 
 def test_names_that_two_processes_use_are_told():
-    conflicts = handler(FakeDiscovery()).nodes()["conflicts"]
+    conflicts = handler(FakeDiscovery()).views.nodes()["conflicts"]
     assert conflicts == [{"name": "b", "address": "127.0.0.1:2", "other_address": "127.0.0.1:3"}]
 
 

@@ -53,7 +53,7 @@ def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents: LocalAgents, mo
             return answer.headers.get("x-kvmesh-node", ""), answer.headers.get("x-kvmesh-reason", "")
 
     with engine(agents, "a") as at_a, engine(agents, "b") as at_b:
-        a.node.queries.engines.urls, b.node.queries.engines.urls = (at_a.url,), (at_b.url,)
+        a.engines.urls, b.engines.urls = (at_a.url,), (at_b.url,)
         for mesh in (mesh_a, mesh_b):
             mesh.tell_load(0, 100.0, serves={"m": SPACE})
         node, addresses = agents._enter("r", open_router(settings, agents._opens("r")))

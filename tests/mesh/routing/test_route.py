@@ -70,7 +70,7 @@ def test_the_holder_gets_the_prompt_until_it_is_busy(agents: LocalAgents) -> Non
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     for mesh in (mesh_a, mesh_b):
         mesh.tell_load(0, 1000.0)
-    agents.wait_for(lambda: all(agent.node.queries.load().prefill_tokens_per_s for agent in (a, b)))
+    agents.wait_for(lambda: all(agent.node.queries.reports.load().prefill_tokens_per_s for agent in (a, b)))
     found = mesh_b.route(SPACE, chain, tokens=100, will_send=False)
     assert (found["node"], found["reason"]) == ("a", "5 of 5 chunks cached")
     first, second = found["candidates"]
@@ -78,7 +78,7 @@ def test_the_holder_gets_the_prompt_until_it_is_busy(agents: LocalAgents) -> Non
     assert (second["node"], second["fetch_chunks"], second["assumed"]) == ("b", 5, ["fetch"])
     assert mesh_b.route(SPACE, chain, nodes=["b"])["node"] == "b"
     mesh_a.tell_load(100_000)
-    agents.wait_for(lambda: a.node.queries.load().queue_tokens == 100_000)
+    agents.wait_for(lambda: a.node.queries.reports.load().queue_tokens == 100_000)
     assert mesh_b.route(SPACE, chain)["node"] == "b"
 
 
@@ -89,7 +89,7 @@ def test_an_engine_that_only_decodes_loses_a_short_prefix_to_an_idle_one(agents:
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     agents.mesh("a").tell_load(0, 1000.0, open_requests=24)
     agents.mesh("b").tell_load(0, 1000.0)
-    agents.wait_for(lambda: all(agent.node.queries.load().prefill_tokens_per_s for agent in (a, b)))
+    agents.wait_for(lambda: all(agent.node.queries.reports.load().prefill_tokens_per_s for agent in (a, b)))
     assert agents.mesh("b").route(SPACE, chain, tokens=100)["node"] == "b"
 
 
@@ -112,11 +112,11 @@ def test_what_no_engine_has_told_is_assumed_and_what_was_sent_counts(
 def test_routers_hear_what_an_engine_serves(agents: LocalAgents) -> None:
     a = agents.start("a")
     agents.mesh("a").tell_load(7, serves={"chat": SPACE})
-    agents.wait_for(lambda: a.node.queries.load().queue_tokens == 7)
-    load = agents.do(a.node.queries.load)
+    agents.wait_for(lambda: a.node.queries.reports.load().queue_tokens == 7)
+    load = agents.do(a.node.queries.reports.load)
     assert descriptions.namespace_from_json(load.serves["chat"].encode()) == SPACE
-    assert a.node.queries.engines.serves(time.monotonic() + QUEUE_KEPT_S + 1) == load.serves
-    assert a.node.queries.engines.serves(time.monotonic() + SERVED_KEPT_S + 1) == {}
+    assert a.engines.serves(time.monotonic() + QUEUE_KEPT_S + 1) == load.serves
+    assert a.engines.serves(time.monotonic() + SERVED_KEPT_S + 1) == {}
 
 
 def test_an_engine_that_has_ended_counts_only_without_another() -> None:
@@ -145,19 +145,19 @@ def test_a_controller_tells_the_models_of_all_engines(agents: LocalAgents) -> No
 
 def test_an_engine_may_tell_where_it_is(agents: LocalAgents) -> None:
     a = agents.start("a")
-    a.node.queries.engines.urls = ("http://x:1",)
+    a.engines.urls = ("http://x:1",)
     for url in ("http://pod:1", ""):
         agents.mesh("a").tell_load(0, url=url)
-    agents.wait_for(lambda: a.node.queries.load().engines == ("http://x:1", "http://pod:1"))
+    agents.wait_for(lambda: a.node.queries.reports.load().engines == ("http://x:1", "http://pod:1"))
     later = time.monotonic() + QUEUE_KEPT_S + 1
-    assert a.node.queries.engines.load(later, {}).engines == ("http://x:1",)
+    assert a.engines.load(later, {}).engines == ("http://x:1",)
 
 
 def test_the_rate_comes_with_a_get(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     mesh.get(SPACE, chain_of(SPACE, 1), prefill_tokens_per_s=123.0, deadline_s=0).close()
-    assert agents.do(a.node.queries.load) == NodeLoad(None, 123.0)
+    assert agents.do(a.node.queries.reports.load) == NodeLoad(None, 123.0)
 
 
 def test_a_reader_may_ask(agents: LocalAgents) -> None:
@@ -192,7 +192,7 @@ def test_from_asyncio(agents: LocalAgents, tmp_path: Path) -> None:
 
 def test_locate_counts_the_chunks_that_need_no_disk(agents: LocalAgents) -> None:
     node, chain = agents.start("a").node, SPACE.chain(list(range(3 * SPACE.chunk_tokens)))
-    local = node.queries._agent()
+    local = node.queries.reports.local
     agents.do(lambda: [local.journal.admit(key, bytes(16), 1, "disk" if key == chain[2] else "ram") for key in chain])
     assert agents.mesh("a").locate(chain)["holders"] == [
         {"node": "a", "run_chunks": 3, "tier": "disk", "fast_chunks": 2}
@@ -202,7 +202,7 @@ def test_locate_counts_the_chunks_that_need_no_disk(agents: LocalAgents) -> None
 def test_the_rate_of_a_peers_disk_is_not_reported_as_that_of_its_memory(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handler = agents.start("a").node.queries
+    handler = agents.start("a").node.queries.reports
     rows = [("b", "ram", 9e9, 2.0), ("b", "disk", 1e8, 1.0), (OWN_DISK, "disk", 2e8, 1.0)]
     paths = [dict(zip(("peer", "tier", "bytes_per_s", "age_s"), row, strict=True)) for row in rows]
     monkeypatch.setattr(handler, "_local", handler._agent()._replace(paths=lambda: paths))

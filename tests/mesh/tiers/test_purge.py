@@ -166,9 +166,9 @@ def test_a_node_that_is_not_reached_is_named(nodes, cli: Cli, fault: str, monkey
     elif fault == "does not respond":
         b.agent.node.is_whole = False
     elif fault == "too old":
-        real = a.agent.node.queries.nodes
+        real = a.agent.node.queries.views.nodes
         old = lambda: {"nodes": [one | {"meta": {}} if one["name"] == "b" else one for one in real()["nodes"]]}  # noqa: E731
-        monkeypatch.setattr(a.agent.node.queries, "nodes", old)
+        monkeypatch.setattr(a.agent.node.queries.views, "nodes", old)
     else:
         b.agent.disk.disks[0].reason = "it is not mounted"
     ran = cli("purge", "--label", "x", "--yes", "--agent", a.mesh.socket)

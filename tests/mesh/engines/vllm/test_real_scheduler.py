@@ -401,7 +401,7 @@ def test_the_agent_finds_the_chunks_of_its_engine_in_the_events(start: Start, ag
     engine.scheduler.kv_event_publisher.publish = lambda batch: batches.append(msgspec.msgpack.encode(batch))
     engine.ask("first", TOKENS)
     engine.run()
-    told = agents.entered["a"].node.queries.engines
+    told = agents.entered["a"].engines
     agents.wait_for(lambda: told.served(time.monotonic()) != [])
     ((space,),) = [served.values() for served in told.served(time.monotonic())]
     cache = EngineCache(lambda _adapter, _salt: namespace_from_json(space.encode()))

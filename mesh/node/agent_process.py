@@ -1,4 +1,4 @@
-"""Allocates an agent's arena in a child process (`kvmesh.node.prefault`), and warns if that fails."""
+"""The process of ``kvmesh agent``: handles signals, and has a child process allocate the arena (`prefault`)."""
 
 from __future__ import annotations
 
@@ -8,16 +8,42 @@ import logging
 import os
 import subprocess
 import sys
+from typing import Any
 
 from kvmesh.node import prefault
+from kvmesh.node.agent import open_agent
 from kvmesh.node.memory import memory_now
+from kvmesh.node.process import Ready, run_until_signal
+from kvmesh.settings import AgentSettings
 from kvmesh.store.arena import Arena
 from kvmesh.transport.limits import GIB
 
 log = logging.getLogger(__name__)
 
 
-async def preallocate(arena: Arena) -> None:
+def run(settings: AgentSettings, on_ready: Ready) -> None:
+    """Run an agent until SIGTERM, SIGINT or a drain. Raises `SettingsError` if it cannot listen or has no memory."""
+
+    async def main(stopping: asyncio.Event) -> None:
+        async with open_agent(settings) as agent:
+            on_ready(agent.facts())
+            agent.leaving.on_drained = stopping.set
+            # Huge pages are allocated already.
+            tasks: list[asyncio.Task[Any]] = (
+                [] if settings.huge_pages else [asyncio.create_task(_preallocate(agent.arena))]
+            )
+            await stopping.wait()
+            stopping.clear()  # a second signal ends the drain
+            ends = [asyncio.create_task(agent.leave()), asyncio.create_task(stopping.wait())]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            for task in (*tasks, *ends):
+                task.cancel()
+            await asyncio.gather(*tasks, *ends, return_exceptions=True)
+
+    run_until_signal(main)
+
+
+async def _preallocate(arena: Arena) -> None:
     """Returns when the child has exited. Cancelling it kills the child."""
     arguments = map(str, (arena.fileno(), arena.size_bytes, os.getpid()))
     warning = "the host memory cache is not preallocated, so it may be charged to the engines' cgroups: %s"

@@ -1,0 +1,93 @@
+"""What an agent reports about itself: its engines' load, their requests, and its chunks. Runs on the loop."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from kvmesh.discovery import Discovery
+from kvmesh.disk import OWN_DISK
+from kvmesh.queries.local_node import LocalNode
+from kvmesh.queries.usage import PREFIXES_TOLD_MAX, NodeUsage
+from kvmesh.routing.loads import NodeLoad
+
+
+class AgentReports:
+    """The read-only queries that only an agent answers. `stats` returns the counters of its process."""
+
+    def __init__(self, discovery: Discovery, local: LocalNode, stats: Callable[[], dict[str, Any]]) -> None:
+        self.local = local
+        self._discovery, self._stats = discovery, stats
+
+    def load(self) -> NodeLoad:
+        """How busy the engines of this node are, and how fast it reads from peers."""
+        paths = self.paths(with_peer_disks=False)  # the rate of a peer's disk is not that of its memory
+        rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
+        is_draining = self.local.held.handovers.is_draining
+        return self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
+
+    def gets(self, count: int) -> dict[str, Any]:
+        """The last gets of this node's engines, the newest first."""
+        return {"node": self._discovery.identity.name, "gets": self.local.usage.last(count, time.monotonic())}
+
+    def node_usage(self) -> NodeUsage:
+        """This node's part of *top*."""
+        labels, stats = self.local.labels, self._stats()
+        gets, transport, store = stats["gets"], stats["transport"], stats["store"]
+        prefixes = self.local.usage.prefixes(PREFIXES_TOLD_MAX)
+        for prefix, label in zip(prefixes, labels.of([one.marks[-1] for one in prefixes]), strict=True):
+            prefix.label = label
+        received: Counter[str] = Counter()
+        for path in stats["fetch"]["paths"]:
+            if path["peer"] != OWN_DISK:
+                received[path["peer"]] += path["bytes"]
+        return NodeUsage(
+            gets=gets["gets"],
+            local_chunks=gets["local_chunks"],
+            fetched_chunks=gets["fetched_chunks"],
+            missed_chunks=gets["missed_chunks"],
+            saved_prefill_s=gets["saved_prefill_s"],
+            bytes_in=transport["bytes_read"],
+            bytes_out=transport["bytes_served"],
+            received=received,
+            held_bytes=store["chunk_bytes"],
+            memory_bytes=store["capacity_bytes"],
+            prefixes=prefixes,
+            disk=stats.get("disk"),
+            kept_for=store["kept_for"],
+            requests=gets["requests"],
+            prompt_tokens=gets["prompt_tokens"],
+            tenants=self.local.tenants.largest(),
+            spilled_chunks=store["spilled"],
+            unspilled_chunks=store["unspilled"],
+        )
+
+    def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:
+        """What this agent knows of the chunks of a chain, or of a label."""
+        chunks = self.local.inspect(self._discovery.map, chain, label, self.load().prefill_tokens_per_s)
+        return {"node": self._discovery.identity.name, "chunks": chunks}
+
+    def changes(self, keys: Sequence[bytes], epoch: int, seq: int) -> dict[str, Any]:
+        """Which of `keys` this agent holds, by their indexes, and what it has evicted since; None if that is unknown.
+        It does not hold a chunk that is only in a GPU."""
+        journal = self.local.journal
+        evicted = journal.evicted_since(seq) if epoch == journal.epoch else None
+        return {
+            "epoch": journal.epoch,
+            "seq": journal.seq,
+            "held": [index for index, key in enumerate(keys) if journal.holdings.shares(key)],
+            "evicted": None if evicted is None else [key.hex() for key in evicted],
+        }
+
+    def paths(self, *, with_peer_disks: bool = True) -> dict[str, dict[str, Any]]:
+        """The newest measurement for each peer."""
+        paths = self.local.paths()
+        paths = [path for path in paths if with_peer_disks or path["tier"] != "disk" or path["peer"] == OWN_DISK]
+        return {path["peer"]: path for path in sorted(paths, key=_newest_last)}
+
+
+def _newest_last(path: dict[str, Any]) -> float:
+    return -math.inf if path["age_s"] is None else -float(path["age_s"])

@@ -1,0 +1,210 @@
+"""The read-only views of the cluster that every node offers: `kvmesh nodes`, `map`, `locate`, `route`, `explain`,
+`top`.
+
+They are hints, made from this process's cluster index: only a node itself knows what it holds. Runs on the loop.
+"""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvmesh.discovery import Discovery, Member, MemberState
+from kvmesh.discovery.gossip.meta import public_key_text
+from kvmesh.fetch.directory import ASK_TIMEOUT_S
+from kvmesh.keys import descriptions
+from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.queries.agent_reports import AgentReports
+from kvmesh.queries.explain import Explainer
+from kvmesh.queries.misses import MissReasons
+from kvmesh.queries.top import Top
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.order import best_order
+from kvmesh.routing.route import RouteQueryHandler
+from kvmesh.transport.errors import CallerError
+
+RATE_PEERS_MAX: Final = 5
+
+ChainQuery = queries.LocateQuery | queries.RouteQuery | queries.ExplainQuery
+
+
+class ClusterViews:
+    """`own`: None unless this process is an agent."""
+
+    def __init__(self, discovery: Discovery, call: queries.Call, own: AgentReports | None) -> None:
+        self._discovery, self._call, self._own = discovery, call, own
+        self._local = None if own is None else own.local
+        self._own_load = NodeLoad if own is None else own.load
+        self.route = RouteQueryHandler(discovery, self._own_load, call)
+        self.top = Top(discovery, None if own is None else own.node_usage, call)
+        misses = MissReasons(discovery) if self._local is None else self._local.misses
+        self._explainer = Explainer(discovery, misses, self._local)
+
+    async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
+        """The answer, with the help of a controller if this agent's map is full and lacks the chain."""
+        keys, controllers = unpack_keys(query.keys), self.controllers_for(query)
+        if isinstance(query, queries.ExplainQuery):
+            if not controllers or (local := self._local) is None:
+                return self.explain(query)
+            missing = [key for key in keys if not local.held.is_in_memory(key)]
+            with local.directory.told(missing, await local.directory.ask(missing, controllers, query.deadline_s)):
+                return self.explain(query)
+        if controllers:
+            address = random.choice(controllers)  # noqa: S311
+            if answer := await queries.ask_peer(self._call, address, query, dict[str, Any], ASK_TIMEOUT_S):
+                return answer
+        return self.locate(keys) if isinstance(query, queries.LocateQuery) else await self.route.answer(query)
+
+    def controllers_for(self, query: ChainQuery) -> list[str]:
+        """The controllers that may know more of the chain; none if this node's own index suffices."""
+        if self._local is None or not self._local.directory.is_short:
+            return []
+        return self._local.directory.controllers(unpack_keys(query.keys))
+
+    def nodes(self) -> dict[str, Any]:
+        """Every member, this process first."""
+        held = {node.name: node.totals for node in self._discovery.map.summary().nodes}
+        own, now = self._discovery.identity.name, time.monotonic()
+        paths = {} if self._own is None else self._own.paths()
+        found = []
+        for member in self._discovery.members():
+            totals = held.get(member.name)
+            path = paths.get(member.name, {})
+            found.append(
+                {
+                    "name": member.name,
+                    "role": member.role,
+                    "cache_node": bool(queries.cache_bytes_of(member.meta)),
+                    "state": member.state.value,
+                    "version": member.meta.get("version") if member.protocol_version else None,
+                    "address": member.address,
+                    "epoch": member.epoch,
+                    "seq": member.head.seq if member.head else 0,
+                    "chunks": totals.chunks if totals else 0,
+                    "bytes": totals.size_bytes if totals else 0,
+                    "rtt_s": None if member.name == own else member.rtt_s,
+                    "backend": path.get("backend"),
+                    "bytes_per_s": path.get("bytes_per_s"),
+                    "head_age_s": 0.0 if member.name == own and member.head else head_age_s(member, now),
+                    "up_s": up_s(member),
+                    "gossip_address": member.gossip_address or None,
+                    "incarnation": member.incarnation,
+                    "public_key": public_key_text(member.public_key) or None,
+                    "meta": dict(member.meta),
+                }
+            )
+        conflicts = [
+            {"name": conflict.name, "address": conflict.address, "other_address": conflict.other_address}
+            for conflict in self._discovery.conflicts()
+        ]
+        return {"nodes": found, "conflicts": conflicts, "join_refusal": self._discovery.join_refusal}
+
+    def map(self) -> dict[str, Any]:
+        """Totals by namespace and by node."""
+        summary = self._discovery.map.summary()
+        return {
+            "complete": summary.complete,
+            "entries": summary.entries,
+            "missing": self._discovery.missing(),
+            "labels": [] if self._local is None else self._local.labels.summary(),
+            "namespaces": [
+                {
+                    "model": "",
+                    **descriptions.description_fields(space.description),
+                    "id": space.namespace_id.hex(),
+                    "nodes": space.nodes,
+                    "chunks": space.totals.chunks,
+                    "bytes": space.totals.size_bytes,
+                }
+                for space in summary.namespaces
+            ],
+            "nodes": [
+                {
+                    "name": node.name,
+                    "complete": node.complete,
+                    "epoch": node.epoch,
+                    "seq": node.seq,
+                    "fingerprint": f"{node.fingerprint:016x}",
+                    "chunks": node.totals.chunks,
+                    "bytes": node.totals.size_bytes,
+                    "tiers": {
+                        tier: {"chunks": chunks, "bytes": size_bytes}
+                        for tier, (chunks, size_bytes) in node.totals.tiers.items()
+                    },
+                }
+                for node in summary.nodes
+            ],
+        }
+
+    def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
+        """The holders of the chain's front, best first. `shared_chunks`, if it is less than `run_chunks`: the other
+        chunks are in the GPU of an engine, where no other node can read them. `fast_chunks`: see `Run`."""
+        shared = {run.node: run.run_chunks for run in self._discovery.map.runs(chain)}
+        holders = []
+        for run in self._discovery.map.locate(chain):
+            holders.append({"node": run.node, "run_chunks": run.run_chunks, "tier": run.tier})
+            if run.fast_chunks:
+                holders[-1]["fast_chunks"] = run.fast_chunks
+            if shared.get(run.node, 0) < run.run_chunks:
+                holders[-1]["shared_chunks"] = shared.get(run.node, 0)
+        return {"chunks": len(chain), "holders": holders}
+
+    def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
+        """What a get of a chain would do now."""
+        document = self._explainer.explain(query, self._own_load().prefill_tokens_per_s)
+        return document | {
+            "label": "" if self._local is None else self._local.labels.of_prompt(unpack_keys(query.keys))
+        }
+
+    def order(self, query: queries.OrderQuery) -> dict[str, Any]:
+        """The best order of documents, and how many chunks of the prompt the best holder has then."""
+        if query.keep_last > len(query.documents):
+            raise CallerError(f"keep_last is {query.keep_last}, but there are only {len(query.documents)} documents")
+        try:
+            front, *documents = ([*memoryview(one).cast("I")] for one in (query.front, *query.documents))
+        except TypeError:
+            raise CallerError("token ids must be uint32") from None
+        runs = self._discovery.map.runs
+
+        def run_of(chain: Sequence[bytes]) -> int:
+            return max((run.run_chunks for run in runs(chain)), default=0)
+
+        space = descriptions.namespace_from_json(query.space)
+        order, held = best_order(space, front, documents, run_of, keep_last=query.keep_last)
+        return {"order": order, "held_chunks": held}
+
+    async def all_models(self) -> bytes:
+        """The load of a process without engines: the models of all agents."""
+        agents = (await self.route.agents()).values()
+        return NodeLoad(serves={name: one for agent in agents for name, one in agent.models.items()}).encode()
+
+    async def peers_rate(self, space_id: bytes) -> dict[str, Any]:
+        """The median prefill rate of the nodes that hold most of a namespace."""
+        spaces = self._discovery.map.summary().namespaces
+        held = next((Counter(space.held) for space in spaces if space.namespace_id == space_id), Counter())
+        del held[self._discovery.identity.name]
+        loads = await self.route.loads([name for name, _ in held.most_common(RATE_PEERS_MAX)]) if held else {}
+        rates = [load.prefill_tokens_per_s for load in loads.values() if load.prefill_tokens_per_s]
+        return {"prefill_tokens_per_s": statistics.median(rates) if rates else None}
+
+
+def head_age_s(member: Member, now: float) -> float | None:
+    """How old the known head of a member is, in seconds; None if it has none."""
+    if member.head is None:
+        return None
+    # A static membership does not store the time of a head: each ping brings a new one.
+    told_at = member.last_seen if member.head_at is None else member.head_at
+    return round(max(0.0, now - told_at), 3)
+
+
+def up_s(member: Member) -> float | None:
+    """How long a member has been up, by its epoch (its wall clock in milliseconds when it started); None if it is not
+    up, or is of another application."""
+    if member.state in (MemberState.FAILED, MemberState.LEFT) or not member.epoch:
+        return None
+    return round(max(0.0, time.time() - member.epoch / 1000), 1)

@@ -1,0 +1,134 @@
+"""The queries that act on a node: key rotation, purges, drains, spills, relays, handovers and prefetches.
+
+Any node passes a purge on to the agent that it names. Handover queries are passed on only for a local client, so that
+no peer can make an agent call a third node. Runs on the loop.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from kvmesh.discovery import Discovery
+from kvmesh.discovery.gossip.keys import KeysResult
+from kvmesh.protocol import queries
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.queries.local_node import LocalNode
+from kvmesh.queries.signals import ask_prefill_node
+from kvmesh.transport.errors import CallerError
+
+Command = (
+    queries.KeysQuery
+    | queries.PurgeQuery
+    | queries.RosterQuery
+    | queries.DrainQuery
+    | queries.AdoptQuery
+    | queries.AwaitQuery
+    | queries.EndHandoverQuery
+    | queries.SignalsQuery
+)
+"""Those that may have to wait."""
+ImmediateCommand = queries.PrefetchQuery | queries.LabelsQuery | queries.RelayQuery
+
+
+class NodeCommands:
+    """`agent` returns the agent of this process, and raises `CallerError` if there is none."""
+
+    def __init__(self, discovery: Discovery, call: queries.Call, agent: Callable[[], LocalNode]) -> None:
+        self._discovery, self._call, self._agent = discovery, call, agent
+
+    def run_now(self, query: ImmediateCommand) -> object:
+        """The response to a command that needs no other node."""
+        local = self._agent()
+        match query:
+            case queries.PrefetchQuery():
+                return {"chunks": local.prefetch(query)}
+            case queries.LabelsQuery():
+                return local.held.peers.answer(query)
+            case queries.RelayQuery():
+                return local.relays.refer(query.node, unpack_keys(query.keys), time.monotonic())
+
+    async def run(self, query: Command, *, is_local: bool) -> object:
+        """The response to any other. `is_local`: it came over the agent's socket."""
+        match query:
+            case queries.KeysQuery():
+                return keys_document(await self._discovery.keys(query.operation, query.key))
+            case queries.PurgeQuery():
+                return await self._purge(query)
+            case queries.RosterQuery():
+                return await self._roster(query)
+            case queries.DrainQuery():
+                if not is_local:
+                    raise CallerError("run `kvmesh drain` on the node that is to leave")
+                return await self._agent().drain(query.timeout_s)
+            case queries.AdoptQuery():
+                return await self._agent().adopt(query)
+            case queries.AwaitQuery():
+                return await self._await(query, is_local=is_local)
+            case queries.EndHandoverQuery() | queries.SignalsQuery():
+                return await self._signals(query, is_local=is_local)
+
+    async def _await(self, query: queries.AwaitQuery, *, is_local: bool) -> queries.Awaited:
+        local = self._agent()
+        if query.node == self._discovery.identity.name:
+            return queries.Awaited(await local.held.wait_for(unpack_keys(query.keys), query.known, query.wait_s))
+        return await local.directory.await_peer(query) if is_local else queries.Awaited()
+
+    async def _signals(self, query: queries.EndHandoverQuery | queries.SignalsQuery, *, is_local: bool) -> object:
+        handovers = self._agent().held.handovers
+        if query.node not in ("", self._discovery.identity.name):
+            return await ask_prefill_node(self._discovery, self._call, query) if is_local else queries.Signals("lost")
+        if isinstance(query, queries.SignalsQuery):
+            return await handovers.signals(query.cursor, query.wait_s)
+        handovers.end(query.id, query.end)
+        return queries.Signals("up")
+
+    async def _purge(self, query: queries.PurgeQuery) -> dict[str, Any]:
+        """The answer of the node that the query names; empty if there is none."""
+        member = next((one for one in self._discovery.members() if one.name == query.node), None)
+        answer = None
+        if query.node == self._discovery.identity.name:
+            answer = await self._agent().purger.answer(query)
+            answer.epoch = self._discovery.identity.epoch
+        elif member is not None and queries.PURGE_FEATURE in member.meta:
+            answer = await queries.ask_peer(
+                self._call, member.address, query, queries.PurgeAnswer, queries.PURGE_STEP_S
+            )
+        return {} if answer is None else msgspec.structs.asdict(answer)
+
+    async def _roster(self, query: queries.RosterQuery) -> object:
+        """The roster of the node that the query names; empty if there is none."""
+        if query.node == self._discovery.identity.name:
+            return self._agent().roster.answer(query)
+        member = self._discovery.member(query.node)
+        if member is None or not member.has_feature(queries.LABELS_FEATURE):
+            return {}
+        return await queries.ask_peer(self._call, member.address, query, dict[str, Any], queries.PURGE_STEP_S) or {}
+
+
+def keys_document(result: KeysResult) -> dict[str, Any]:
+    """The result of an operation on the gossip keys: by node, and by key over all nodes that answered."""
+    held = Counter(key for node in result.nodes for key in node.fingerprints)
+    primary = Counter(node.fingerprints[0] for node in result.nodes if node.fingerprints)
+    return {
+        "operation": result.operation,
+        "fingerprint": result.fingerprint or None,
+        "done": result.is_done,
+        "error": result.error or None,
+        "keys": [
+            {"fingerprint": key, "nodes": nodes, "primary_nodes": primary[key]} for key, nodes in held.most_common()
+        ],
+        "nodes": [
+            {
+                "name": node.name,
+                "status": node.status,
+                "error": node.error or None,
+                "fingerprints": list(node.fingerprints),
+            }
+            for node in result.nodes
+        ],
+    }
