@@ -10,6 +10,6 @@ BY_FOLDER = re.compile(r"^\s*(import|from) (mesh|transport|discovery)\b", re.MUL
 
 
 @pytest.mark.parametrize("folder", ["mesh", "transport", "discovery"])
-def test_nobody_imports_by_the_folders_name(folder: str) -> None:
+def test_no_module_imports_by_folder_name(folder: str) -> None:
     found = [path for path in (ROOT / folder).rglob("*.py") if BY_FOLDER.search(path.read_text())]
     assert found == []

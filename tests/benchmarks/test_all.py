@@ -77,7 +77,7 @@ def test_a_saved_run_is_shown_again(
 
 
 @pytest.mark.slow  # a fresh interpreter runs a benchmark
-def test_one_run_of_all_is_one_document(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_prints_one_json_document(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--json", "--only", "keys", "--rounds", "1"])
     assert main() == 0
     document = json.loads(capsys.readouterr().out)

@@ -41,7 +41,7 @@ def test_subject_and_baseline_run_in_turns_after_a_warm_up() -> None:
     assert "".join(ran) == "baabba"
 
 
-def test_what_prepares_a_turn_comes_before_it_and_has_no_part_in_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preparation_runs_before_each_round_and_is_not_timed(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
 
     def pass_time(seconds: float) -> None:

@@ -40,7 +40,7 @@ def test_the_wire_has_all_figures_of_the_data_plane() -> None:
     assert set(wire.SECTIONS) >= names
 
 
-def test_keys() -> None:
+def test_key_benchmark_has_values_and_baselines() -> None:
     assert all(row.value and row.baseline_value for row in keys.chains(1, 4096))
 
 
@@ -219,7 +219,7 @@ def test_a_crossing_is_the_length_from_which_on_fetching_always_wins() -> None:
 
 
 @pytest.mark.slow
-def test_the_cluster_in_small(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_cluster_benchmarks_run_at_small_scale(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     rows = [
         {"timestamp": 1000 * at, "input_length": 2048, "output_length": 1, "hash_ids": [1, at]} for at in range(2, 9)
     ]

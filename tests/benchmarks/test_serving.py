@@ -73,7 +73,7 @@ def test_a_trace_is_scaled_down_and_keeps_its_prefixes(tmp_path: Path, pack: Any
 
 
 @pytest.mark.parametrize("content", [b"", b"words", b"{}", b"[]", b'{"hash_ids": []}', b"\x1f\x8b"])
-def test_what_is_no_trace_is_refused(tmp_path: Path, content: bytes, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_trace_is_refused(tmp_path: Path, content: bytes, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "trace").write_bytes(content)
     with pytest.raises(SystemExit):
         main(["--trace", str(tmp_path / "trace")])
@@ -210,7 +210,7 @@ def test_top_is_compared_by_its_growth(engine: int, met: bool) -> None:
     assert top_tokens({"nodes": [{}]}, {"nodes": [{}]}) is None
 
 
-def test_what_cannot_run_is_a_row_that_says_so(tmp_path: Path) -> None:
+def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
     run("mooncake", "agent").save(tmp_path)
     runs = plan_runs(["lmcache", "mooncake"], ["queue", "agent", "kill"], [1], 1.0, PACED)
     assert run_all(runs, Installation(Path(sys.executable), tmp_path, tmp_path), None, tmp_path)

@@ -70,7 +70,7 @@ def mappings(pid: int) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_all_runs_without_the_names_that_conda_forges_python_lacks(
+def test_cluster_runs_without_os_names_missing_in_conda_python(
     backend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(HIDE)

@@ -83,7 +83,7 @@ def say(address: str, *parts: bytes) -> bytes:
         return ended(opened)
 
 
-def test_whoever_does_not_prove_a_key_is_refused_and_counted(cluster: Cluster, key_file: Path) -> None:
+def test_unauthenticated_connections_are_refused_and_counted(cluster: Cluster, key_file: Path) -> None:
     node = agent(cluster, "a", key_file)
     right = Keyring.load(key_file).primary
     with kvmesh.connect(node.socket) as mesh:

@@ -44,7 +44,7 @@ def share(plane: Plane, seed: int, holders: str, *, count: int = COUNT) -> list[
 
 
 @pytest.mark.parametrize("passed_mib", [0.1, 7.5, 20.0])
-def test_what_a_killed_holder_did_not_send_comes_from_the_next(plane: Plane, passed_mib: float) -> None:
+def test_fetch_fails_over_when_holder_is_killed(plane: Plane, passed_mib: float) -> None:
     a, b, c = plane.agents("abc")
     chain = share(plane, 1, "a")
     b.put(SPACE, chain[:-1])  # a has the longest run
@@ -152,7 +152,7 @@ def test_a_slow_holder_is_avoided_within_ten_requests(plane: Plane) -> None:
 # --- row 8 -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_evicted_since_the_map_was_read_is_a_miss_after_one_round_trip(plane: Plane) -> None:
+def test_stale_map_entry_misses_without_waiting_for_deadline(plane: Plane) -> None:
     *stale, c = plane.agents("abcde")
     count = 4
     chain = share(plane, 1, "abcd", count=count)
@@ -261,7 +261,7 @@ def test_a_read_that_was_given_up_never_writes_to_what_its_buffers_became(plane:
     a.wait_quiet(2 * D)
 
 
-def test_the_same_with_the_holder_stopped_itself(plane: Plane) -> None:
+def test_abandoned_read_of_paused_holder_spares_reused_buffers(plane: Plane) -> None:
     a, c = plane.agents("ac", memory="48MiB")
     chain = share(plane, 1, "a", count=40)
     a.proxy.down.bytes_per_s = 30 * MIB

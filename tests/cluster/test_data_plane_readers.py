@@ -82,7 +82,7 @@ def test_a_reader_that_never_reads_costs_others_nothing_and_is_dropped(plane: Pl
     wait_until(lambda: stuck.get(SPACE, wanted, D).count == count, 30, "it reads again")
 
 
-def test_what_finds_no_room_is_a_shorter_hit_and_frees_all_that_it_took(plane: Plane) -> None:
+def test_full_arena_shortens_hit_and_leaks_no_memory(plane: Plane) -> None:
     (a,) = plane.agents("a", memory="64MiB")
     c = plane.start("c", memory="16MiB")
     plane.wait_alive()

@@ -115,7 +115,7 @@ def test_the_doctor_takes_the_agents_flags_and_file(cluster: Cluster) -> None:
     assert list(statuses("--bind", "0.0.0.0").values()) == [["problem"]]
 
 
-def test_clocks_that_are_apart() -> None:
+def test_doctor_warns_of_clock_skew() -> None:
     assert probe._clock(1000.0, 990.0).status == "ok"
     ahead = probe._clock(4600.0, 1000.0)
     assert (ahead.status, ahead.what) == ("warning", "that host's clock is 3600 s ahead of this one")

@@ -229,7 +229,7 @@ def same(agent: Process, agents: Sequence[Process]) -> bool:
 
 
 @needs_network
-def test_where_packets_pass_one_way_only_others_vouch_for_both_nodes(cluster: HostCluster) -> None:
+def test_one_way_partition_fails_no_node(cluster: HostCluster) -> None:
     agents = start(cluster, "abcd")
     before = {name: node["incarnation"] for name, node in nodes(agents[2]).items()}
     cluster.network.cut_one_way([2], [3])

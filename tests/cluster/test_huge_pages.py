@@ -52,7 +52,7 @@ def test_agents_share_through_huge_pages(backend: str, tmp_path: Path) -> None:
 @pytest.mark.slow  # real processes
 @pytest.mark.cluster
 @pytest.mark.parametrize("source", ["flag", "variable", "file"])
-def test_too_few_pages_are_an_error_that_says_what_to_do(source: str, tmp_path: Path) -> None:
+def test_too_few_huge_pages_fail_with_advice(source: str, tmp_path: Path) -> None:
     (tmp_path / "kvmesh.toml").write_text("huge-pages = true")
     flags = {"flag": ["--huge-pages"], "variable": [], "file": ["--config", str(tmp_path / "kvmesh.toml")]}[source]
     size = str(100 * HERE.page_bytes - 1)
@@ -67,7 +67,7 @@ def test_too_few_pages_are_an_error_that_says_what_to_do(source: str, tmp_path: 
             assert (ran.returncode, finding["status"]) == (1, "problem")
 
 
-def test_a_kernel_without_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arena_reports_kernel_without_huge_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> int:
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
 
@@ -91,7 +91,7 @@ def test_the_limit_of_ordinary_memory_does_not_count(tmp_path: Path, monkeypatch
         asyncio.run(main())
 
 
-def test_the_doctor_counts_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_counts_available_huge_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "MEMINFO", tmp_path / "meminfo")
     monkeypatch.setattr(memory, "HUGE_PAGES_ON_DEMAND", tmp_path / "overcommit")
     assert check_huge_pages(huge_pages_now(), MIB, agent_runs=False).advice == "leave out --huge-pages"

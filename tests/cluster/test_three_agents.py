@@ -208,7 +208,7 @@ def test_a_client_killed_in_the_middle_of_put_and_get_leaves_nothing(cluster: Cl
             client.stdout.close()
 
 
-def test_what_cannot_be_listened_on_is_one_sentence_that_says_what_to_do(cluster: Cluster, tmp_path: Path) -> None:
+def test_startup_errors_are_one_line_with_advice(cluster: Cluster, tmp_path: Path) -> None:
     (a,) = start(cluster, "a")
     port = a.address.rpartition(":")[2]
     other = str(tmp_path / "x.sock")

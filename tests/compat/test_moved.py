@@ -10,7 +10,7 @@ from kvmesh.host import host_facts
 from kvmesh.keys import Namespace
 
 
-def test_they_are_where_they_were() -> None:
+def test_moved_names_keep_their_old_import_paths() -> None:
     assert Namespace is kvmesh.Namespace
     assert host_facts().cpus >= 1
 

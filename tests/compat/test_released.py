@@ -17,7 +17,7 @@ from tests.compat.settings import names_in
 @pytest.mark.slow  # agents, and every command with its help
 @pytest.mark.cluster
 @pytest.mark.timeout(300)
-def test_all_that_was_released_is_kept():
+def test_released_interface_is_preserved():
     root = Path(__file__).parent.parent.parent
     done = subprocess.run([sys.executable, "-m", "tests.compat.released"], cwd=root, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -106,7 +106,7 @@ def test_a_setting_that_does_not_arrive_is_found(monkeypatch):
     assert names_in("controller") == {"join": "array|string", "key-file": "string", "state-dir": "string"}
 
 
-def test_nothing_leaves_the_record(tmp_path, monkeypatch):
+def test_release_record_never_drops_entries(tmp_path, monkeypatch):
     monkeypatch.setattr(record, "FILE", tmp_path / "released.json")
     old = {
         "names": {"a": "value"},

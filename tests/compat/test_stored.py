@@ -45,7 +45,7 @@ def test_a_disk_of_50b9dfe_opens_whole(node):
     ],
     ids=lambda value: str(value) if isinstance(value, dict) else "",
 )
-def test_its_provenance_selects_what_a_purge_deletes(node, selection, gone):
+def test_stored_provenance_selects_chunks_to_purge(node, selection, gone):
     done = node.mesh.purge(**selection)
     assert done["complete"] == ("model" not in selection), "no engine has named the model of the other weights"
     assert {name for name, keys in CHAINS.items() if not node.count(keys)} == gone

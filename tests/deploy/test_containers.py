@@ -18,7 +18,7 @@ METADATA = "from setuptools import build_meta; build_meta.prepare_metadata_for_b
 
 
 @pytest.mark.slow  # fresh interpreters
-def test_what_is_copied_is_enough_to_build_and_torch_is_not_needed(tmp_path: Path) -> None:
+def test_image_sources_build_and_slim_install_omits_torch(tmp_path: Path) -> None:
     for instruction, rest in stages()["build"]:
         *sources, target = rest.split()
         for source in sources if instruction == "COPY" else ():
@@ -47,7 +47,7 @@ def test_the_image_has_no_compiler_and_runs_as_a_user_who_owns_its_folders(monke
     assert environment_of("vllm")["KVMESH_SOCKET"] == str(settings.socket)
 
 
-def test_compose(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compose_file_is_valid_and_consistent(monkeypatch: pytest.MonkeyPatch) -> None:
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: run `make setup`")
     schemas = pytest.importorskip("check_jsonschema.builtin_schemas", reason="check-jsonschema is not installed")
     from jsonschema import validate

@@ -48,7 +48,7 @@ def rendered(values):
 
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
-def test_lint(values):
+def test_chart_passes_helm_lint(values):
     run("helm", "lint", "--strict", CHART, "--values", "-", given=json.dumps(values))
 
 
@@ -99,7 +99,7 @@ def test_budgets_and_the_network_policy_select_their_pods():
     }
 
 
-def test_it_works_as_a_subchart_under_another_name(tmp_path):
+def test_chart_works_as_renamed_subchart(tmp_path):
     shutil.copytree(CHART, tmp_path / "charts/kvmesh", symlinks=True)
     dependencies = [{"name": "kvmesh", "version": "*", "condition": "kvmesh.enabled"}]
     chart = {"apiVersion": "v2", "name": "stack", "version": "1.0.0", "dependencies": dependencies}
@@ -121,7 +121,7 @@ def test_the_schema_refuses_wrong_values(wrong):
     assert "schema" in run("helm", "template", "kvmesh", CHART, "--set", wrong, check=False).stderr
 
 
-def test_all_values_reach_the_processes(monkeypatch):
+def test_chart_values_reach_processes_and_manifests(monkeypatch):
     found = rendered(EVERYTHING)
     pods = {name: one["spec"]["template"]["spec"] for (kind, name), one in found.items() if kind.startswith("D")}
     agent, controller, router = (

@@ -27,7 +27,7 @@ def run(*command):
     ).stdout.strip()
 
 
-def test_all_files_of_a_release_have_one_version():
+def test_release_artifacts_share_one_version():
     version = run("make", "--silent", "version")
     wheel, chart, sdist = sorted((ROOT / name for name in run("make", "--silent", "dist").split()), key=kind)
     assert (sdist.name, wheel.name.split("-")[1]) == (f"kvmesh-{version}.tar.gz", version)

@@ -22,7 +22,7 @@ FIELDS = {"status.podIP": "10.1.0.5", "spec.nodeName": "node-1.example"}
 
 
 @pytest.mark.parametrize("manifest", [*MESH, FRONT, ROUTERS, ENGINE], ids=lambda manifest: manifest["kind"])
-def test_schemas(manifest: dict[str, Any]) -> None:
+def test_manifests_match_kubernetes_schemas(manifest: dict[str, Any]) -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
     schemas.validate(manifest, schemas.latest_version(), strict=True)
 

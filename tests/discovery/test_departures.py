@@ -57,7 +57,7 @@ def test_the_last_copy_that_others_could_read_is_remembered(steps: list[tuple[st
                 assert index.departure(key) == went.get(key)
 
 
-def test_it_stays_so_when_the_index_is_swept() -> None:
+def test_departure_record_survives_index_sweep() -> None:
     time, index = Time(), ChunkIndex()
     index.departures = DepartureLog(time)
     first, last, here = (Holdings(name, index) for name in ("first", "last", "here"))
@@ -76,7 +76,7 @@ def test_it_stays_so_when_the_index_is_swept() -> None:
     assert {index.departure(key) for key in CHAIN} == {gone}
 
 
-def test_when_a_copy_went_is_known_only_of_a_node_that_was_followed() -> None:
+def test_eviction_time_is_recorded_only_for_synced_node() -> None:
     """A node that starts reads the journals of the others, and with them what was evicted long ago."""
     time = Time()
     cluster = ClusterMap(random=Random(1), departures=DepartureLog(time))

@@ -112,7 +112,7 @@ def test_the_own_chunks_are_in_the_own_map() -> None:
     run(scene)
 
 
-def test_who_leaves_has_left_at_once() -> None:
+def test_stopped_node_is_marked_left_at_once() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a, b = Node(network, "a", []), Node(network, "b", ["a:1"])
         async with running(a, b):
@@ -169,7 +169,7 @@ def test_a_restart_that_nobody_noticed_drops_the_old_entries() -> None:
 @pytest.mark.parametrize(
     "error", [UnreachableError("no"), ProtocolError("%s {} \x00"), OSError("broken"), RuntimeError("%d" * 9)]
 )
-def test_it_outlives_any_error_of_a_peer(error: Exception) -> None:
+def test_discovery_survives_any_peer_error(error: Exception) -> None:
     async def scene(network: MemoryNetwork) -> None:
         calls = 0
         real = Node(network, "b", [])
@@ -244,7 +244,7 @@ def test_stopping_answers_the_questions_that_are_held() -> None:
     run(scene)
 
 
-def test_waiting_in_vain_says_so() -> None:
+def test_wait_for_returns_false_on_timeout() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
         async with running(a):

@@ -60,7 +60,7 @@ def test_nodes_find_each_other_and_follow_each_other(kind: str) -> None:
 
 
 @both
-def test_who_leaves_has_left_at_once_and_retires_its_members(kind: str, tmp_path: Path) -> None:
+def test_stopped_node_is_marked_left_and_retires_members_file(kind: str, tmp_path: Path) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         b = await here.start("b", a, members_file=tmp_path / "b.members")
@@ -79,7 +79,7 @@ def test_who_leaves_has_left_at_once_and_retires_its_members(kind: str, tmp_path
 
 @both
 @pytest.mark.slow  # a failure takes as long as its suspicion
-def test_who_is_killed_has_failed_and_is_believed_when_it_starts_again(kind: str) -> None:
+def test_killed_node_fails_and_rejoins_after_restart(kind: str) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a", profile=FAST)
         b, _ = await here.start("b", a, profile=FAST), await here.start("c", a, profile=FAST)
@@ -116,7 +116,7 @@ def test_a_restart_that_nobody_noticed_drops_the_old_entries_at_once(epoch: int)
     play(scene)
 
 
-def test_who_cannot_join_says_so_once_a_round_and_joins_when_the_seed_is_there(
+def test_failed_join_is_logged_each_round_until_seed_is_up(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def scene(here: World) -> None:
@@ -231,7 +231,7 @@ def test_a_process_that_was_stopped_for_a_while_holds_nobody_for_dead() -> None:
 
 
 @pytest.mark.slow  # a failure takes as long as its suspicion
-def test_who_is_stalled_or_cut_off_comes_back() -> None:
+def test_stalled_or_partitioned_node_recovers() -> None:
     async def scene(here: World) -> None:
         assert here.lan is not None
         a = await here.start("a", profile=FAST)
@@ -283,7 +283,7 @@ def test_gossip_goes_on_when_packets_get_lost() -> None:
     play(scene)
 
 
-def test_its_statistics_are_whole_and_json() -> None:
+def test_gossip_stats_are_complete_and_json_serializable() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a", keyring=Keyring([bytes(32)]))
         b = await here.start("b", a, keyring=Keyring([bytes(32)]))
@@ -307,7 +307,7 @@ def test_its_statistics_are_whole_and_json() -> None:
     play(scene)
 
 
-def test_without_gossip_keys_it_says_how_to_have_some() -> None:
+def test_keys_list_reports_missing_cluster_key() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         assert (await a.discovery.keys("list")).error.startswith("a: it has no cluster key")

@@ -64,7 +64,7 @@ def test_a_member_is_what_its_meta_says():
     assert side.membership.members() == [member]
 
 
-def test_this_process_is_no_member_of_its_own():
+def test_membership_excludes_own_node():
     side = Side()
     assert side.membership.members() == []
     for name in ("a", "nobody"):
@@ -72,7 +72,7 @@ def test_this_process_is_no_member_of_its_own():
         assert side.membership.reach(name) is None
 
 
-def test_its_own_meta_is_what_others_can_read():
+def test_own_meta_encodes_role_port_and_epoch():
     side = Side()
     assert side.membership.swim.own.meta == NodeMeta("agent", 7000, 5_000_000).encode()
 
@@ -123,7 +123,7 @@ def test_events_of_a_members_life():
         assert found[0].member == member
 
 
-def test_whoever_has_no_journal_has_no_head():
+def test_member_without_journal_has_no_head():
     side = Side()
     assert kinds(side.hear(alive(said=meta("controller")))) == [MemberJoined]
     assert kinds(side.hear(told(head()))) == [HeadReceived], "but what it tells is passed on"
@@ -237,7 +237,7 @@ def test_a_meta_that_claims_to_be_ours_and_is_not_in_order_is_counted_and_its_me
 # --- heads -----------------------------------------------------------------------------------------------------------
 
 
-def test_whoever_joins_is_followed_at_once_whatever_its_head_is():
+def test_joining_member_is_followed_at_once():
     found = Side().hear(alive())
     assert kinds(found) == [MemberJoined, HeadReceived], "first the member, then its head"
     assert found[1] == HeadReceived("b", Head(node_id("b"), 5, 0, 0, 0))
@@ -266,7 +266,7 @@ def test_a_head_of_somebody_unknown_is_ignored():
     assert side.membership.counters.heads_taken == 0
 
 
-def test_nobody_tells_this_node_what_its_own_head_is():
+def test_gossip_cannot_override_own_head():
     side = Side()
     side.hear(alive())
     side.heads_gossiped()
@@ -293,7 +293,7 @@ def test_after_a_restart_with_the_clock_set_back_its_heads_count():
     assert side.hear(told(head(seq=4))) == []
 
 
-def test_of_a_member_that_is_gone_no_head_counts():
+def test_heads_of_dead_member_are_ignored():
     side = Side()
     side.hear(alive(), told(head(seq=3)))
     side.hear(Dead(1, "b", "c"))
@@ -357,7 +357,7 @@ def test_a_head_that_is_there_only_after_the_start_is_told_at_once():
     assert late in side.heads_gossiped()
 
 
-def test_whoever_has_no_journal_tells_no_head():
+def test_node_without_journal_gossips_no_head():
     side = Side(journal=False)
     side.hear(alive())
     side.feed(JournalChanged())

@@ -145,7 +145,7 @@ def test_an_error_of_the_protocol_at_a_tick_or_a_journal_entry_is_counted_and_it
         play(scene)
 
 
-def test_what_a_predicate_raises_is_for_whoever_waits() -> None:
+def test_predicate_exception_propagates_to_waiter() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         asked = itertools.count()
@@ -177,7 +177,7 @@ def test_a_role_of_another_application_that_cannot_be_shown_is_not(role: str) ->
         assert found.role == FOREIGN_ROLE
 
 
-def test_who_asks_a_node_without_keys_has_none_and_does_not_choose_where_it_calls() -> None:
+def test_keyless_node_refuses_key_request_without_reply() -> None:
     asker, asked = (
         KeyManager(
             name, ring, endpoint=lambda: Endpoint(b"\xc0\x00\x02\x01", 22), numbers=lambda: 1,

@@ -129,7 +129,7 @@ def test_a_list_changes_nothing_and_tells_no_key():
     assert not any(key in message.payload for message in nodes.sent for key in (OLD, NEW))
 
 
-def test_nothing_is_used_that_a_node_lacks():
+def test_key_use_is_refused_if_a_node_lacks_the_key():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD,))
     result = nodes.ask("use", NEW)
     assert result is not None
@@ -141,7 +141,7 @@ def test_nothing_is_used_that_a_node_lacks():
     assert nodes.keys() == ["on", "on", "o"]
 
 
-def test_nothing_is_removed_that_a_node_uses():
+def test_key_removal_is_refused_if_a_node_uses_the_key():
     nodes = Nodes((NEW, OLD), (OLD, NEW), (NEW, OLD))
     result = nodes.ask("remove", OLD)
     assert result is not None
@@ -175,7 +175,7 @@ def test_a_silent_node_ends_the_first_round_and_nothing_is_changed():
     assert nodes.keys() == ["on", "on", "on"]
 
 
-def test_one_that_falls_silent_after_the_first_round_is_named_and_the_others_do_it():
+def test_node_silent_in_second_round_is_named_and_others_switch():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD, NEW))
     for action in nodes.managers[0].ask(7, "use", NEW, nodes.members, 0.0):
         answers = nodes.managers[action.target.port - 1].on_payload(action.payload, 0.0)
@@ -188,7 +188,7 @@ def test_one_that_falls_silent_after_the_first_round_is_named_and_the_others_do_
     assert nodes.keys() == ["no", "no", "on"]
 
 
-def test_one_that_cannot_be_reached_ends_it_sooner():
+def test_unreachable_node_ends_key_round_early():
     nodes = Nodes((OLD,), (OLD,), (OLD,))
     nodes.deaf = {"c"}
     assert nodes.ask("install", NEW) is None
@@ -203,7 +203,7 @@ def test_one_that_cannot_be_reached_ends_it_sooner():
     assert nodes.managers[0].on_failed(to_c, 0.2) == []
 
 
-def test_alone_it_is_done_at_once():
+def test_key_operation_on_lone_node_finishes_at_once():
     nodes = Nodes((OLD, NEW))
     result = nodes.ask("use", NEW)
     assert result is not None
@@ -221,7 +221,7 @@ def test_alone_it_is_done_at_once():
         ([tuple(bytes([n]) * 32 for n in range(KEYS_PER_RING_MAX))], "install", NEW, "16 keys: remove one"),
     ],
 )
-def test_what_the_asker_cannot_do_asks_nobody(
+def test_locally_invalid_key_operation_sends_nothing(
     rings: list[tuple[bytes, ...]], operation: Operation, key: bytes, sentence: str
 ):
     nodes = Nodes(*rings)
@@ -232,7 +232,7 @@ def test_what_the_asker_cannot_do_asks_nobody(
     assert (result.nodes, nodes.sent, nodes.keys()) == ((), [], before)
 
 
-def test_one_at_a_time():
+def test_concurrent_key_operation_is_refused():
     nodes = Nodes((OLD,), (OLD,))
     nodes.deaf = {"b"}
     assert nodes.ask("list") is None
@@ -242,7 +242,7 @@ def test_one_at_a_time():
     assert nodes.tick(KEYS_ROUND_S) is not None
 
 
-def test_what_another_node_cannot_do_is_its_error():
+def test_key_operation_reports_failures_per_node():
     nodes = Nodes((OLD,), (), tuple(bytes([n]) * 32 for n in range(KEYS_PER_RING_MAX)))
     assert nodes.ask("install", NEW) is None  # b has no key: it can read no question
     result = nodes.tick(KEYS_ROUND_S)

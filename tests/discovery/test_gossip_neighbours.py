@@ -114,7 +114,7 @@ def asked(side: Side, operation: str = "list", key: bytes = b"") -> list[SendUse
     return of(side.feed(KeyOperationRequested(3, operation, key)), SendUserMessage)  # type: ignore[arg-type]
 
 
-def test_all_members_that_are_there_and_ours_are_asked_about_keys():
+def test_key_request_goes_to_all_live_kvmesh_members():
     questions = asked(with_members())
     assert {one.target for one in questions} == {THERE, ELSEWHERE}
     assert all(one.payload.startswith(PAYLOAD_PREFIX) for one in questions)
@@ -139,7 +139,7 @@ def test_a_question_about_keys_is_answered_over_a_stream_and_the_result_is_told(
     ]
 
 
-def test_who_is_silent_ends_the_round_when_its_time_is_over():
+def test_key_round_times_out_on_silent_members():
     side = with_members()
     asked(side)
     assert not [one for one in events(side.run(KEYS_ROUND_S - 0.01)) if isinstance(one, KeyOperationFinished)]
@@ -157,7 +157,7 @@ def test_a_key_is_installed_and_kept():
     assert side.saved == 1
 
 
-def test_without_keys_that_is_said():
+def test_key_operation_without_keyring_suggests_key_file():
     result = only(events(Side().feed(KeyOperationRequested(3, "list", b""))))
     assert isinstance(result, KeyOperationFinished)
     assert "--key-file" in result.result.error

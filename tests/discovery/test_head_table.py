@@ -35,7 +35,7 @@ def test_a_head_counts_only_for_a_node_that_is_known():
     ("epoch", "seq", "is_news"),
     [(5, 8, True), (5, 7, False), (5, 6, False), (6, 100, False), (4, 100, False)],
 )
-def test_of_the_start_that_is_known_only_a_newer_one_is_news(epoch: int, seq: int, is_news: bool):
+def test_only_newer_head_of_known_epoch_is_news(epoch: int, seq: int, is_news: bool):
     table = knowing("b")
     table.take(head(epoch=5, seq=7), 1.0)
     assert table.take(head(epoch=epoch, seq=seq), 2.0) == ("b" if is_news else None)
@@ -44,7 +44,7 @@ def test_of_the_start_that_is_known_only_a_newer_one_is_news(epoch: int, seq: in
     assert table.of("b", newest.epoch) == (newest, 2.0 if is_news else 1.0)
 
 
-def test_before_the_first_it_is_the_head_of_an_empty_journal():
+def test_head_defaults_to_empty_journal():
     table = knowing("b")
     empty = Head(node_id("b"), 5, 0, 0, 0)
     assert table.of("b", 5) == (empty, None)
@@ -53,7 +53,7 @@ def test_before_the_first_it_is_the_head_of_an_empty_journal():
     assert table.of("b", 5) == (empty, 1.0)
 
 
-def test_one_of_another_start_waits_until_that_start_is_known():
+def test_head_of_other_epoch_is_kept_until_epoch_is_known():
     table = knowing("b")
     table.take(head(epoch=6, seq=3), 1.0)
     assert table.of("b", 5) == (Head(node_id("b"), 5, 0, 0, 0), None)
@@ -61,7 +61,7 @@ def test_one_of_another_start_waits_until_that_start_is_known():
     assert list(table.all()) == [head(epoch=6, seq=3)], "and is told on"
 
 
-def test_of_starts_that_are_not_known_the_latest_is_kept():
+def test_latest_head_of_unknown_epochs_is_kept():
     table = knowing("b")
     told = [(3, 9, True), (4, 2, True), (4, 2, False), (3, 10, False), (7, 1, True), (5, 1, True), (7, 2, False)]
     for epoch, seq, is_news in told:
@@ -79,7 +79,7 @@ def test_a_restart_with_a_smaller_epoch_is_heard():
     assert table.of("b", 3) == (head(epoch=3, seq=1), 2.0)
 
 
-def test_of_a_node_that_is_gone_nothing_is_kept():
+def test_forgetting_node_drops_its_heads():
     table = knowing("b")
     table.take(head(seq=7), 1.0)
     table.forget("b")

@@ -63,7 +63,7 @@ def test_runs_are_those_of_each_node_by_itself(steps: list[tuple[str, str, int, 
             assert len(holdings) == len(held) == sum(holdings.tally().values())
 
 
-def test_what_a_lost_node_held_leaves_the_memory_with_later_writes() -> None:
+def test_later_writes_sweep_entries_of_lost_node() -> None:
     index = ChunkIndex()
     gone, here = Holdings("gone", index), Holdings("here", index)
     gone.admit(CHAIN, SPACE, SIZE, 1)

@@ -27,7 +27,7 @@ def test_entries_are_numbered_from_one_and_say_what_changed() -> None:
     assert (head.node_id, head.epoch, head.seq, head.count) == (node_id("a"), 5, 4, 1)
 
 
-def test_what_changes_nothing_makes_no_entry() -> None:
+def test_no_op_change_adds_no_journal_entry() -> None:
     journal = Journal("a", 1)
     calls: list[None] = []
     journal.on_change.append(lambda: calls.append(None))

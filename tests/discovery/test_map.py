@@ -71,7 +71,7 @@ def test_equals_are_in_random_order() -> None:
     assert {cluster.locate(CHAIN)[0].node for _ in range(50)} == {"a", "b", "c"}
 
 
-def test_who_holds_a_key() -> None:
+def test_map_reports_holders_of_key() -> None:
     cluster = filled(a=1, b=2)
     assert cluster.holders(CHAIN[1]) == {"b": Record(SPACE, SIZE, TIER_BITS["ram"])}
     assert cluster.has("a", CHAIN[0])

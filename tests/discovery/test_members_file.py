@@ -28,7 +28,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "deep" / "state" / "a.members"
 
 
-def test_what_is_written_is_read_and_only_the_owner_can(path: Path) -> None:
+def test_members_file_round_trips_and_is_owner_only(path: Path) -> None:
     old = os.umask(0)
     try:
         write_members_file(path, [V4, V6])
@@ -87,7 +87,7 @@ def test_links_pipes_and_folders_are_not_read(path: Path, tmp_path: Path) -> Non
     assert read_members_file(path) == []
 
 
-def test_nothing_is_written_through_a_link(path: Path, tmp_path: Path) -> None:
+def test_write_replaces_symlink_without_following_it(path: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.write_text("mine")
     path.parent.mkdir(parents=True)
@@ -100,7 +100,7 @@ def test_nothing_is_written_through_a_link(path: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["fsync", "replace", "open"])
-def test_when_it_cannot_be_written_the_old_one_stays(path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_failed_write_keeps_old_members_file(path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     write_members_file(path, [V4])
 
     def fail(*_: object, **__: object) -> None:

@@ -131,7 +131,7 @@ IDENTITY_FIELDS = ["a", "agent", 5, "h:1", 1, {}]
     ],
     ids=lambda data: repr(data[:24]),
 )
-def test_what_is_no_request_is_a_protocol_error(data: bytes) -> None:
+def test_malformed_request_raises_protocol_error(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode_request(data)
 
@@ -179,7 +179,7 @@ def test_packed_entries_come_back(entries: list[tuple[EntryHeader, bytes]]) -> N
     assert len(headers) == len({header for header, _ in entries})
 
 
-def test_nothing_packs_to_nothing() -> None:
+def test_empty_entry_list_round_trips() -> None:
     assert pack([]) == NO_ENTRIES
     assert unpack(NO_ENTRIES, frozenset({ADMIT})) == ([], [], [])
 

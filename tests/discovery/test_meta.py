@@ -35,7 +35,7 @@ def tagged(tags: Any) -> bytes:
     return b"\xff" + msgpack.packb(tags, use_bin_type=False)
 
 
-def test_it_is_serfs_tags():
+def test_meta_is_encoded_as_serf_tags():
     data = META.encode()
     assert data[0] == 255
     assert msgpack.unpackb(data[1:]) == {
@@ -53,7 +53,7 @@ def test_the_old_spec_has_neither_str8_nor_bin():
 
 
 @given(metas)
-def test_what_goes_out_comes_back(meta: NodeMeta):
+def test_meta_round_trips(meta: NodeMeta):
     data = meta.encode()
     assert len(data) <= NODE_META_BYTES_MAX
     found = decode_meta(data)
@@ -98,7 +98,7 @@ def test_a_fact_cannot_pose_as_a_tag_of_ours():
         (b"\xff\xd6\xff\0\0\0\0", {}, "serf"),
     ],
 )
-def test_others_are_listed_and_left_alone(data: bytes, tags: dict[str, str], role: str):
+def test_foreign_meta_decodes_to_tags_and_role(data: bytes, tags: dict[str, str], role: str):
     found = decode_meta(data)
     assert isinstance(found, Foreign)
     assert (found.tags, found.role) == (tags, role)
@@ -132,7 +132,7 @@ def test_others_are_listed_and_left_alone(data: bytes, tags: dict[str, str], rol
         ({str(number): "" for number in range(40)}, "tags: the limit is 32"),
     ],
 )
-def test_what_claims_to_be_ours_keeps_to_the_table(changed: dict[str, str | None], sentence: str):
+def test_invalid_kvmesh_tags_are_rejected(changed: dict[str, str | None], sentence: str):
     tags = {name: value for name, value in {**OURS, **changed}.items() if value is not None}
     with pytest.raises(ProtocolError, match=sentence):
         decode_meta(tagged(tags))
@@ -145,7 +145,7 @@ def test_a_tag_twice_or_too_many_bytes_are_errors():
         decode_meta(bytes(513))
 
 
-def test_our_own_mistake_does_not_reach_a_peer():
+def test_encoding_invalid_meta_raises():
     with pytest.raises(ProtocolError):
         NodeMeta("agent", 0, 1).encode()
     with pytest.raises(ProtocolError):

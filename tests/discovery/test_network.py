@@ -94,7 +94,7 @@ def test_packets_that_come_before_the_start_are_taken_then_and_none_after_the_cl
 
 
 @pytest.mark.parametrize("closes", [PacketReceived, PushPullReceived])
-def test_it_may_be_closed_by_what_came(at: Callable[[Scene], None], closes: type[GossipEvent]) -> None:
+def test_network_can_be_closed_from_event_handler(at: Callable[[Scene], None], closes: type[GossipEvent]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b", start=False)
         closing: list[asyncio.Task[None]] = []
@@ -198,7 +198,7 @@ def test_a_user_message_over_a_stream_arrives_and_only_its_failure_is_told(at: C
     at(scene)
 
 
-def test_what_is_not_there_ends_in_exactly_one_event(at: Callable[[Scene], None]) -> None:
+def test_unreachable_target_yields_exactly_one_failure_event(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a = await here.open("a")
         nobody = await here.nowhere()
@@ -234,7 +234,7 @@ def test_no_answer_within_the_time_of_the_action_is_a_failure(at: Callable[[Scen
     at(scene)
 
 
-def test_what_has_no_meaning_over_a_stream_is_refused(at: Callable[[Scene], None]) -> None:
+def test_unexpected_message_kind_on_stream_is_refused(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         a.do(SendStreamPing(1, b.endpoint, Ack(1), WAIT_S))  # type: ignore[arg-type]

@@ -79,7 +79,7 @@ def test_a_port_that_is_free_for_one_of_both_only_is_passed_over(monkeypatch: py
         )
 
 
-def test_what_cannot_be_bound_is_refused() -> None:
+def test_unbindable_address_is_refused() -> None:
     assert refusal("192.0.2.77", 0) == "--bind 192.0.2.77: this host does not have that address"
     assert refusal("no-such-host.invalid", 0).startswith("--bind no-such-host.invalid: ")
     assert refusal("a" * 300, 0).startswith("--bind aaa")
@@ -96,7 +96,7 @@ def test_what_cannot_be_bound_is_refused() -> None:
         ("::ffff:10.1.2.3", "10.1.2.3", None),
     ],
 )
-def test_what_is_advertised_is_told(advertise: str, ip: str, port: int | None) -> None:
+def test_advertised_address_becomes_endpoint(advertise: str, ip: str, port: int | None) -> None:
     async def play() -> None:
         network = await open_network("127.0.0.1", 0, name="a", advertise=advertise)
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
@@ -112,7 +112,7 @@ def test_what_is_advertised_is_told(advertise: str, ip: str, port: int | None) -
 @pytest.mark.parametrize(
     "advertise", ["host", "10.1.2.3:", "10.1.2.3:0", "10.1.2.3:70000", "[::1", "[::1]9", "[1.2.3.4]:5", "1.2.3:5"]
 )
-def test_what_is_no_address_is_not_advertised(advertise: str) -> None:
+def test_invalid_advertise_address_is_refused(advertise: str) -> None:
     assert refusal("127.0.0.1", 0, advertise=advertise).startswith(f"--advertise {advertise!r} is not an address")
 
 

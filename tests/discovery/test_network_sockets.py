@@ -235,7 +235,7 @@ def test_addresses_become_endpoints_and_back(address: Any, endpoint: Endpoint) -
         assert sockaddr_of(Endpoint(bytes(10) + b"\xff\xff" + endpoint.ip, 7), is_v6=False) == ("10.1.2.3", 7)
 
 
-def test_all_addresses_of_a_name_are_found_once_and_one_that_hangs_holds_up_nothing(
+def test_seed_lookup_deduplicates_and_survives_hanging_dns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked: list[str] = []

@@ -147,7 +147,7 @@ def test_garbage_is_answered_with_the_reason_and_who_then_waits_is_closed(monkey
     run(scene)
 
 
-def test_who_was_refused_in_the_middle_of_a_long_message_can_still_read_why() -> None:
+def test_peer_refused_mid_message_can_read_error_reply() -> None:
     async def scene(world: World) -> None:
         peer = await world.peer()
         await peer.send(CODEC.seal(state_of("b", 2000, os.urandom(400)), answer=False))  # not encrypted
@@ -222,7 +222,7 @@ def test_streams_beyond_the_bound_are_closed_at_once_and_others_served_later(
     run(scene)
 
 
-def test_all_streams_together_hold_no_more_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_HELD_MAX", 2 * MIB)
 
     async def scene(world: World) -> None:
@@ -291,7 +291,7 @@ def test_streams_of_our_own_are_bounded_too(monkeypatch: pytest.MonkeyPatch) -> 
     run(scene)
 
 
-def test_what_our_own_streams_hold_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_HELD_MAX", 1 * MIB)
 
     async def scene(world: World) -> None:

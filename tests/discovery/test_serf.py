@@ -51,7 +51,7 @@ def test_intents_are_serfs_bytes():
     assert encode_intent(Intent(LEAVE, 5, "ours")) == LEAVE_OF_SERF
 
 
-def test_our_part_of_a_state_travels_beside_serfs():
+def test_kvmesh_state_is_embedded_in_serf_state():
     assert decode_state(encode_state(7, b"\xff\0heads")) == State(7, (), b"\xff\0heads")
     fields = msgpack.unpackb(encode_state(7, b"heads")[1:])
     assert list(fields) == ["LTime", "StatusLTimes", "LeftMembers", "EventLTime", "Events", "QueryLTime", "Kvmesh"]
@@ -99,7 +99,7 @@ def test_a_leave_of_us_is_refuted_until_we_leave():
     assert side.merge(state_of_serf(3, ("ours",))) == (b"", [])
 
 
-def test_what_is_none_of_ours_to_handle_is_passed_over():
+def test_unhandled_serf_messages_are_ignored():
     side = SerfIntents("ours")
     for kind in range(2, 10):
         assert side.on_message(bytes([kind]) + b"\x81\xa5LTime\x63") == []
@@ -170,7 +170,7 @@ def test_a_malformed_state_is_an_error(data: bytes):
         decode_state(data)
 
 
-def test_what_is_not_used_of_a_state_may_be_anything():
+def test_state_decoding_ignores_unused_fields():
     data = b"\x02" + packed(
         {"LTime": 1, "LeftMembers": [1, None, "x", "n" * 999], "Events": "no list", "New": {"a": 1}}
     )

@@ -46,7 +46,7 @@ def test_an_address_of_the_list_becomes_a_member_when_it_answers() -> None:
     assert [type(event) for event in table.events[:2]] == [MemberJoined, HeadReceived]
 
 
-def test_who_pings_us_is_a_member_and_is_pinged() -> None:
+def test_pinging_peer_becomes_member_and_is_pinged_back() -> None:
     table = Table()
     table.hear_ping(peer("b"))
     (reply,) = table.replies

@@ -20,7 +20,7 @@ TEXT = 'name = "büro"\n'
         TEXT.encode("utf-32"),
     ],
 )
-def test_what_a_file_marks_is_read_as_marked(data: bytes):
+def test_text_encoding_is_detected(data: bytes):
     assert decode_text(data) == TEXT
 
 

@@ -34,7 +34,7 @@ def root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_what_is_true_is_no_fault(root: Path) -> None:
+def test_correct_docs_have_no_faults(root: Path) -> None:
     assert faults(root) == []
 
 
@@ -58,7 +58,7 @@ def test_what_is_true_is_no_fault(root: Path) -> None:
         ("mesh/store/disk.py", "# gone.py has it", "there is no gone.py"),
     ],
 )
-def test_what_is_not_there_is_named_with_its_line(root: Path, page: str, text: str, fault: str) -> None:
+def test_doc_fault_is_reported_with_its_line(root: Path, page: str, text: str, fault: str) -> None:
     before = (root / page).read_text()
     (root / page).write_text(f"{before}{text}\n")
     (found,) = faults(root)

@@ -21,7 +21,7 @@ INPUTS = 20_000
 
 
 @pytest.mark.slow  # a second of fuzzing
-def test_nothing_is_found() -> None:
+def test_fuzzer_finds_no_bugs_and_reaches_every_outcome() -> None:
     report = run_here(SEED, INPUTS)
     assert report.findings == []
     assert report.inputs == INPUTS
@@ -75,7 +75,7 @@ def test_pieces_must_mean_the_same() -> None:
 
 
 @pytest.mark.slow  # starts two processes
-def test_the_command() -> None:
+def test_fuzz_command_prints_summary_and_replay_line() -> None:
     command = [sys.executable, "-m", "tests.fuzz", "--inputs", "3000", "--seed", str(SEED)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ran.returncode == 0, ran.stderr

@@ -17,7 +17,7 @@ with Cables([2, 3]) as cables:
 """
 
 
-def test_nothing_is_left_of_a_run_that_was_killed() -> None:
+def test_killed_run_leaves_no_network_namespaces() -> None:
     with subprocess.Popen([sys.executable, "-c", HOLD], stdout=subprocess.PIPE, text=True) as run:
         assert run.stdout is not None
         holders = [Path("/proc", pid) for pid in run.stdout.readline().split()]

@@ -23,7 +23,7 @@ CHUNKS = 4
 
 
 @pytest.mark.parametrize(("bind", "bulk"), [("0.0.0.0", "sealed"), ("::", "sealed"), ("::", "clear")])
-def test_what_is_shared_cannot_be_read_on_the_way(tmp_path: Path, rng: random.Random, bind: str, bulk: str) -> None:
+def test_wire_hides_tokens_key_and_sealed_chunks(tmp_path: Path, rng: random.Random, bind: str, bulk: str) -> None:
     tokens = [rng.randrange(1000, 49152) for _ in range(CHUNKS * SPACE.chunk_tokens)]
     shape = next(iter(SPACE.tensors.values())).shape
     chain = SPACE.chain(tokens)

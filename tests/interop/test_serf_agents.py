@@ -30,7 +30,7 @@ def mesh(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mesh]:
         yield Mesh(tmp_path, key_of(request.param), stack)
 
 
-def test_both_kinds_join_list_and_bury_each_other(mesh: Mesh) -> None:
+def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: Mesh) -> None:
     """They join either way and list each other alive. Who leaves is left, who is killed is failed, to both kinds."""
     s = mesh.serf("s")
     a, b, c = (mesh.ours(name, join=[s.address] if name != "b" else []) for name in "abc")

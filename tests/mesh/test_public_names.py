@@ -48,7 +48,7 @@ def test_the_public_names() -> None:
         ("kvmesh.node.controller", ["torch", "transformers", "rich"]),
     ],
 )
-def test_what_an_import_does_not_bring(module: str, absent: list[str]) -> None:
+def test_imports_do_not_load_heavy_dependencies(module: str, absent: list[str]) -> None:
     check = f"import sys, {module}; sys.exit(' '.join(n for n in {absent!r} if n in sys.modules) or None)"
     result = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True, check=False)
     assert result.returncode == 0, f"import {module} brought {result.stderr}"

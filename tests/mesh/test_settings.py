@@ -43,12 +43,12 @@ def test_defaults_are_usable():
     ("text", "size"),
     [("8GiB", 8 << 30), ("512MB", 512_000_000), ("1.5 gib", 3 << 29), ("4096", 4096), ("64KiB", 65536), ("10b", 10)],
 )
-def test_sizes(text: str, size: int):
+def test_parse_size_accepts_binary_and_decimal_units(text: str, size: int):
     assert parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["", "GiB", "-1GiB", "8X", "8 GiB x", "1e9", "8,5GiB"])
-def test_what_is_not_a_size_is_said_with_an_example(text: str):
+def test_invalid_size_error_shows_example(text: str):
     with pytest.raises(SettingsError, match=r"--memory .* is not a size: write for example 8GiB"):
         parse_size(text)
 
@@ -57,12 +57,12 @@ def test_what_is_not_a_size_is_said_with_an_example(text: str):
     ("text", "address"),
     [("127.0.0.1:7950", ("127.0.0.1", 7950)), ("n1:1", ("n1", 1)), ("[::1]:65535", ("::1", 65535))],
 )
-def test_addresses(text: str, address: tuple[str, int]):
+def test_parse_address_splits_host_and_port(text: str, address: tuple[str, int]):
     assert parse_address(text, flag="--join") == address
 
 
 @pytest.mark.parametrize("text", ["", "n1", "n1:", ":7950", "n1:0", "n1:65536", "::1:7950", "tcp://n1:7950", "n1:79x"])
-def test_what_is_not_an_address_is_said_with_an_example(text: str):
+def test_invalid_address_error_shows_format(text: str):
     with pytest.raises(SettingsError, match=r"--join .* is not an address: write HOST:PORT"):
         parse_address(text, flag="--join")
 
@@ -84,7 +84,7 @@ def test_addresses_to_advertise(text: str, address: tuple[str, int | None]):
 @pytest.mark.parametrize(
     "text", ["n1", "10.0.0.5:0", "10.0.0.5:65536", "10.0.0.5:", "0.0.0.0:1", "[::]:1", "[10.0.0.5", "[]:1", "1.2.3:4"]
 )
-def test_what_cannot_be_advertised_is_said_with_an_example(text: str):
+def test_invalid_advertise_address_error_shows_format(text: str):
     with pytest.raises(SettingsError, match=r"--advertise .* is not an address: write IP or IP:PORT"):
         parse_advertise(text)
 
@@ -106,7 +106,7 @@ def test_every_host_has_a_valid_name_of_its_own():
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "127.255.255.254", "::1", "0:0::1", "localhost"])
-def test_loopback(host: str):
+def test_loopback_hosts_are_recognized_and_accepted(host: str):
     assert is_loopback(host)
     assert NodeSettings(bind=host).bind == host
 
@@ -125,7 +125,7 @@ def test_the_profiles_are_those_of_the_protocol():
 
 
 @pytest.mark.parametrize("text", ["-1", "65536", "abc", "", "7950 ", "1e3"])
-def test_what_is_not_a_port_is_said(text: str):
+def test_invalid_port_error_shows_range(text: str):
     with pytest.raises(SettingsError, match=r"--mesh-port .*use a port from 1 to 65535, or 0"):
         parse_port(text)
 
@@ -198,7 +198,7 @@ def test_a_transport_that_nobody_knows_is_refused_with_those_that_are():
             AgentSettings(transports=given)
 
 
-def test_where_an_engine_publishes_its_events():
+def test_engine_events_endpoints_are_parsed_and_validated():
     assert parse_engine_events("tcp://127.0.0.1:5557") == ("tcp://127.0.0.1:5557", "")
     assert parse_engine_events("tcp://[::1]:1,ipc:///run/replay") == ("tcp://[::1]:1", "ipc:///run/replay")
     for wrong in ("127.0.0.1:5557", "tcp://*:5557", "tcp://127.0.0.1", "tcp://h:0", "tcp://h:65536", "tcp://h:1,", ""):

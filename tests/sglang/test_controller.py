@@ -153,7 +153,7 @@ def test_a_prompt_saved_by_one_engine_is_loaded_by_another(agents: LocalAgents, 
 
 @pytest.mark.cluster
 @pytest.mark.slow  # real agent processes take a second to start
-def test_with_the_documented_flag_alone(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_flag_enables_sharing(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tokens = list(range(3 * PAGE))
     with Cluster(tmp_path) as cluster:
         a = cluster.agent("a")
@@ -191,7 +191,7 @@ def test_a_request_goes_on_without_its_agent(agents: LocalAgents, start: Start) 
     wait_until(lambda: engine.save(tokens, [0, 1]) == engine.load(tokens, [2, 3]), TIMEOUT_S, "the new agent is used")
 
 
-def test_under_sglangs_own_failures(agents: LocalAgents, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sharing_survives_injected_failures(agents: LocalAgents, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SGLANG_TEST_HICACHE_BACKEND_RANDOM_FAILURE", "0.5")
     agents.start("a")
     engine = start("a")

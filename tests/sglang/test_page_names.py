@@ -18,7 +18,7 @@ if support.REAL:  # after the support module, which makes SGLang importable
 @pytest.mark.parametrize("is_bigram", [False, True], ids=["tokens", "EAGLE"])
 @pytest.mark.parametrize(("extra_key", "salt"), [("", ""), ("", "sält"), ("adapter", ""), ("adapter", "x")])
 @pytest.mark.parametrize("page", [1, 16, 64])
-def test_they_are_sglangs_own(is_bigram, extra_key, salt, page):
+def test_page_names_match_sglang_hashes(is_bigram, extra_key, salt, page):
     tokens = [random.randrange(1 << 31) for _ in range(3 * page + is_bigram)]
     key = RadixKey(array("q", tokens), extra_key or None, is_bigram=is_bigram, cache_salt=salt or None)
     ours = page_names(page_seed(extra_key, salt), tokens, page, is_bigram=is_bigram)

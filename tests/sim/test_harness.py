@@ -115,7 +115,7 @@ def test_a_packet_arrives(wire: Wire | None) -> None:
     assert (world.a.sent_bytes > 28) == (wire is not None)
 
 
-def test_what_is_counted_is_what_travels() -> None:
+def test_counted_packet_size_approximates_encoded_size() -> None:
     for crc in (False, True):
         for messages in ((Nack(7),), (Nack(7), Ping(1, "b"))):
             for key in (None, bytes(16)):

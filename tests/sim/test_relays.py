@@ -112,7 +112,7 @@ def test_the_holder_sends_a_hot_prefix_about_once(readers, most, apart_s):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_all_readers_get_all_chunks_whatever_relays_do(seed):
+def test_readers_get_all_chunks_despite_faulty_relays(seed):
     random = Random(seed)
     world = World(8, apart_s=random.choice((0, 0.05)), deadline_s=10, seed=seed)
 

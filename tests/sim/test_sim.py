@@ -20,7 +20,7 @@ SEEDS = range(settings.default.max_examples // 25)
 
 @pytest.mark.slow  # 90 to 160 virtual seconds of four nodes each
 @pytest.mark.parametrize(("membership", "seed"), [(kind, seed) for kind in ("static", "gossip") for seed in SEEDS])
-def test_all_memberships_and_maps_are_true_after_the_calm(membership: str, seed: int) -> None:
+def test_memberships_and_maps_converge_after_faults(membership: str, seed: int) -> None:
     report = run_seed((seed, 4, LOSSES[seed % len(LOSSES)], membership))
     assert not report.problems, f"replay: {report.replay}"
 

@@ -34,7 +34,7 @@ def test_a_process_tells_when_it_is_ready_and_leaves_when_asked(tmp_path: Path) 
     process.kill()
 
 
-def test_one_that_ends_badly_fails_with_its_log(tmp_path: Path) -> None:
+def test_process_with_bad_exit_code_fails_with_its_log(tmp_path: Path) -> None:
     process = start(tmp_path, READY % 3)
     process.wait_ready()
     wait_until(lambda: process.log, 5, "there is a log")
@@ -42,7 +42,7 @@ def test_one_that_ends_badly_fails_with_its_log(tmp_path: Path) -> None:
         process.stop()
 
 
-def test_one_that_never_becomes_ready_fails_with_its_log(tmp_path: Path) -> None:
+def test_process_that_never_gets_ready_fails_with_its_log(tmp_path: Path) -> None:
     process = start(tmp_path, "import sys; sys.exit('no port')")
     with pytest.raises(AssertionError, match=r"p ended with 1; its log:\nno port"):
         process.wait_ready()

@@ -48,7 +48,7 @@ def numbers(side: Side) -> list[int]:
     return [message.seq for came in side.told(PacketReceived) for message in came.messages if isinstance(message, Ack)]
 
 
-def test_what_is_sent_from_or_to_a_stalled_host_waits_in_its_order() -> None:
+def test_stalled_host_traffic_is_queued_in_order() -> None:
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
         lan.stall("b")
         for number in range(3):
@@ -101,7 +101,7 @@ def test_a_cut_loses_packets_and_lets_streams_wait() -> None:
     run(scene)
 
 
-def test_who_is_stopped_is_gone_and_its_streams_end() -> None:
+def test_stopped_host_closes_streams_and_can_reopen() -> None:
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
         b.on_pulled = lambda _: None
         a.do(StartPushPull(1, b.endpoint, a.state, WAIT_S))
@@ -122,7 +122,7 @@ def test_who_is_stopped_is_gone_and_its_streams_end() -> None:
     run(scene)
 
 
-def test_who_is_stopped_while_others_wait_for_it_refuses_them() -> None:
+def test_stopping_stalled_host_refuses_pending_connections() -> None:
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
         lan.stall("b")
         a.do(SendStreamPing(1, b.endpoint, Ping(1, "b"), WAIT_S))

@@ -158,7 +158,7 @@ def test_a_leak_fails_the_test_that_leaked_and_no_other(inner: pytest.Pytester, 
 
 @pytest.mark.parametrize("source", CLEAN.values(), ids=CLEAN)
 @pytest.mark.slow
-def test_what_is_tidy_passes(inner: pytest.Pytester, source: str) -> None:
+def test_leak_plugin_passes_clean_tests(inner: pytest.Pytester, source: str) -> None:
     inner.makepyfile(source)
     outcome = inner.runpytest_inprocess("-p", "tests.support.leak_plugin")
     outcome.assert_outcomes(passed=source.count("def test"))

@@ -124,7 +124,7 @@ def test_a_name_may_have_several_addresses() -> None:
         assert found.stdout == "127.0.0.2 127.0.0.3\n"
 
 
-def test_nothing_is_left_of_a_network_nor_of_those_of_runs_that_were_killed() -> None:
+def test_closed_and_orphaned_networks_are_removed() -> None:
     with Network() as network:
         folder = Path("/run/netns", network.name)
         assert folder.exists()

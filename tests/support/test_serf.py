@@ -31,7 +31,7 @@ def test_two_agents_see_each_other_one_leaves_and_nobody_complains(tmp_path: Pat
         assert a.complaints() == []
 
 
-def test_one_that_is_killed_is_failed_within_the_bound_and_complaints_are_told(tmp_path: Path) -> None:
+def test_killed_serf_agent_fails_in_time_and_complaints_show(tmp_path: Path) -> None:
     with (
         SerfAgent("a", tmp_path, profile=LOCAL) as a,
         SerfAgent("b", tmp_path, profile=LOCAL) as b,
@@ -46,7 +46,7 @@ def test_one_that_is_killed_is_failed_within_the_bound_and_complaints_are_told(t
         wait_until(lambda: a.states()["b"] == "failed", LOCAL.failed_within_s(2) + 1, "a says that b failed")
 
 
-def test_one_that_cannot_start_fails_with_its_log(tmp_path: Path) -> None:
+def test_serf_agent_that_cannot_start_fails_with_its_log(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="serf a ended with 1; its log:"), SerfAgent("a", tmp_path, key="short"):
         pass
 

@@ -332,7 +332,7 @@ def test_a_link_that_nobody_uses_is_closed_and_opened_again(monkeypatch: pytest.
     asyncio.run(main())
 
 
-def test_what_is_known_of_peers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_peer_offers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "OFFERS_KEPT_MAX", 2)
 
     async def main() -> None:

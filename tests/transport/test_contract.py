@@ -66,7 +66,7 @@ def test_sizes_mixed_in_one_read(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_what_is_not_there_or_not_right_is_said(backend: str) -> None:
+def test_read_reports_missing_corrupt_and_wrong_size_chunks(backend: str) -> None:
     async def main() -> None:
         source = Chunks()
         source.fill(6, 3 * MIB)
@@ -212,7 +212,7 @@ def test_a_source_that_fails_holds_nothing(backend: str, caplog: pytest.LogCaptu
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_who_starts_a_read_hears_of_each_chunk_and_of_the_end_once(backend: str) -> None:
+def test_read_callbacks_report_each_chunk_and_end_once(backend: str) -> None:
     async def main() -> None:
         source = Chunks()
         source.fill(20, 300 * KIB)
@@ -253,7 +253,7 @@ def test_a_read_that_is_cancelled_ends(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_nothing_wanted_ends_at_once(backend: str) -> None:
+def test_empty_read_ends_at_once(backend: str) -> None:
     async def main() -> None:
         async with two(backend, Chunks()) as (holder, reader):
             assert await collect(reader.read(holder.address, [], deadline_s=LONG_S)) == {}

@@ -44,7 +44,7 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("past_cache", [False, True])
 @pytest.mark.parametrize("at_once", [7, 1024, 4096, 1 << 30])
-def test_what_is_copied_is_there_and_hashed(make: Make, size: int, past_cache: bool, at_once: int) -> None:
+def test_copy_fills_buffer_and_hashes_it(make: Make, size: int, past_cache: bool, at_once: int) -> None:
     if size // at_once > 10_000:
         at_once = 1000
     content, into = pattern(3, size), bytearray(size)
@@ -74,7 +74,7 @@ def test_any_mixture_of_ways_gives_one_checksum(data: st.DataObject) -> None:
         assert one.digest() == xxhash.xxh3_64_intdigest(content)
 
 
-def test_what_is_received_is_there_and_hashed(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_receive_fills_buffer_and_hashes_it(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = pair
     content, into = pattern(4, 3 * MIB), memoryview(bytearray(3 * MIB))
     one, at = make(into), 0
@@ -130,7 +130,7 @@ def test_the_end_of_a_connection_is_told_when_nothing_came_before_it(
         one.receive(ours.fileno(), 7)
 
 
-def test_nothing_is_written_outside_the_buffer(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_out_of_bounds_writes_are_rejected(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
     around = bytearray(30)
     one = make(memoryview(around)[10:20])
     for act in (

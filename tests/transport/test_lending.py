@@ -77,7 +77,7 @@ def lent(table: LeaseTable, reader: bytes, number: int, *numbers: int, lease_s: 
 
 
 # --- the table -------------------------------------------------------------------------------------------------------
-def test_what_is_lent_comes_back_once() -> None:
+def test_lease_release_returns_loans_once() -> None:
     source = chunks()
     table = LeaseTable(source)
     lease = lent(table, A, 1, 0, 1, 2)
@@ -92,7 +92,7 @@ def test_what_is_lent_comes_back_once() -> None:
     assert source.out == 0
 
 
-def test_what_is_not_there_or_of_another_size_is_said_and_not_kept() -> None:
+def test_missing_or_wrong_size_chunks_are_reported_not_leased() -> None:
     source = chunks()
     table = LeaseTable(source)
     lease = table.lease(A, 1, [(key(99), 100, None), (key(0), 101, None), (key(1), 100, None)], 5.0, 0.0)
@@ -225,7 +225,7 @@ def test_answers_survive_the_wire() -> None:
         Acknowledgement(True),
     ],
 )
-def test_what_is_beyond_its_bounds_is_malformed(message: Request) -> None:
+def test_out_of_bounds_lending_request_is_malformed(message: Request) -> None:
     with pytest.raises(ProtocolError, match="not a message about lending"):
         decode_request(encode_request(message))
 
@@ -248,7 +248,7 @@ def test_noise_is_malformed_and_nothing_else(noise: bytes) -> None:
             continue
 
 
-def test_what_lies_outside_the_arena_is_not_believed() -> None:
+def test_leased_chunk_outside_arena_is_rejected() -> None:
     wanted = [Want(key(0), memoryview(bytearray(10))), Want(key(1), memoryview(bytearray(4)), Slice(0, 4), 20)]
     good = [LeasedChunk(HELD, 1, 90), LeasedChunk(HELD, 1, 80)]
     assert unpack_items(pack_items(good), wanted, 100) == good
@@ -357,7 +357,7 @@ def test_a_lease_ends_in_time_by_itself() -> None:
     asyncio.run(main())
 
 
-def test_what_is_not_for_this_process_or_not_well_formed_is_refused() -> None:
+def test_misaddressed_or_malformed_lease_request_is_refused() -> None:
     async def main() -> None:
         many = Slice(0, 1, 2, LEASE_RUNS_MAX + 1)
         async with Served(chunks()) as served:

@@ -35,7 +35,7 @@ def test_a_cut_delays_until_it_heals_and_touches_nobody_else() -> None:
     asyncio.run(main())
 
 
-def test_what_has_landed_is_told_though_the_holder_stalls() -> None:
+def test_landed_chunks_are_reported_although_holder_stalls() -> None:
     async def main() -> None:
         network = MemoryNetwork()
 

@@ -280,7 +280,7 @@ async def offered(node: Side) -> bytes:
 
 
 @slow
-def test_when_the_reading_process_ends_its_moves_begin_again_in_the_next() -> None:
+def test_transfers_restart_after_reader_process_dies() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")

@@ -65,7 +65,7 @@ def test_chunks_and_parts_land_front_first_in_batches() -> None:
     asyncio.run(main())
 
 
-def test_what_a_reader_takes_itself() -> None:
+def test_one_sided_reads_exclude_fragmented_slices() -> None:
     def part(number: int, of: Slice) -> Want:
         return Want(key(number), memoryview(bytearray(of.bytes)), of, of.end)
 
@@ -113,7 +113,7 @@ def test_only_so_many_batches_are_lent_at_once(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(main())
 
 
-def test_what_is_not_there_or_not_right_is_said() -> None:
+def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
     async def main() -> None:
         source = chunks(5, 1000)
         source.sums[key(1)] ^= 1
@@ -212,7 +212,7 @@ def test_a_mover_that_fails_is_left_out_and_the_next_backend_goes_on() -> None:
     asyncio.run(main())
 
 
-def test_what_has_landed_is_told_though_the_rest_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_landed_chunks_are_reported_although_rest_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with Stage(chunks(2, BATCH_BYTES_MIN)) as stage:
             wait = FakeMove.wait

@@ -23,7 +23,7 @@ async def read_until_deadline(on_cancel: Report) -> list[list[Landing]]:
         return [landed async for landed in ReadIterator(2, 0.01, start)]
 
 
-def test_what_a_cancelled_transport_still_reports_counts() -> None:
+def test_landings_reported_after_cancel_are_returned() -> None:
     def report(landed: OnLandings, ended: OnReadEnded) -> None:
         landed(LANDED)
         ended()

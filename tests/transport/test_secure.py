@@ -64,7 +64,7 @@ def shake(client: CurveClient, server: CurveServer) -> None:
 
 
 @pytest.mark.parametrize("ring", [(ONE,), (TWO, ONE)])
-def test_both_ends_find_each_other_by_any_key_of_the_ring(ring: tuple[bytes, ...]) -> None:
+def test_handshake_succeeds_with_any_key_of_the_ring(ring: tuple[bytes, ...]) -> None:
     client, server = CurveClient(keys(ONE)), CurveServer(keys(*ring))
     shake(client, server)
     assert client.ready
@@ -79,7 +79,7 @@ def test_another_key_is_refused_by_name() -> None:
     assert (caught.value.counter, caught.value.reason) == ("wrong_key", b"400")
 
 
-def test_who_knows_the_server_alone_does_not_get_in() -> None:
+def test_server_public_key_alone_does_not_authenticate() -> None:
     """The server's public key is in every reader's file."""
     stranger = ReadOnlyKey.of(ONE)
     stranger._credentials = type(stranger._credentials)(stranger._credentials.server_public, derive(TWO).member)

@@ -311,7 +311,7 @@ def test_a_holder_that_closes_stops_copies_and_is_told_of() -> None:
     asyncio.run(main())
 
 
-def test_what_lies_outside_is_not_started() -> None:
+def test_transfer_outside_peer_arena_is_refused() -> None:
     async def main() -> None:
         async with pair() as made:
             mover = await made.mover()

@@ -29,7 +29,7 @@ def test_ranges_of_layers_and_heads_are_what_numpy_takes(data: st.DataObject) ->
     assert (run_count(part) == 1) == (heads == shape[2] or part.count == 1)
 
 
-def test_what_lies_in_one_run_is_not_copied() -> None:
+def test_contiguous_slice_is_not_copied() -> None:
     chunk = memoryview(bytearray(MIB))
     for part in (Slice(10, 100 * KIB), Slice(5, KIB, KIB, 100)):
         view = extract_slice(chunk, part)

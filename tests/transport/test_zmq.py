@@ -49,7 +49,7 @@ def test_a_port_that_is_none_is_named() -> None:
         asyncio.run(open_zmq("127.0.0.1", 70000, None, echo))
 
 
-def test_ipv6() -> None:
+def test_calls_and_reads_work_over_ipv6() -> None:
     async def main() -> None:
         source = Chunks()
         source.fill(2, 300 * KIB)
@@ -64,7 +64,7 @@ def test_ipv6() -> None:
 
 
 @pytest.mark.parametrize("address", ["", "nowhere", "127.0.0.1", "127.0.0.1:99999", "[::1]", "a b:1", "h:1;h:2"])
-def test_what_is_no_address_is_unreachable(address: str) -> None:
+def test_invalid_address_is_unreachable(address: str) -> None:
     async def main() -> None:
         async with transport() as node:
             with pytest.raises(UnreachableError, match=r"address|cannot connect"):

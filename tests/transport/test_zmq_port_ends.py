@@ -107,7 +107,7 @@ def test_loans_to_a_reader_that_reads_nothing_come_back_when_it_ends(resets: boo
     asyncio.run(main())
 
 
-def test_what_waits_of_a_cancelled_read_is_not_sent() -> None:
+def test_cancel_drops_queued_chunks_of_read() -> None:
     async def main() -> None:
         async with stuck_reader() as (source, plain):
             await plain.say(frames(encode(Cancel(MESH_PROTOCOL_VERSION, 1))))

@@ -83,7 +83,7 @@ def test_parts_need_not_match_items(turn_bytes: int, at_once: int, monkeypatch: 
 
 
 @pytest.mark.slow  # the deadline must pass, and be long enough for a busy machine
-def test_what_has_landed_is_told_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_landed_chunks_are_reported_before_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """The deadline runs from the call, also if the thread is busy and the read begins late."""
     monkeypatch.setattr(zmq_reads, "REPORT_S_MAX", 1e9)
     monkeypatch.setattr(zmq_reads, "REPORT_SHARE", 1e15)
@@ -101,7 +101,7 @@ def test_what_has_landed_is_told_before_the_deadline(monkeypatch: pytest.MonkeyP
     asyncio.run(main())
 
 
-def test_what_is_corrupt_is_said_to_the_holder() -> None:
+def test_corrupt_chunk_is_reported_to_holder() -> None:
     heard: list[list[bytes]] = []
 
     def reply(parts: list[bytes]) -> list[list[bytes]]:
@@ -263,7 +263,7 @@ def test_a_message_that_does_not_fit_ends_its_read_alone(message: tuple[bytes | 
         frames(Refusal(V + 1, 1, "of another version")),
     ],
 )
-def test_what_is_not_ours_ends_the_connection(said: bytes) -> None:
+def test_protocol_violation_closes_connection(said: bytes) -> None:
     async def say(writer: asyncio.StreamWriter) -> None:
         writer.write(said)
 
@@ -337,7 +337,7 @@ def test_a_quiet_connection_lives_by_heartbeats_of_both_ends(monkeypatch: pytest
     asyncio.run(main())
 
 
-def test_what_does_not_go_out_at_once_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_requests_survive_partial_sends(monkeypatch: pytest.MonkeyPatch) -> None:
     small = (socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     monkeypatch.setattr(zmq_links, "OPTIONS", (*zmq_links.OPTIONS, small))
 
@@ -374,7 +374,7 @@ def test_a_read_whose_list_has_no_room_is_refused(monkeypatch: pytest.MonkeyPatc
     asyncio.run(main())
 
 
-def test_what_has_left_the_socket_is_taken_in_the_next_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_buffered_messages_are_handled_in_next_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many messages come with one system call that uses the share up: nothing but memory tells of the rest."""
     monkeypatch.setattr(zmq_reads, "TURN_BYTES", 1)
 

@@ -96,7 +96,7 @@ def _short(parts: list[bytes]) -> list[bytes]:
     return [b"".join(message(*parts))]
 
 
-def test_what_is_said_with_the_greeting_is_answered_after_the_handshake() -> None:
+def test_message_sent_with_greeting_is_answered_after_handshake() -> None:
     """A peer that says everything at once: its first message must not be answered before it is told `READY`."""
 
     async def main() -> None:
@@ -109,7 +109,7 @@ def test_what_is_said_with_the_greeting_is_answered_after_the_handshake() -> Non
     asyncio.run(main())
 
 
-def test_who_waits_to_be_greeted_is_greeted() -> None:
+def test_port_sends_greeting_first() -> None:
     async def main() -> None:
         async with Node() as node:
             with Plain(node.address) as plain:
@@ -133,7 +133,7 @@ def test_garbage_behind_much_in_one_segment_costs_the_connection() -> None:
     asyncio.run(main())
 
 
-def test_what_comes_before_the_end_is_heard() -> None:
+def test_complete_messages_before_disconnect_are_delivered() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
             with Plain(node.address) as plain:
@@ -148,7 +148,7 @@ def test_what_comes_before_the_end_is_heard() -> None:
     asyncio.run(main())
 
 
-def test_who_says_much_in_one_segment_holds_no_other_up() -> None:
+def test_burst_from_one_peer_does_not_starve_others() -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
             with Plain(node.address) as busy, Plain(node.address) as brief:
@@ -171,7 +171,7 @@ def test_who_says_much_in_one_segment_holds_no_other_up() -> None:
 
 
 # --- bounds ------------------------------------------------------------------------------------------------------
-def test_one_connection_too_many_is_closed_until_a_place_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_over_limit_are_closed_until_slot_frees(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_port, "CONNECTIONS_SERVED_MAX", 2)
 
     async def main() -> None:
@@ -245,7 +245,7 @@ def test_without_a_descriptor_nobody_is_accepted_until_later(closes: bool, monke
     asyncio.run(main())
 
 
-def test_who_has_many_chunks_on_the_way_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_with_many_queued_chunks_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a path that pauses for some seconds, a heartbeat is due while they wait."""
     monkeypatch.setattr(zmq_port, "SEND_QUEUE_BUFFERS", 8)
 
@@ -265,7 +265,7 @@ def test_who_has_many_chunks_on_the_way_is_not_closed(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("bound", ["SEND_QUEUE_BUFFERS", "COMMAND_BYTES_MAX"])
-def test_who_asks_and_does_not_read_is_closed(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_that_pings_without_reading_is_closed(bound: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_port, "SEND_QUEUE_BUFFERS", 1 << 60)
     monkeypatch.setattr(zmq_port, "COMMAND_BYTES_MAX", 1 << 60)
     monkeypatch.setattr(zmq_port, bound, {"SEND_QUEUE_BUFFERS": 8, "COMMAND_BYTES_MAX": 16 * KIB}[bound])

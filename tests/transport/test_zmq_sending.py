@@ -108,7 +108,7 @@ def test_little_is_sent_by_the_loop_and_more_by_the_thread(monkeypatch: pytest.M
     asyncio.run(main())
 
 
-def test_what_the_socket_does_not_take_at_all_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_send_waits_for_writable_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     refused: list[bool] = []
 
     def send(outbox: Outbox, *_: int) -> None:
@@ -131,7 +131,7 @@ def test_what_the_socket_does_not_take_at_all_waits_for_it(monkeypatch: pytest.M
     asyncio.run(main())
 
 
-def test_nobody_sends_what_is_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sender_thread_never_pushes_outbox_owned_by_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """The loop says more in the very moment in which the thread lets go of the outbox."""
     pushes: list[bool] = []
 
@@ -236,7 +236,7 @@ def test_a_connection_that_takes_nothing_holds_no_other_up() -> None:
 
 
 # --- connections that end ----------------------------------------------------------------------------------------
-def test_what_waits_is_kept_by_reference_until_the_connection_ends() -> None:
+def test_queued_buffers_are_held_by_reference_until_close() -> None:
     async def main() -> None:
         async with Ways() as made:
             outbox, _ = made.connect()
@@ -402,7 +402,7 @@ def test_an_error_of_our_own_costs_one_connection(
 
 
 @pytest.mark.parametrize("closes_first", [False, True])
-def test_when_the_thread_itself_fails_the_loop_still_sends_and_stops(
+def test_loop_still_sends_and_stops_after_sender_thread_fails(
     closes_first: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     really_turn = Sender._turn

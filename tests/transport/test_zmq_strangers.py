@@ -50,7 +50,7 @@ V = MESH_PROTOCOL_VERSION
 
 
 # --- strangers at the port ----------------------------------------------------------------------------------------
-def test_what_a_stranger_says_is_counted_and_the_node_lives_on() -> None:
+def test_malformed_messages_are_counted_and_node_survives() -> None:
     async def main() -> None:
         source = Chunks()
         source.fill(1, 10)
@@ -88,7 +88,7 @@ def test_what_a_stranger_says_is_counted_and_the_node_lives_on() -> None:
         pytest.param([bytes(HEADER_BYTES_MAX + 1)], id="too long a header"),
     ],
 )
-def test_what_no_message_can_be_costs_the_connection(parts: list[bytes]) -> None:
+def test_oversized_message_closes_connection(parts: list[bytes]) -> None:
     async def main() -> None:
         async with transport() as node:
             reader, writer = await asyncio.open_connection("127.0.0.1", int(node.address[10:]))
@@ -105,7 +105,7 @@ def test_what_no_message_can_be_costs_the_connection(parts: list[bytes]) -> None
     asyncio.run(main())
 
 
-def test_nobody_acts_on_the_requests_of_another() -> None:
+def test_peer_cannot_cancel_another_peers_read() -> None:
     async def main() -> None:
         source = Chunks()
         source.fill(3, 64 * KIB)
@@ -199,7 +199,7 @@ def test_calls_beyond_the_bounds_are_refused(monkeypatch: pytest.MonkeyPatch) ->
     asyncio.run(main())
 
 
-def test_who_calls_while_the_node_closes_leaves_nothing_behind() -> None:
+def test_call_during_close_is_not_handled() -> None:
     async def main() -> None:
         began, asked_to_end, may_end = asyncio.Event(), asyncio.Event(), asyncio.Event()
         calls: list[bytes] = []
@@ -236,7 +236,7 @@ def test_who_calls_while_the_node_closes_leaves_nothing_behind() -> None:
     asyncio.run(main())
 
 
-def test_what_readers_suspect_is_bounded_and_told_to_the_source(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corruption_reports_reach_source_and_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_serve, "SUSPECTS_PER_SWEEP_MAX", 3)
 
     async def main() -> None:

@@ -229,7 +229,7 @@ def test_any_messages_in_any_fragments(messages: list[tuple[bytes, list[bytes]]]
         WELCOME + frame(1, b"head") + frame(1, b"") * (PARTS_PER_MESSAGE_MAX + 1),
     ],
 )
-def test_what_is_no_zmtp_is_an_error(said: bytes) -> None:
+def test_invalid_zmtp_raises_error(said: bytes) -> None:
     connection = ZmtpConnection(Null())
     connection.open(0.0)
     with pytest.raises(ZmtpError):

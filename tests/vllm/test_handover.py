@@ -136,7 +136,7 @@ def test_every_handover_is_found_singly_and_in_bursts(pair):
     pair.empty(pair.a)  # vLLM refuses this while any block is held
 
 
-def test_behind_kvmesh_router(pair, router):
+def test_handover_works_behind_kvmesh_router(pair, router):
     def counted():
         return [pair.plane.nodes[name].stats("gets", "requests") for name in "ab"]
 
@@ -166,7 +166,7 @@ def test_the_next_turn_at_the_prefiller_loads_what_the_decoder_has_computed(pair
     assert pair.ask(pair.a, [*turn, 1, 2], 4).cached == loadable(pair, turn)
 
 
-def test_behind_vllm_router(pair, tmp_path):
+def test_handover_works_behind_vllm_router(pair, tmp_path):
     if count(pair) < 100 or subprocess.run([PYTHON, "-c", "import vllm_router_rs"], check=False).returncode:
         pytest.skip("it needs vllm-router, and runs once")
     port, hits = free_port(), "vllm:external_prefix_cache_hits_total"

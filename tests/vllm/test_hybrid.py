@@ -119,7 +119,7 @@ def prompt(prompts: Callable[[int], list[int]]) -> list[int]:
     return [token % 1000 for token in prompts(1500)]
 
 
-def test_what_one_engine_has_computed_another_one_loads(hybrids: Hybrids, prompt: list[int]) -> None:
+def test_hybrid_prompt_computed_by_one_engine_loads_on_another(hybrids: Hybrids, prompt: list[int]) -> None:
     a, b, chunk = hybrids.a, hybrids.b, hybrids.case.chunk_tokens
     assert hybrids.ask(a, prompt).cached == 0
     hybrids.empty(a)

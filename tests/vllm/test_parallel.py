@@ -25,7 +25,7 @@ def tiny(tmp_path: Path) -> Path:
     return tmp_path / "tiny"
 
 
-def test_one_worker_and_two_workers_share(tmp_path: Path, tiny: Path, prompts: Callable[[int], list[int]]) -> None:
+def test_tensor_parallel_sizes_1_and_2_share(tmp_path: Path, tiny: Path, prompts: Callable[[int], list[int]]) -> None:
     with Plane(tmp_path) as plane, Servers(tmp_path, tiny) as servers:
         a, b = plane.agents("ab", memory="256MiB")
         one = servers.start("one", a.process.socket, flags=FLAGS, wait=False)

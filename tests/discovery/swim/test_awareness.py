@@ -27,7 +27,7 @@ def test_a_single_step_never_gets_worse():
 
 
 @given(st.integers(1, 20), st.lists(st.integers(-30, 30)))
-def test_the_invariant(max_score: int, deltas: list[int]):
+def test_score_stays_in_bounds_and_follows_sign_of_delta(max_score: int, deltas: list[int]):
     awareness = Awareness(max_score)
     for delta in deltas:
         before = awareness.score

@@ -94,7 +94,7 @@ def test_views_that_heard_the_same_are_the_same(orders: tuple[list[tuple[str, No
         lambda claims: st.tuples(st.just(claims), st.permutations(claims))
     )
 )
-def test_also_when_some_of_it_came_by_push_pull(orders: tuple[list[tuple[tuple[str, NodeState, int], bool]], ...]):
+def test_views_converge_with_claims_from_push_pull(orders: tuple[list[tuple[tuple[str, NodeState, int], bool]], ...]):
     """A peer's dead are suspects here, until the suspicion is over: in that one point order matters for a while."""
     views = []
     for claims in orders:
@@ -186,7 +186,7 @@ def anything_old(draw: st.DrawFn) -> tuple[Message, ...] | PushPull | float | st
 
 @pytest.mark.slow  # long streams of messages, a hundred times
 @given(st.lists(anything_old(), max_size=20), st.lists(anything_old(), max_size=20))
-def test_who_left_does_not_come_back_by_what_was_said_before(
+def test_stale_messages_do_not_revive_departed_node(
     before: list[tuple[Message, ...] | PushPull | float | str],
     after: list[tuple[Message, ...] | PushPull | float | str],
 ):
@@ -414,7 +414,7 @@ class Attacked:
 
 @pytest.mark.slow  # long streams of messages, a hundred times
 @given(st.lists(ANYTHING, max_size=40))
-def test_whatever_comes_is_taken_and_fills_no_table(happenings: list[object]):
+def test_arbitrary_input_keeps_swim_tables_bounded(happenings: list[object]):
     """With small bounds, so that they are reached. In the end, all that was set for later comes to an end."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(context, "GOSSIP_NODES_MAX", 6)
@@ -455,6 +455,6 @@ def test_a_flood_reaches_every_bound():
         assert counters.conflicts > 0
 
 
-def test_what_is_sent_of_anything_that_was_heard_goes_through_the_codec():
+def test_over_the_wire_drops_unencodable_messages():
     """As a check of `over_the_wire`: it leaves out what cannot travel."""
     assert over_the_wire([Ping(1, "a"), Alive(1, "a", b"123", 1, b"", b""), Suspect(1, "a\n", "b")]) == (Ping(1, "a"),)

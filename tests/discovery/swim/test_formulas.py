@@ -83,5 +83,5 @@ def test_the_interval_of_push_pull_grows_with_the_logarithm(nodes: int, times: i
 
 
 @pytest.mark.parametrize(("nodes", "interval_s"), [(1, 15.0), (32, 15.0), (64, 30.0), (100, 46.875), (1000, 468.75)])
-def test_or_linearly_so_that_the_bytes_of_all_exchanges_stay_the_same(nodes: int, interval_s: float):
+def test_linear_push_pull_interval_scales_with_node_count(nodes: int, interval_s: float):
     assert push_pull_interval_s(15.0, nodes, linear=True) == interval_s

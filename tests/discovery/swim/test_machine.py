@@ -45,7 +45,7 @@ from tests.discovery.swim.support import (
 )
 
 
-def test_it_knows_itself_and_says_so():
+def test_new_node_lists_and_announces_itself():
     lone = Lone(seed=3)
     assert (lone.swim.own.name, len(lone.swim.table), lone.view("n1")) == ("n1", 1, (1, "ALIVE"))
     lone.hear(alive("n2"))
@@ -110,7 +110,7 @@ def test_the_messages_of_a_packet_are_taken_in_their_order():
     ]  # fmt: skip
 
 
-def test_what_answers_nothing_changes_nothing():
+def test_unsolicited_replies_are_ignored():
     lone = Lone(others=1)
     assert lone.hear(Ack(1), Nack(1), Ack(1, b"payload")) == []
     assert lone.feed(StreamPingAnswered(1)) == []
@@ -137,7 +137,7 @@ def test_an_event_that_comes_later_than_the_alarm_does_its_work():
     assert lone.wake_at > lone.now - 0.5
 
 
-def test_before_its_start_it_wants_no_alarm():
+def test_machine_without_timers_sets_no_alarm():
     lone = Lone()
     lone.swim._context.timers._heap.clear()
     assert only(of(lone.swim.handle(TimerFired(), lone.now), SetTimer)).at == float("inf")
@@ -169,20 +169,20 @@ def test_a_leaving_node_says_so_several_times_words_first():
     assert departed_at == pytest.approx(began_at + LEAVE_ROUND_S * LEAVE_ROUNDS)
 
 
-def test_with_nobody_there_it_departs_at_once():
+def test_leave_without_live_peers_finishes_at_once():
     assert LeaveFinished() in Lone().stop()
     lone = Lone(others=2)
     lone.hear(death("n2", 1, "n3"), departure("n3"))
     assert LeaveFinished() in lone.stop()
 
 
-def test_it_tells_many_but_not_all():
+def test_leave_notifies_bounded_number_of_peers():
     lone = Lone(others=LEAVE_PACKETS_MAX + 20)
     packets = [one for one in of(lone.stop(), SendPacket) if departure("n1") in one.messages]
     assert len({packet.target for packet in packets}) == len(packets) == LEAVE_PACKETS_MAX
 
 
-def test_it_departs_once():
+def test_repeated_stop_finishes_leave_once():
     lone = Lone(others=2)
     lone.stop()
     lone.stop()
@@ -191,7 +191,7 @@ def test_it_departs_once():
     assert [action for _, action in lone.done].count(LeaveFinished()) == 1
 
 
-def test_who_leaves_refutes_nothing_and_probes_nobody():
+def test_leaving_node_neither_refutes_nor_probes():
     lone = Lone(others=3)
     lone.stop()
     lone.hear(accusation("n1"), death("n1"), alive("n1", 9, meta=b"0"), alive("n1", 9, place=at(50), meta=b"2"))
@@ -243,7 +243,7 @@ def test_after_a_pause_nobody_is_blamed_for_the_silence():
     assert lone.view("n3") == (1, "DEAD"), "but silent it must not stay"
 
 
-def test_after_a_pause_it_asks_at_once_what_it_missed():
+def test_node_starts_push_pull_after_pause():
     exchange = only(of([action for _, action in paused(60.0).done], StartPushPull))
     assert exchange.target in {at(number) for number in range(2, 11) if number != 3}
 
@@ -306,7 +306,7 @@ def test_several_pauses_put_the_verdict_off_each_time():
 # --- memory ----------------------------------------------------------------------------------------------------------
 
 
-def test_whoever_accuses_and_refutes_in_turn_does_not_fill_the_memory():
+def test_repeated_suspicions_do_not_accumulate_timers():
     """Each suspicion has a deadline; timers of those that are over must not pile up until then."""
     lone = Lone(others=9)
     for incarnation in range(2, 2000):

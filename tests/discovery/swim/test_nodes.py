@@ -31,7 +31,7 @@ def names_of_a_round(table: NodeTable, count: int) -> list[str]:
     return [one.name for one in found if one is not None]
 
 
-def test_everyone_is_probed_once_a_round_and_never_this_node():
+def test_each_peer_is_probed_once_per_shuffled_round():
     nodes = [node(number) for number in range(1, 12)]
     table = table_of(*nodes)
     names_of_a_round(table, 10)  # the first round begins in the order of joining
@@ -49,7 +49,7 @@ def test_suspects_are_probed_and_the_gone_are_not():
     assert table.next_to_probe(1.0) is None
 
 
-def test_nobody_is_there_to_be_probed():
+def test_lone_node_has_no_probe_target():
     assert table_of(node(1)).next_to_probe(0.0) is None
 
 
@@ -64,7 +64,7 @@ def test_a_new_node_comes_at_a_random_place_of_the_order():
     assert all(60 <= count <= 140 for count in places.values()), places
 
 
-def test_at_its_bound_it_takes_nobody_unless_somebody_is_gone():
+def test_full_table_admits_node_only_by_evicting_gone_one():
     table = table_of(node(1), node(2), node(3), nodes_max=3)
     assert not table.add(node(4))
     assert len(table) == table.live_count == 3
@@ -76,7 +76,7 @@ def test_at_its_bound_it_takes_nobody_unless_somebody_is_gone():
     assert (len(table), table.live_count, table.get("n3")) == (3, 2, None)
 
 
-def test_there_counts_those_that_are_not_gone():
+def test_live_count_excludes_dead_and_left_nodes():
     table = table_of(node(1), node(2, DEAD))
     other = table.get("n2")
     assert other is not None
@@ -113,7 +113,7 @@ def test_the_gone_are_forgotten_after_a_day():
 
 @pytest.mark.parametrize("size", [1, 2, 5, 9, 10, 63, 200])
 @pytest.mark.parametrize("count", [1, 3, 64])
-def test_some_are_drawn_at_random_each_once(size: int, count: int):
+def test_random_nodes_are_distinct_and_exclude_self(size: int, count: int):
     table = table_of(*(node(number) for number in range(size)))
     drawn = Counter[str]()
     for _ in range(20):
@@ -126,20 +126,20 @@ def test_some_are_drawn_at_random_each_once(size: int, count: int):
         assert len(drawn) >= min(size - 1, 5), "they are not always the same ones"
 
 
-def test_the_one_among_many_is_found():
+def test_random_nodes_finds_single_match_in_large_table():
     table = table_of(*(node(number) for number in range(500)))
     assert [one.name for one in table.random_nodes(3, lambda one: one.name == "n321")] == ["n321"]
     assert table.random_nodes(3, lambda one: False) == []
 
 
-def test_all_are_drawn_equally_often():
+def test_random_nodes_are_drawn_uniformly():
     table = table_of(*(node(number) for number in range(20)))
     drawn = Counter(only(table.random_nodes(1, lambda one: True)).name for _ in range(4000))
     assert len(drawn) == 19, "all but this node"
     assert all(120 <= count <= 290 for count in drawn.values()), drawn
 
 
-def test_what_versions_say_a_node_can_do():
+def test_protocol_versions_determine_crc_and_nack_support():
     assert (node(1).reads_crc, node(1).sends_nack) == (True, True)
     old = node(2)
     old.versions = bytes([1, 3, 3, 2, 5, 5])
@@ -158,7 +158,7 @@ def test_a_round_trip_is_smoothed():
     assert one.rtt_s == pytest.approx(0.12)
 
 
-def test_what_is_told_of_it():
+def test_node_builds_alive_and_push_messages():
     one = node(5, SUSPECT)
     assert one.alive() == alive("n5")
     assert one.pushed() == PushedNode("n5", at(5).ip, at(5).port, b"1", 1, SUSPECT, VERSIONS)

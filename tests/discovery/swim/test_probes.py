@@ -96,7 +96,7 @@ def test_silence_asks_others_then_a_stream_then_suspects_then_buries():
     assert lone.now - began_at < 26.0
 
 
-def test_what_is_found_is_told():
+def test_failed_probe_gossips_suspicion():
     lone = Lone(others=2)
     lone.next_ping("n3")
     lone.run(1.0)
@@ -147,7 +147,7 @@ def test_an_answer_over_the_stream_of_another_probe_saves_nobody():
     assert lone.view(ping.node) == (1, "SUSPECT")
 
 
-def test_those_that_are_asked_are_alive_and_neither_the_target_nor_this_node():
+def test_indirect_probes_use_only_live_third_parties():
     lone = Lone(others=5)
     lone.hear(accusation("n5"), accusation("n6"))
     lone.next_ping("n3")
@@ -165,7 +165,7 @@ def test_only_one_probe_is_under_way():
 # --- pinging again and again (ours) ----------------------------------------------------------------------------------
 
 
-def test_our_profile_pings_until_the_answer_comes():
+def test_kvmesh_profile_repeats_ping_until_ack():
     lone = Lone(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
     ping = lone.next_ping()
     lone.run(0.2)
@@ -177,7 +177,7 @@ def test_our_profile_pings_until_the_answer_comes():
     assert not [one for _, one in sent(lone.run(0.2), Ping) if one.seq == ping.seq]
 
 
-def test_our_profile_pings_no_longer_than_the_probe_lasts():
+def test_kvmesh_profile_stops_pinging_when_probe_ends():
     lone = Lone(replace(KVMESH_LAN, suspect_ping_interval_s=0.0), others=3)
     ping = lone.next_ping()
     lone.run(0.5)
@@ -204,7 +204,7 @@ def test_each_nack_that_is_missing_counts_against_this_node(nacks: int, delta: i
     assert failed_probe(Lone(others=6), nacks) == delta
 
 
-def test_where_nobody_could_send_a_nack_a_failed_probe_counts_once():
+def test_failed_probe_without_nack_support_costs_one_health_point():
     lone = Lone()
     lone.hear(*(alive(f"n{number}", versions=b"") for number in range(2, 8)))
     ping = lone.next_ping()
@@ -217,7 +217,7 @@ def test_where_nobody_could_send_a_nack_a_failed_probe_counts_once():
     assert failed_probe(alone, 0) == 1
 
 
-def test_a_probe_that_works_makes_it_better():
+def test_successful_probe_improves_health():
     lone = Lone(others=6)
     assert failed_probe(lone, 1) == 2
     for health in (1, 0, 0):
@@ -225,7 +225,7 @@ def test_a_probe_that_works_makes_it_better():
         assert lone.swim.health == health
 
 
-def test_so_does_one_that_only_the_stream_saved():
+def test_probe_saved_by_stream_improves_health():
     lone = Lone(others=6)
     assert failed_probe(lone, 2) == 1
     lone.next_ping()
@@ -246,7 +246,7 @@ def test_bad_health_makes_the_interval_longer_but_not_the_first_timeout():
     assert lone.view(ping.node) == (1, "SUSPECT")
 
 
-def test_who_has_to_refute_is_not_well():
+def test_refutation_worsens_health():
     lone = Lone(others=3)
     lone.hear(accusation("n1"))
     assert lone.swim.health == 1
@@ -264,7 +264,7 @@ def test_a_suspect_that_is_probed_hears_of_it():
     assert packet.messages[:2] == (ping, Suspect(4, "n3", "n1"))
 
 
-def test_our_profile_asks_a_suspect_again_from_half_of_the_time_on():
+def test_kvmesh_profile_repings_suspect_after_half_time():
     lone = Lone(KVMESH_LAN, others=10)
     lone.hear(accusation("n3"))
     suspicion = lone.node("n3").suspicion
@@ -282,7 +282,7 @@ def test_our_profile_asks_a_suspect_again_from_half_of_the_time_on():
     assert len(insisted) >= 4
 
 
-def test_our_profile_asks_further_helpers_with_each_later_ping_and_wants_no_nack_of_them():
+def test_kvmesh_profile_asks_more_helpers_without_nacks():
     lone = Lone(KVMESH_LAN, others=10)
     ping = lone.next_ping()
     lone.done.clear()
@@ -357,7 +357,7 @@ def test_a_suspect_of_another_kind_that_answers_is_asked_for_everything():
     assert lone.view("n3") == (2, "ALIVE")
 
 
-def test_one_that_refutes_with_its_answer_is_asked_nothing():
+def test_suspect_refuting_in_ack_triggers_no_push_pull():
     lone = Lone(KVMESH_LAN, others=10)
     lone.hear(accusation("n3"))
     ping = insisting(lone)
@@ -414,7 +414,7 @@ def test_the_answer_goes_to_the_source_that_is_known_else_to_the_packets(
     assert sent(lone.hear(Ack(relayed[0][1].seq)), Ack) == [(answered_to, Ack(78))]
 
 
-def test_whoever_suspects_this_node_gets_its_refutation_with_the_answer():
+def test_ack_to_accuser_carries_refutation():
     lone = Lone(others=3)
     actions = lone.hear(Ping(77, "n1", *at(2), "n2"), Suspect(1, "n1", "n2"))
     packet = only([one for one in of(actions, SendPacket) if Ack(77) in one.messages])
@@ -423,7 +423,7 @@ def test_whoever_suspects_this_node_gets_its_refutation_with_the_answer():
     assert lone.swim.counters.refutations == 1
 
 
-def test_so_does_one_that_repeats_an_old_accusation():
+def test_stale_accusation_gets_existing_refutation():
     """The refutation that it missed is told again, but not made louder."""
     lone = Lone(others=3)
     lone.hear(Suspect(1, "n1", "n2"))
@@ -453,7 +453,7 @@ def test_a_node_is_pinged_for_another_and_its_ack_passed_on():
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-def test_or_its_silence_where_that_is_wanted(wanted: bool):
+def test_relay_sends_nack_on_timeout_only_if_requested(wanted: bool):
     lone = Lone(others=3)
     _target, ping = only(sent(lone.hear(IndirectPing(78, *at(3), "n3", wanted, *at(2), "n2")), Ping))
     assert sent(lone.run(0.49), Nack) == []
@@ -469,7 +469,7 @@ def test_a_node_is_pinged_for_another_only_where_it_is_known_to_be():
     assert target == at(3)
 
 
-def test_nobody_makes_this_node_send_packets_to_itself():
+def test_node_never_sends_packets_to_itself():
     lone = Lone(others=3)
     assert lone.hear(IndirectPing(78, *ME, "n1", True, *at(2), "n2")) == []
     assert lone.swim.counters.refused == 1

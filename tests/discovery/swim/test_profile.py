@@ -17,7 +17,7 @@ MEMBERLIST = {
 
 
 @pytest.mark.parametrize(("name", "profile"), [("LAN", LAN), ("WAN", WAN), ("Local", LOCAL)])
-def test_they_have_memberlists_constants(name: str, profile: Profile):
+def test_memberlist_profiles_match_upstream_constants(name: str, profile: Profile):
     assert MEMBERLIST[name] == (
         profile.stream_timeout_s,
         profile.indirect_checks,
@@ -37,7 +37,7 @@ def test_they_have_memberlists_constants(name: str, profile: Profile):
 
 
 @pytest.mark.parametrize("profile", [LAN, WAN, LOCAL], ids=lambda profile: profile.name)
-def test_and_none_of_our_additions(profile: Profile):
+def test_memberlist_profiles_disable_kvmesh_extensions(profile: Profile):
     additions = (
         profile.ping_interval_s,
         profile.suspect_ping_interval_s,
@@ -49,12 +49,12 @@ def test_and_none_of_our_additions(profile: Profile):
     assert profile.reconnect_interval_s == 30.0  # Serf's
 
 
-def test_ours_finds_a_crash_in_half_of_memberlists_time():
+def test_kvmesh_profile_detects_crash_in_half_memberlists_time():
     assert KVMESH_LAN.probe_interval_s * KVMESH_LAN.suspicion_mult < LAN.probe_interval_s * LAN.suspicion_mult / 2
     assert KVMESH_LAN.ping_interval_s < KVMESH_LAN.probe_timeout_s
 
 
-def test_their_names_are_those_of_the_setting():
+def test_profile_names_match_setting_values():
     assert PROFILES == {"lan": KVMESH_LAN, "wan": WAN, "local": LOCAL, "memberlist-lan": LAN}
     assert all(profile.name == name for name, profile in PROFILES.items())
 

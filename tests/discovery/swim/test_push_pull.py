@@ -61,14 +61,14 @@ def test_every_seed_is_looked_up_and_its_addresses_are_asked():
     assert lone.swim.counters.exchanges == 1
 
 
-def test_of_a_seed_with_many_addresses_some_are_asked():
+def test_join_dials_bounded_number_of_seed_addresses():
     lone = Lone(seeds=["service:1"])
     lone.feed(SeedResolved("service:1", tuple(at(number) for number in range(2, 300))))
     targets = [exchange.target for exchange in exchanges(lone)]
     assert len(set(targets)) == len(targets) == JOIN_DIALS_MAX
 
 
-def test_of_a_seed_with_a_member_among_its_addresses_none_is_asked():
+def test_join_skips_seed_that_resolves_to_live_member():
     lone = Lone(seeds=["service:1"], others=2)
     lone.done.clear()
     lone.feed(SeedResolved("service:1", (at(3), at(50))))
@@ -111,7 +111,7 @@ def test_a_failed_join_says_all_that_was_tried():
     assert lone.swim.counters.incompatible == 1
 
 
-def test_what_went_wrong_is_told_of_the_last_round_only():
+def test_join_failure_reports_only_last_round():
     lone = Lone(seeds=["a:1"])
     for reason in ("no such name", "the name service is away"):
         lone.feed(SeedResolved("a:1", (), reason))
@@ -179,7 +179,7 @@ def test_later_the_seeds_that_are_no_members_are_tried_from_time_to_time():
     assert not any(isinstance(event, JoinFailed) for event in notices([action for _, action in lone.done]))
 
 
-def test_alone_again_it_joins_quickly_again():
+def test_join_backoff_resets_when_node_is_alone_again():
     lone = Lone(seeds=["a:1"])
     for _ in range(5):
         lone.feed(SeedResolved("a:1", (), "no such name"))
@@ -209,7 +209,7 @@ def test_a_leaving_node_does_not_join():
 # --- the exchange itself ---------------------------------------------------------------------------------------------
 
 
-def test_who_is_accused_in_the_answer_tells_the_peer_directly():
+def test_node_accused_in_push_pull_refutes_to_peer_directly():
     lone = Lone(known=[at(2)])
     exchange = only(exchanges(lone))
     packet = only(of(lone.exchanged(exchange, pushed("n2"), pushed("n1", 4, DEAD)), SendPacket))
@@ -230,7 +230,7 @@ def test_an_answer_that_nobody_waits_for_is_ignored():
     assert lone.swim.counters.exchanges_failed == 0
 
 
-def test_one_peer_is_asked_once_at_a_time():
+def test_push_pull_runs_once_at_a_time_per_peer():
     lone = Lone(known=[at(2)], seeds=["a:1"])
     lone.feed(SeedResolved("a:1", (at(2),)))
     assert len(exchanges(lone)) == 1
@@ -267,7 +267,7 @@ def repairs(lone: Lone, seconds: float) -> list[tuple[float, StartPushPull]]:
     return [(when, action) for when, action in lone.done if isinstance(action, StartPushPull)]
 
 
-def test_everything_is_exchanged_with_one_that_is_alive_at_an_interval():
+def test_periodic_push_pull_targets_live_members():
     lone = Lone(others=6)
     lone.hear(death("n3"), departure("n4"))
     found = repairs(lone, 600.0)
@@ -295,7 +295,7 @@ def test_suspects_are_not_asked_to_repair():
     assert repairs(lone, 20.0) == []
 
 
-def test_one_that_failed_is_tried_again():
+def test_failed_member_is_redialled():
     lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=1)
     lone.hear(death("n2", 1, "n3"))
     found = repairs(lone, 200.0)
@@ -315,7 +315,7 @@ def test_in_a_large_mesh_each_node_tries_seldom():
     assert 1 <= len(repairs(lone, 30.0 * 100)) <= 8
 
 
-def test_one_that_left_is_not_tried_again():
+def test_departed_member_is_not_redialled():
     lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=1)
     lone.hear(departure("n2"))
     assert repairs(lone, 300.0) == []
@@ -332,7 +332,7 @@ def test_a_leaving_node_exchanges_nothing_of_its_own():
 # --- the next start --------------------------------------------------------------------------------------------------
 
 
-def test_where_others_are_reached_is_remembered_soon_after_a_change():
+def test_member_endpoints_are_saved_soon_after_change():
     lone = Lone()
     lone.hear(alive("n2"), alive("n3"))
     assert not of([action for _, action in lone.done], SaveMembers), "members seldom change alone"
@@ -342,7 +342,7 @@ def test_where_others_are_reached_is_remembered_soon_after_a_change():
     assert [set(one.endpoints) for one in of(lone.run(5.0, silent=()), SaveMembers)] == [{at(3)}], "the failed, too"
 
 
-def test_of_many_some_are_remembered():
+def test_saved_members_are_bounded():
     lone = Lone()
     lone.hear(*(alive(f"n{number}") for number in range(2, 202)))
     endpoints = only(of(lone.run(5.0), SaveMembers)).endpoints
@@ -365,7 +365,7 @@ def test_a_lone_node_whose_seeds_are_all_itself_waits_longer_and_longer_and_says
 # --- a stranger's ping ------------------------------------------------------------------------------------------------
 
 
-def test_whoever_is_alone_joins_the_node_that_pings_it_unknown():
+def test_lone_node_joins_unknown_pinger():
     lone = Lone()
     lone.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
     exchange = only(exchanges(lone))
@@ -382,7 +382,7 @@ def test_in_company_a_strangers_ping_is_answered_and_no_more():
     assert len(exchanges(lone)) == before
 
 
-def test_but_not_whoever_asks_for_another_or_does_not_say_who_it_is():
+def test_lone_node_ignores_misaddressed_or_anonymous_pinger():
     lone = Lone()
     for ping in (Ping(1, "n7", *at(2), "n2"), Ping(1, "n1"), Ping(1, "n1", *ME, "n1")):
         assert not of(lone.hear(ping, source=at(2)), StartPushPull)
@@ -391,7 +391,7 @@ def test_but_not_whoever_asks_for_another_or_does_not_say_who_it_is():
     assert not of(lone.hear(Ping(1, "n1", *at(2), "n2"), source=at(2)), StartPushPull)
 
 
-def test_forged_sources_make_it_dial_a_few_only():
+def test_forged_pings_cause_bounded_number_of_dials():
     lone = Lone()
     for number in range(2, 1000):
         lone.hear(Ping(1, "n1", *at(number), f"n{number}"), source=at(number))
@@ -415,7 +415,7 @@ def test_a_node_whose_earlier_start_is_not_found_dead_yet_asks_again_soon():
 
 
 @pytest.mark.parametrize("has_company", [False, True])
-def test_when_all_behind_the_seed_are_replaced_it_joins_the_new_ones_soon(has_company):
+def test_node_rejoins_soon_after_seed_hosts_are_replaced(has_company):
     lone = Lone(seeds=["a:1"])
     lone.feed(SeedResolved("a:1", (at(2),)))
     lone.exchanged(exchanges(lone)[-1], pushed("n2"), *[pushed("n3")] * has_company)

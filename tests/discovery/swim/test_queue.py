@@ -64,7 +64,7 @@ def test_a_newer_rumour_of_a_name_takes_the_place_of_the_older_one():
     assert take(queue) == []
 
 
-def test_one_that_is_discarded_is_not_sent():
+def test_discarded_rumour_is_not_sent():
     queue = filled("a", "b")
     queue.discard("a")
     queue.discard("nobody")
@@ -82,14 +82,14 @@ def test_the_budget_holds_every_rumour():
     assert queue.take(-5, 4) == ([], -5)
 
 
-def test_what_does_not_fit_leaves_its_room_to_others_and_waits():
+def test_oversized_rumour_waits_and_lets_smaller_ones_pass():
     queue = filled("small")
     queue.put("large", rumour("large"), 500)
     assert take(queue, 100) == ["small"]
     assert take(queue, 600) == ["large", "small"]
 
 
-def test_a_smaller_one_that_comes_later_is_seen():
+def test_later_smaller_rumour_fits_small_budget():
     """Looking ends where not even the smallest of all would fit: that one must be known."""
     queue = filled("large", size_bytes=500)
     assert take(queue, 100) == []
@@ -97,7 +97,7 @@ def test_a_smaller_one_that_comes_later_is_seen():
     assert take(queue, 22) == ["small"]
 
 
-def test_where_many_did_not_fit_it_looks_no_further():
+def test_queue_stops_scanning_after_many_oversized_rumours():
     queue = filled("small")
     for number in range(7):
         queue.put(f"large {number}", rumour("large"), 500)
@@ -107,7 +107,7 @@ def test_where_many_did_not_fit_it_looks_no_further():
     assert take(queue, 600) == ["large", "small"]
 
 
-def test_at_its_bound_it_drops_what_was_sent_most_often_and_is_oldest():
+def test_full_queue_drops_most_sent_then_oldest_rumour():
     queue = filled("a", "b", "c", rumours_max=3)
     assert take(queue, 12) == ["c"]
     queue.put("d", rumour("d"), 12)
@@ -119,7 +119,7 @@ def test_at_its_bound_it_drops_what_was_sent_most_often_and_is_oldest():
     assert (len(queue), queue.dropped) == (3, 2)
 
 
-def test_an_empty_one_is_false():
+def test_empty_queue_is_falsy():
     assert not RumourQueue(1)
     assert filled("a")
 
@@ -134,7 +134,7 @@ def test_an_empty_one_is_false():
         max_size=60,
     )
 )
-def test_against_a_model_that_sorts(steps: list[tuple[str, int, int]]):
+def test_queue_matches_sorting_model(steps: list[tuple[str, int, int]]):
     """The same as a list that is sorted by transmits, then by who came last to that number, at each step."""
     queue = RumourQueue(8)
     model: list[tuple[int, int, int, int]] = []  # transmits, minus the age's place, name, size

@@ -55,7 +55,7 @@ def test_rounds_keep_their_interval_and_end_with_the_rumours():
     assert told == 8, "with eleven nodes, 4 * ceil(log10(12)) times"
 
 
-def test_our_profile_tells_in_a_small_mesh_as_often_as_in_one_of_ninety():
+def test_kvmesh_profile_has_minimum_transmits_in_small_mesh():
     lone = Lone(KVMESH_LAN, others=3)
     lone.hear(alive("n3", 2))
     lone.run(5.0, silent=())
@@ -63,7 +63,7 @@ def test_our_profile_tells_in_a_small_mesh_as_often_as_in_one_of_ninety():
     assert told == KVMESH_LAN.transmits_min == 18
 
 
-def test_our_profile_begins_at_once_and_then_keeps_the_interval():
+def test_kvmesh_profile_gossips_at_once_then_at_interval():
     lone = Lone(KVMESH_LAN, others=9)
     lone.run(1.0, silent=())
     lone.done.clear()
@@ -78,7 +78,7 @@ def test_our_profile_begins_at_once_and_then_keeps_the_interval():
     assert min(when for when, action in lone.done if rounds([action])) >= began_at + 0.1
 
 
-def test_those_that_failed_hear_for_a_while_and_those_that_left_do_not():
+def test_gossip_reaches_recently_failed_but_not_departed_nodes():
     lone = Lone(others=5)
     lone.hear(death("n2", 1, "n5"), departure("n3"), accusation("n4"))
 

@@ -84,7 +84,7 @@ def expected_changes(believed: str, told: str) -> list[NodeChange]:
 
 
 @pytest.mark.parametrize("message", [accusation("n9"), death("n9"), departure("n9")])
-def test_of_a_node_that_nobody_knows_only_its_own_word_is_believed(message: Message):
+def test_unknown_node_is_added_only_by_alive_message(message: Message):
     lone = Lone(others=2)
     assert lone.hear(message) == []
     assert lone.view("n9") is None
@@ -92,7 +92,7 @@ def test_of_a_node_that_nobody_knows_only_its_own_word_is_believed(message: Mess
     assert len(lone.swim.table) == 3
 
 
-def test_what_is_new_joins_and_is_passed_on():
+def test_new_node_joins_and_is_gossiped():
     lone = Lone(others=2)
     lone.app.changes.clear()
     lone.hear(alive("n9", 7))
@@ -153,7 +153,7 @@ def test_confirmations_end_a_suspicion_sooner_and_are_passed_on():
     assert {message for _, message in told} == {Dead(1, "n3", "n1")}
 
 
-def test_unconfirmed_it_lasts_longest():
+def test_unconfirmed_suspicion_lasts_maximum_time():
     lone = Lone(others=9)
     lone.hear(accusation("n3"))
     lone.run(23.99, silent=[])
@@ -162,7 +162,7 @@ def test_unconfirmed_it_lasts_longest():
     assert lone.view("n3") == (1, "DEAD")
 
 
-def test_confirmed_after_its_time_it_ends_at_once():
+def test_late_confirmations_end_suspicion_at_once():
     lone = Lone(others=9)
     lone.hear(accusation("n3"))
     lone.run(10.0, silent=[])
@@ -200,7 +200,7 @@ def test_a_suspicion_of_a_newer_word_begins_again():
 
 @pytest.mark.parametrize("message", [accusation("n1"), death("n1"), departure("n1")])
 @pytest.mark.parametrize("incarnation", [1, 5])
-def test_what_is_said_of_this_node_it_refutes_louder(message: Suspect | Dead, incarnation: int):
+def test_node_refutes_accusation_with_higher_incarnation(message: Suspect | Dead, incarnation: int):
     lone = Lone(others=3)
     lone.hear(type(message)(incarnation, message.node, message.accuser))
     assert lone.view("n1") == (incarnation + 1, "ALIVE")
@@ -219,7 +219,7 @@ def test_no_incarnation_is_larger_than_the_field_that_it_travels_in():
     lone.run(1.0)  # and can be told
 
 
-def test_its_own_words_from_elsewhere_are_no_news():
+def test_echo_of_own_alive_message_is_ignored():
     lone = Lone(others=3)
     lone.hear(alive("n1"))
     lone.pull(pushed("n1"))
@@ -236,7 +236,7 @@ def test_its_own_words_from_elsewhere_are_no_news():
         (alive("n1", 7, place=at(50), meta=b"0"), 8),  # an earlier start elsewhere
     ],
 )
-def test_words_that_are_not_its_own_it_corrects(word: Alive, incarnation: int):
+def test_node_refutes_wrong_alive_message_about_itself(word: Alive, incarnation: int):
     lone = Lone(others=3)
     lone.hear(word)
     assert lone.view("n1") == (incarnation, "ALIVE")
@@ -415,7 +415,7 @@ def test_a_node_of_other_protocol_versions_is_not_taken(versions: bytes, speaks:
 # --- push/pull -------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_peer_believes_is_taken_over():
+def test_push_pull_merges_peer_state():
     lone = Lone(others=4)
     lone.quiet()
     lone.pull(pushed("n2", 3), pushed("n3", 1, SUSPECT), pushed("n4", 1, LEFT), pushed("n9"), state=b"heads")
@@ -435,7 +435,7 @@ def test_a_peers_dead_are_suspected_here_and_may_refute():
 
 
 @pytest.mark.parametrize("state", ["DEAD", "LEFT"])
-def test_of_the_dead_only_the_incarnation_is_learned(state: str):
+def test_pushed_death_of_gone_node_updates_incarnation(state: str):
     lone = knowing(state)
     lone.pull(pushed("n3", 5, DEAD))
     assert lone.view("n3") == (5, state)
@@ -443,7 +443,7 @@ def test_of_the_dead_only_the_incarnation_is_learned(state: str):
     assert lone.view("n3") == (6, "DEAD")
 
 
-def test_who_is_believed_already_costs_nothing():
+def test_already_known_state_causes_no_rumours():
     lone = Lone(others=4)
     lone.quiet()
     lone.pull(*(pushed(f"n{number}") for number in range(2, 6)), pushed("n2", 0), pushed("n1"))

@@ -28,7 +28,7 @@ def test_each_new_accuser_brings_the_end_nearer(
     assert suspicion.deadline == pytest.approx(100.0 + lasts_s, abs=0.001)
 
 
-def test_where_nobody_could_confirm_it_lasts_its_shortest_time():
+def test_suspicion_without_confirmers_lasts_minimum_time():
     suspicion = Suspicion("me", wanted=0, min_s=0.5, max_s=2.0, now=100.0)
     assert not suspicion.confirm("foo")
     assert suspicion.deadline == 100.5
@@ -51,7 +51,7 @@ def test_a_restart_keeps_what_is_confirmed_and_counts_from_now():
     assert suspicion.deadline == pytest.approx(200.811, abs=0.001)
 
 
-def test_it_remembers_no_more_accusers_than_it_wants():
+def test_suspicion_bounds_remembered_accusers():
     suspicion = Suspicion("me", wanted=3, min_s=0.5, max_s=2.0, now=100.0)
     for number in range(1000):
         suspicion.confirm(f"accuser {number}")

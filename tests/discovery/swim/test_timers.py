@@ -12,7 +12,7 @@ def noting(log: list[tuple[str, float]], name: str) -> Callable[[float], None]:
     return lambda now: log.append((name, now))
 
 
-def test_they_run_in_the_order_of_their_times_and_then_of_their_setting():
+def test_timers_fire_by_time_then_insertion_order():
     timers, log = Timers(), list[tuple[str, float]]()
     for name, when in [("late", 3.0), ("first", 1.0), ("second", 1.0), ("early", 0.5), ("third", 1.0)]:
         timers.call_at(when, noting(log, name))
@@ -29,7 +29,7 @@ def test_they_run_in_the_order_of_their_times_and_then_of_their_setting():
     assert len(log) == 5
 
 
-def test_one_that_sets_itself_for_now_runs_once_a_call():
+def test_self_rescheduling_timer_fires_once_per_run():
     timers, log = Timers(), list[float]()
 
     def again(now: float) -> None:
@@ -44,7 +44,7 @@ def test_one_that_sets_itself_for_now_runs_once_a_call():
     assert log == [1.0, 1.0]
 
 
-def test_all_are_put_off_together_and_keep_their_order():
+def test_delay_shifts_all_timers_and_keeps_order():
     timers, log = Timers(), list[tuple[str, float]]()
     for name, when in [("b", 2.0), ("a", 1.0), ("b too", 2.0)]:
         timers.call_at(when, noting(log, name))

@@ -59,7 +59,7 @@ GOLDEN: list[tuple[Message, bytes]] = [
 
 
 @pytest.mark.parametrize(("message", "data"), GOLDEN, ids=lambda value: type(value).__name__)
-def test_gos_bytes(message: Message, data: bytes) -> None:
+def test_codec_matches_go_golden_bytes(message: Message, data: bytes) -> None:
     assert encode(message) == data
     assert decode(data) == message
 
@@ -70,7 +70,7 @@ def test_an_error_goes_out_cut_to_its_bound() -> None:
 
 
 @given(packet_messages)
-def test_what_goes_out_comes_back(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     assert decode(encode(message)) == message
 
 
@@ -106,7 +106,7 @@ ALIVE_READ = Alive(1, "b", IP, 1, b"m", VERSIONS)
         pytest.param(raw(Kind.DEAD, Incarnation=0, Node="é"), Dead(0, "é", ""), id="nobody accuses"),
     ],
 )
-def test_what_other_ages_of_go_send(data: bytes, message: Message) -> None:
+def test_decode_accepts_encodings_of_other_go_versions(data: bytes, message: Message) -> None:
     assert decode(data) == message
 
 
@@ -145,7 +145,7 @@ def test_what_other_ages_of_go_send(data: bytes, message: Message) -> None:
         ({"Incarnation": None}, Kind.SUSPECT, ALIVE),
     ],
 )
-def test_a_value_out_of_its_bounds(changes: dict[str, Any], kind: Kind, fields: dict[str, Any]) -> None:
+def test_out_of_bounds_field_is_rejected_by_name(changes: dict[str, Any], kind: Kind, fields: dict[str, Any]) -> None:
     with pytest.raises(WireError) as caught:
         decode(raw(kind, **fields | changes))
     assert caught.value.cause is Cause.FIELD
@@ -177,7 +177,7 @@ def test_a_value_out_of_its_bounds(changes: dict[str, Any], kind: Kind, fields: 
     ],
     ids=lambda value: value.hex()[:24] if isinstance(value, bytes) else str(value),
 )
-def test_what_is_no_message(data: bytes, cause: Cause) -> None:
+def test_invalid_message_is_rejected_with_cause(data: bytes, cause: Cause) -> None:
     with pytest.raises(WireError) as caught:
         decode(data)
     assert caught.value.cause is cause

@@ -21,7 +21,7 @@ from kvmesh.transport.errors import SettingsError
 A, B, C = b"a" * 16, b"b" * 24, b"c" * 32
 
 
-def test_rotation() -> None:
+def test_keyring_installs_uses_and_removes_keys() -> None:
     ring = Keyring([A])
     ring.install(B)
     ring.install(B)
@@ -34,7 +34,7 @@ def test_rotation() -> None:
     assert len(ring.ciphers) == 1
 
 
-def test_what_cannot_be() -> None:
+def test_keyring_rejects_invalid_changes() -> None:
     ring = Keyring([A, B, A])
     assert ring.keys == (A, B)
     with pytest.raises(SettingsError, match="primary"):
@@ -74,7 +74,7 @@ def test_keys_as_text() -> None:
         assert not text or text not in str(caught.value)
 
 
-def test_a_file(tmp_path: Path) -> None:
+def test_key_file_round_trips_and_is_owner_only(tmp_path: Path) -> None:
     path = tmp_path / "gossip.key"
     Keyring([C, A]).save(path)
     assert path.stat().st_mode & 0o777 == 0o600
@@ -87,7 +87,7 @@ def test_a_file(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["gossip.key"]
 
 
-def test_what_a_person_wrote(tmp_path: Path) -> None:
+def test_key_file_tolerates_comments_whitespace_and_bom(tmp_path: Path) -> None:
     path = tmp_path / "gossip.key"
     path.write_text(f"# ours\n\n  {key_to_text(B)}  \n # old\n{key_to_text(A)}")
     path.chmod(0o600)
@@ -97,7 +97,7 @@ def test_what_a_person_wrote(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o611])
-def test_a_file_that_others_can_read(tmp_path: Path, mode: int) -> None:
+def test_key_file_with_loose_permissions_is_refused(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "gossip.key"
     Keyring([A]).save(path)
     path.chmod(mode)
@@ -129,7 +129,7 @@ def test_a_file_of_root_may_be_read_by_a_group_of_the_service(tmp_path: Path, mo
         (b"#" * (KEY_FILE_BYTES_MAX + 1), "more than"),
     ],
 )
-def test_a_file_of_something_else(tmp_path: Path, content: bytes, says: str) -> None:
+def test_key_file_with_invalid_content_is_refused(tmp_path: Path, content: bytes, says: str) -> None:
     path = tmp_path / "gossip.key"
     path.write_bytes(content)
     path.chmod(0o600)

@@ -26,7 +26,7 @@ def codes(*values: int) -> bytes:
     return bits.finish()
 
 
-def test_what_a_serf_agent_compressed() -> None:
+def test_lzw_matches_serf_golden_packet() -> None:
     plain = unwrap(golden.PACKET_COMPRESSED[1:], LIMIT)
     assert plain[:2] == b"\x07\x03"
     assert b"Adjustment" in plain
@@ -45,26 +45,26 @@ def test_what_a_serf_agent_compressed() -> None:
         ((CLEAR, 97, END, 300, 300), b"a"),
     ],
 )
-def test_by_hand(values: tuple[int, ...], plain: bytes) -> None:
+def test_known_code_sequences_decompress(values: tuple[int, ...], plain: bytes) -> None:
     assert decompress(codes(*values), LIMIT) == plain
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"a", codes(CLEAR, 97), codes(CLEAR, 258, END), codes(97, 259, END), b"\xff" * 9]
 )
-def test_what_is_none(data: bytes) -> None:
+def test_invalid_lzw_is_rejected(data: bytes) -> None:
     with pytest.raises(WireError) as caught:
         decompress(data, LIMIT)
     assert caught.value.cause is Cause.COMPRESSION
 
 
 @given(st.binary(max_size=2000) | st.text("ab", max_size=3000).map(str.encode))
-def test_an_encoder_of_its_own(plain: bytes) -> None:
+def test_lzw_round_trips_with_test_encoder(plain: bytes) -> None:
     assert decompress(lzw(plain), LIMIT) == plain
 
 
 @pytest.mark.parametrize("symbols", [1, 2, 256])
-def test_through_full_tables(symbols: int) -> None:
+def test_lzw_round_trips_long_input(symbols: int) -> None:
     rng = random.Random(symbols)
     plain = bytes(rng.randrange(symbols) for _ in range(12_000))
     assert decompress(lzw(plain), len(plain)) == plain
@@ -83,7 +83,7 @@ def test_a_full_table_that_is_not_cleared_stays_as_it_is() -> None:
 
 
 @pytest.mark.parametrize("codes", [1, 2, 255, 446, 3838])
-def test_very_many_zeros(codes: int) -> None:
+def test_long_zero_runs_decompress(codes: int) -> None:
     zeros = bytes(codes * (codes + 1) // 2)
     assert decompress(lzw_zeros(codes), len(zeros)) == zeros
     assert codes == 3838 or lzw(zeros) == lzw_zeros(codes)
@@ -113,14 +113,14 @@ def test_output_is_bounded() -> None:
         (b"\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xffab", Cause.MALFORMED),
     ],
 )
-def test_a_wrapping_that_is_none(data: bytes, cause: Cause) -> None:
+def test_invalid_compression_wrapper_is_rejected(data: bytes, cause: Cause) -> None:
     with pytest.raises(WireError) as caught:
         unwrap(data, LIMIT)
     assert caught.value.cause is cause
 
 
 @pytest.mark.parametrize("tag", [b"\xa3", b"\xc4\x03", b"\xc5\0\x03", b"\xc6\0\0\0\x03", b"\xd9\x03", b"\xda\0\x03"])
-def test_the_bytes_of_every_age(tag: bytes) -> None:
+def test_unwrap_accepts_msgpack_str_and_bin_headers(tag: bytes) -> None:
     packed = codes(CLEAR, END)
     assert len(packed) == 3
     data = b"\x82\xa4Algo\x00\xa3Buf" + tag + packed

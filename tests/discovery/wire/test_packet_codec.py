@@ -38,7 +38,7 @@ def refused(codec: PacketCodec, packet: bytes) -> Cause:
     return caught.value.cause
 
 
-def test_what_a_serf_agent_sent() -> None:
+def test_packet_codec_matches_serf_golden_packets() -> None:
     plain, keyed = PacketCodec(None), PacketCodec(Keyring([golden.KEY]))
     ping = plain.open(golden.PACKET_PING)
     assert ping == [Ping(1, "kv", b"\x7f\0\0\1", 48539, "a")]
@@ -58,7 +58,7 @@ def test_what_a_serf_agent_sent() -> None:
     st.lists(packet_messages, min_size=1, max_size=5),
     st.sampled_from(list(itertools.product(RINGS, LABELS, (False, True)))),
 )
-def test_what_is_sealed_opens(messages: list[Message], way: tuple[Keyring | None, str, bool]) -> None:
+def test_sealed_packet_round_trips(messages: list[Message], way: tuple[Keyring | None, str, bool]) -> None:
     ring, label, crc = way
     codec = PacketCodec(ring, label)
     packet = codec.seal(messages, crc=crc)
@@ -137,7 +137,7 @@ def test_an_old_key_opens_until_it_is_removed() -> None:
     assert refused(them, us.seal([PING], crc=False)) is Cause.UNDECRYPTABLE
 
 
-def test_crc() -> None:
+def test_packet_crc_is_written_and_verified() -> None:
     codec = PacketCodec(None)
     packet = codec.seal([PING], crc=True)
     assert packet[:1] == b"\x0c"
@@ -170,7 +170,7 @@ def test_crc() -> None:
     ],
     ids=lambda value: value.hex()[:24] if isinstance(value, bytes) else str(value),
 )
-def test_what_is_no_packet(packet: bytes, cause: Cause) -> None:
+def test_invalid_packet_is_rejected_with_cause(packet: bytes, cause: Cause) -> None:
     codec = PacketCodec(None)
     if cause is Cause.TOO_LARGE and packet[0] == 7:
         assert len(codec.open(packet)) == 128
@@ -179,7 +179,7 @@ def test_what_is_no_packet(packet: bytes, cause: Cause) -> None:
         assert refused(codec, packet) is cause
 
 
-def test_wrappings_in_wrappings() -> None:
+def test_wrapper_nesting_depth_is_bounded() -> None:
     codec = PacketCodec(None)
     packet = encode(PING)
     for depth in range(WRAPPINGS_MAX + 1):
@@ -188,7 +188,7 @@ def test_wrappings_in_wrappings() -> None:
     assert refused(codec, packet) is Cause.TOO_DEEP
 
 
-def test_what_decompresses_is_bounded_for_the_packet_together() -> None:
+def test_decompressed_size_is_bounded_per_packet() -> None:
     codec = PacketCodec(None)
     third = compressed(encode(UserMessage(bytes(PACKET_BYTES_MAX // 3))))
     assert len(codec.open(compound.wrap([third] * 2))) == 2
@@ -211,7 +211,7 @@ def test_a_compound_of_as_many_as_one_can_hold() -> None:
     assert codec.open(codec.seal(messages, crc=True)) == messages
 
 
-def test_padding() -> None:
+def test_version_0_padding_is_stripped_and_validated() -> None:
     ring = Keyring([KEYS[0]])
     for length in range(33):
         sealed = seal(ring, bytes(length), b"", 0)

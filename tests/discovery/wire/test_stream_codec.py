@@ -57,7 +57,7 @@ def refused(codec: StreamCodec, data: bytes, *, answer: bool = True) -> Cause:
     ids=["plain", "encrypted"],
 )
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
-def test_what_a_serf_agent_answered(codec: StreamCodec, data: bytes, piece_bytes: int) -> None:
+def test_stream_codec_reads_serf_golden_reply(codec: StreamCodec, data: bytes, piece_bytes: int) -> None:
     state = fed(codec.reader(answer=True), data, piece_bytes=piece_bytes)
     assert isinstance(state, PushPull)
     assert state.join
@@ -66,7 +66,7 @@ def test_what_a_serf_agent_answered(codec: StreamCodec, data: bytes, piece_bytes
     assert not codec.left_out
 
 
-def test_gos_bytes() -> None:
+def test_stream_codec_writes_go_golden_bytes() -> None:
     plain = StreamCodec(None)
     node = (
         b"\x87\xa4Addr\xa4\x7f\0\0\x01\xabIncarnation\x03\xa4Meta\xa4meta\xa4Name\xa1b\xa4Port\xcd\x1f\x0a\xa5State\x00"
@@ -84,7 +84,7 @@ def test_gos_bytes() -> None:
     st.sampled_from(list(itertools.product((None, RING), ("", "mesh"), (False, True)))),
     st.integers(1, 4000),
 )
-def test_what_is_sealed_is_read(message: Message, way: tuple[Keyring | None, str, bool], piece_bytes: int) -> None:
+def test_sealed_stream_round_trips(message: Message, way: tuple[Keyring | None, str, bool], piece_bytes: int) -> None:
     ring, label, answer = way
     codec = StreamCodec(ring, label)
     data = codec.seal(message, answer=answer)
@@ -92,7 +92,7 @@ def test_what_is_sealed_is_read(message: Message, way: tuple[Keyring | None, str
 
 
 @given(messages, st.integers(1, 4000))
-def test_what_is_compressed_is_read(message: Message, piece_bytes: int) -> None:
+def test_compressed_stream_is_decoded(message: Message, piece_bytes: int) -> None:
     plain, keyed = StreamCodec(None), StreamCodec(RING)
     data = compressed(plain.seal(message, answer=True))
     assert fed(plain.reader(answer=True), data, piece_bytes=max(piece_bytes, len(data) // 50)) == message
@@ -175,7 +175,7 @@ PLAIN_NODE = StreamCodec(None).seal(PushPull(False, (NODE,)), answer=True)[
     ],
     ids=lambda value: value.hex()[:24] if isinstance(value, bytes) else str(value),
 )
-def test_what_is_no_stream(data: bytes, cause: Cause | None) -> None:
+def test_invalid_stream_is_rejected_with_cause(data: bytes, cause: Cause | None) -> None:
     if cause is None:
         assert StreamCodec(None).reader(answer=True).feed(data) == PushPull(False, ())
     else:
@@ -220,7 +220,7 @@ def test_words_of_a_peer_are_made_fit_to_be_shown() -> None:
     assert len(shown.text) == 512
 
 
-def test_what_comes_behind_the_message_is_not_looked_at() -> None:
+def test_reader_ignores_bytes_after_message() -> None:
     codec = StreamCodec(RING)
     assert codec.reader(answer=True).feed(codec.seal(STATE, answer=True) + b"more") == STATE
     assert StreamCodec(None).reader(answer=True).feed(StreamCodec(None).seal(STATE, answer=True) + b"more") == STATE

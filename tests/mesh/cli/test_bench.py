@@ -61,7 +61,7 @@ def test_the_table_for_people(cli: Cli, columns: int) -> None:
     assert ten.split() == ["10", "Gbit/s", "9,537", "tokens/s", "256", "256", "never", "never"]
 
 
-def test_all_models_that_are_listed(cli: Cli) -> None:
+def test_crossover_bench_covers_every_listed_model(cli: Cli) -> None:
     words = [word for name in MODELS for word in ("--model", name)]
     ran = cli("bench", "crossover", *words, "--link", "25", env={"COLUMNS": "80"})
     assert [line.split(":")[0] for line in ran.out.splitlines() if "of KV cache per token" in line] == list(MODELS)

@@ -40,7 +40,7 @@ def some_chunks(chunks: int = 3) -> dict[str, torch.Tensor]:
     return {f"chunk.{index}.kv": torch.full((1, 2, 1, 8, 4), float(index)) for index in range(chunks)}
 
 
-def test_there_and_back(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_put_get_round_trip(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
     mesh = FakeMesh()
     cli.connect(mesh)
     save_file(some_chunks(), tmp_path / "in.safetensors")
@@ -85,7 +85,7 @@ def test_a_partial_hit_says_so(cli: Cli, prompt: Callable[..., list[str]], tmp_p
     assert document["file_bytes"] == (tmp_path / "out.safetensors").stat().st_size
 
 
-def test_nothing_found_leaves_no_file(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
+def test_get_miss_writes_no_file(cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path):
     cli.connect(FakeMesh())
     out = tmp_path / "out.safetensors"
     ran = cli("get", *prompt(), "--out", out)
@@ -139,7 +139,7 @@ def test_every_dtype_survives_a_file(tmp_path: Path, dtype: str):
         ({f"chunk.{index}.kv": None for index in range(3)}, "contains no chunks"),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_explained_and_not_stored(
+def test_put_rejects_tensors_that_mismatch_namespace(
     cli: Cli, prompt: Callable[..., list[str]], tmp_path: Path, change: dict[str, Any], sentence: str
 ):
     mesh = FakeMesh()

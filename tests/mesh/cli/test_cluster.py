@@ -98,7 +98,7 @@ def test_a_prompt_goes_from_one_node_to_another(cli: Cli, cluster: Cluster, file
         process.stop()
 
 
-def test_what_cannot_be_is_one_sentence(cli: Cli, cluster: Cluster, files: Path):
+def test_connection_and_startup_errors_are_one_line(cli: Cli, cluster: Cluster, files: Path):
     a = cluster.agent("a")
     prompt = ("--tokens", files / "t.json", "--space", files / "s.json")
     port = a.address.rpartition(":")[2]

@@ -26,7 +26,7 @@ def test_sizes_as_in_kubernetes():
 
 
 @pytest.mark.parametrize("command", [(), ("agent",), ("bench", "wire")])
-def test_h_is_help(cli, command):
+def test_short_help_flag_equals_long_one(cli, command):
     short, long = cli(*command, "-h"), cli(*command, "--help")
     assert (short.code, short.out) == (0, long.out)
 
@@ -50,7 +50,7 @@ def test_the_kv_size_from_a_models_config(tmp_path, config, dtype, expected):
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"num_hidden_layers": "many"}', '{"num_hidden_layers": 2}'])
-def test_what_is_no_models_config_is_refused(tmp_path, text):
+def test_invalid_model_config_is_refused(tmp_path, text):
     (tmp_path / "config.json").write_text(text)
     with pytest.raises(SettingsError, match="--model"):
         kv_bytes_per_token(tmp_path / "config.json", "auto")

@@ -41,7 +41,7 @@ def at(agents: LocalAgents, name: str) -> tuple[Any, ...]:
     return "--agent", agents.directory / f"{name}.sock"
 
 
-def test_a_prompt(cli: Cli, agents: LocalAgents, files: Path) -> None:
+def test_explain_shows_action_and_reason_per_chunk(cli: Cli, agents: LocalAgents, files: Path) -> None:
     agents.start("a")
     b = agents.start("b", join=("a",))
     prompt = ("explain", "--tokens", files / "t.json", "--space", files / "s.json")
@@ -158,7 +158,7 @@ def test_the_top_names_a_node_that_is_silent(cli: Cli, agents: LocalAgents) -> N
     agents.do(lambda: agents.network.resume("b"))
 
 
-def test_what_is_wrong_is_said(cli: Cli, agents: LocalAgents, files: Path) -> None:
+def test_explain_and_top_report_usage_errors(cli: Cli, agents: LocalAgents, files: Path) -> None:
     agents.start("a")
     agents.start_controller("c", join=("a",))
     (files / "object.json").write_text('{"input_ids": [1]}')

@@ -72,7 +72,7 @@ def test_tokens_come_from_a_file_or_stdin(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("token", "shown"), [(True, "true"), (None, "null"), (1.5, "1.5"), ("7", '"7"'), ([1], "[1]")])
-def test_what_is_no_token_id_is_named(tmp_path: Path, token: Any, shown: str):
+def test_invalid_token_id_is_named_with_position(tmp_path: Path, token: Any, shown: str):
     with pytest.raises(SettingsError) as caught:
         read_tokens(written(tmp_path, [5, token]))
     assert f"{shown} at position 1 is not a token id" in str(caught.value)
@@ -140,6 +140,6 @@ def test_a_part_of_an_engines_chunks_is_not_changed(tmp_path: Path):
 
 
 @pytest.mark.parametrize("text", ["", "00", "0" * 63, "0" * 66, "g" * 64])
-def test_what_is_no_key_is_refused(text: str):
+def test_invalid_chunk_key_is_refused(text: str):
     with pytest.raises(SettingsError, match="is not a chunk key: write 64 hex digits"):
         parse_key(text)

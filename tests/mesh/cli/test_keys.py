@@ -132,7 +132,7 @@ def test_nodes_that_did_not_do_it_are_named(cli: Cli):
     assert "kvmesh: and 10 more nodes: --json lists them all" in cli("keys", "install", key_to_text(NEW)).err
 
 
-def test_what_would_cut_nodes_off_is_not_done(cli: Cli):
+def test_keys_use_fails_if_a_node_lacks_the_key(cli: Cli):
     lacks = NodeKeys("b", "failed", "it does not have this key")
     cli.answer(FakeClusterClient({"nodes": NODES, "keys": result("use", ok("a"), lacks, error="nothing was changed")}))
     ran = cli("keys", "use", key_to_text(NEW))

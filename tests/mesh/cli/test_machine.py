@@ -24,7 +24,7 @@ def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> 
     return Cli(capsys, monkeypatch)
 
 
-def test_what_the_doctor_says(cli: Cli, monkeypatch: pytest.MonkeyPatch):
+def test_doctor_prints_findings_as_text_and_json(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checks, "examine", lambda *_: FINDINGS)
     for columns in (80, 120):
         ran = cli("doctor", env={"COLUMNS": str(columns)})

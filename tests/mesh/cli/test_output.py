@@ -21,7 +21,7 @@ from kvmesh.cli.output import (
     ("count", "text"),
     [(None, "-"), (0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (4 << 30, "4.0 GiB"), (3 << 50, "3072.0 TiB")],
 )
-def test_bytes(count: int | None, text: str):
+def test_human_bytes_uses_binary_units(count: int | None, text: str):
     assert human_bytes(count) == text
 
 
@@ -30,16 +30,16 @@ def test_bytes(count: int | None, text: str):
     [(None, "-"), (-1, "-"), (0.04, "0.0s"), (9.94, "9.9s"), (10, "10s"), (119, "119s"), (120, "2m"), (7200, "2h"),
      (86400 * 3, "3d")],
 )  # fmt: skip
-def test_ages(seconds: float | None, text: str):
+def test_human_age_picks_unit(seconds: float | None, text: str):
     assert human_age(seconds) == text
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(None, "-"), (0.000312, "0.31 ms"), (0.0124, "12 ms"), (1.2, "1.20 s")])
-def test_durations(seconds: float | None, text: str):
+def test_human_duration_picks_unit(seconds: float | None, text: str):
     assert human_duration(seconds) == text
 
 
-def test_counts():
+def test_counts_have_separators_and_plurals():
     assert (human_count(None), human_count(12345)) == ("-", "12,345")
     assert (counted(1, "chunk"), counted(0, "chunk"), counted(2000, "chunk")) == ("1 chunk", "0 chunks", "2,000 chunks")
 

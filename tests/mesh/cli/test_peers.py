@@ -51,7 +51,7 @@ def test_a_peer_is_found_by_its_name_its_host_or_one_of_its_ports(peer, name):
 
 
 @pytest.mark.parametrize("peer", ["self", "controller", "gone", "nobody", "127.0.0.2:7961", "gpu2:1", "", "a:b:"])
-def test_what_is_no_other_agent_gets_the_list_of_those(peer):
+def test_invalid_peer_error_lists_known_agents(peer):
     with pytest.raises(SettingsError, match=r"this agent knows a \(127.0.0.2:7950\), gpu2"):
         find_peer(peer, NODES)
 

@@ -72,7 +72,7 @@ def test_defaults_are_those_of_the_settings(cli: Cli, given: Given):
     assert given[1] == ControllerSettings(name=f"{AgentSettings().name}-controller")
 
 
-def test_a_router(cli: Cli, given: Given, tmp_path: Path):
+def test_router_flags_and_config_become_settings(cli: Cli, given: Given, tmp_path: Path):
     file = tmp_path / "kvmesh.toml"
     file.write_text('name = "n1"\n[router]\nname = "r"\nport = 80\nbackend = "a=http://x:1"\n')
     assert cli("router", "--config", file).code == 0
@@ -192,7 +192,7 @@ def test_a_flag_wins_over_a_variable_over_the_file(
     assert [getattr(settings, field) for settings in given] == [meant[2], meant[1], meant[0]]
 
 
-def test_one_file_for_an_agent_and_a_controller(cli: Cli, given: Given, tmp_path: Path):
+def test_agent_and_controller_share_one_config_file(cli: Cli, given: Given, tmp_path: Path):
     file = tmp_path / "kvmesh.toml"
     file.write_text(
         'mesh_port = 1\njoin = "n2:1"\nmemory = 1048576\n'

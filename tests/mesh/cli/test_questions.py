@@ -112,7 +112,7 @@ def test_no_nodes_is_nothing_found(cli: Cli):
     assert cli("nodes").code == 1
 
 
-def test_the_map(cli: Cli):
+def test_map_summary_fits_terminal_width(cli: Cli):
     cli.answer(FakeClusterClient({"map": MAP}))
     for columns in (80, 120):
         out = cli("map", env={"COLUMNS": str(columns)}).out
@@ -129,7 +129,7 @@ def test_an_empty_map_is_an_answer(cli: Cli):
     assert (ran.code, ran.out) == (0, "0 chunks on 0 nodes; the index is complete\n")
 
 
-def test_locate(cli: Cli, tmp_path: Path):
+def test_locate_prints_holders(cli: Cli, tmp_path: Path):
     client = FakeClusterClient({"locate": FOUND})
     cli.answer(client)
     (tmp_path / "s.json").write_text(json.dumps(SPACE))
@@ -146,7 +146,7 @@ def test_locate_of_what_nobody_has(cli: Cli):
     assert ran.err == "kvmesh: no node is known to hold the first chunk of 2\n"
 
 
-def test_route(cli: Cli, tmp_path: Path):
+def test_route_prints_costs_and_chosen_node(cli: Cli, tmp_path: Path):
     parts = {"queue_s": 0.0, "fetch_s": 0.0012, "prefill_s": 1.5, "total_s": 1.5012}
     rows = [
         {"node": "inference-node-eu-17.example", **parts, "assumed": ["queue"]},
@@ -198,7 +198,7 @@ def test_a_route_to_nobody_is_nothing_found(cli: Cli, tmp_path: Path):
     assert "has no tokens" in cli("route", "--tokens", tmp_path / "t.json", "--space", tmp_path / "s.json").err
 
 
-def test_who_is_asked(cli: Cli):
+def test_flags_select_agent_or_controller(cli: Cli):
     client = FakeClusterClient({"nodes": NODES})
     cli.answer(client)
     cli("nodes", "--agent", "/a.sock")
@@ -206,7 +206,7 @@ def test_who_is_asked(cli: Cli):
     assert [asked for asked in client.asked if asked != "closed"] == [(Path("/a.sock"), None), (None, "c1:7950")]
 
 
-def test_one_asks_one():
+def test_cluster_client_rejects_conflicting_or_invalid_target():
     with pytest.raises(SettingsError, match="exclude each other"):
         options.open_cluster_client(Path("/a.sock"), "c1:7950")
     with pytest.raises(SettingsError, match="--controller 'c1' is not an address"):

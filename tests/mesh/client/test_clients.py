@@ -138,7 +138,7 @@ def test_a_cancelled_asyncio_put_reads_the_tensors_no_more(agents: LocalAgents) 
     asyncio.run(use())
 
 
-def test_there_is_no_agent(tmp_path: Path) -> None:
+def test_connect_without_agent_raises_unavailable(tmp_path: Path) -> None:
     with pytest.raises(kvmesh.AgentUnavailableError, match=r"no agent socket at .*start `kvmesh agent`"):
         kvmesh.connect(tmp_path / "nobody.sock")
     (tmp_path / "file").write_text("x")
@@ -285,7 +285,7 @@ def test_a_client_that_breaks_the_protocol_is_disconnected_and_the_others_live_o
     put(mesh, SPACE, chain_of(SPACE, 1))
 
 
-def test_there_may_be_any_number_of_tenants(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tenant_count_may_exceed_namespace_limits(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("kvmesh.protocol.messages.SESSION_SPACES_MAX", "kvmesh.node.agent.SPACES_MAX"):
         monkeypatch.setattr(limit, 5)
     agents.start("a")
@@ -345,7 +345,7 @@ def test_peers_with_another_dtype_are_named(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("description", [b'{"a":' + b"[" * 2000, b'{"model": "\xff"}', b"[]"])
-def test_what_a_peer_says_of_a_namespace_may_be_anything(description: bytes) -> None:
+def test_malformed_peer_namespace_description_is_ignored(description: bytes) -> None:
     assert mismatch_notes(SPACE, [description]) == []
 
 

@@ -136,7 +136,7 @@ def test_a_client_without_a_free_thread_says_so(agents: LocalAgents, monkeypatch
         assert hit.count == 1
 
 
-def test_whoever_waits_for_long_sleeps(agents: LocalAgents) -> None:
+def test_long_wait_uses_little_cpu(agents: LocalAgents) -> None:
     chain = chain_of(1)
     stalled_peer(agents, chain)
     used_s = time.thread_time()
@@ -373,7 +373,7 @@ def pipe() -> Iterator[tuple[select.poll, socket.socket]]:
         yield readable, far
 
 
-def test_who_is_on_the_lookout_sees_what_comes_and_gives_up_in_time(pipe: tuple[select.poll, socket.socket]) -> None:
+def test_spin_wait_sees_data_and_times_out(pipe: tuple[select.poll, socket.socket]) -> None:
     readable, far = pipe
     lookout = connection._SpinWait()
     began_s = time.monotonic()
@@ -384,7 +384,7 @@ def test_who_is_on_the_lookout_sees_what_comes_and_gives_up_in_time(pipe: tuple[
     assert lookout.wait(readable, time.monotonic() + LONG_S)
 
 
-def test_where_others_compute_all_sleep_for_a_while(
+def test_spin_wait_backs_off_under_cpu_contention(
     pipe: tuple[select.poll, socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To let go of the processor takes as long as they want it."""
@@ -405,7 +405,7 @@ def test_where_others_compute_all_sleep_for_a_while(
     assert lookout.wait(readable, now_s + 0.001)
 
 
-def test_one_thread_at_most_is_on_the_lookout(
+def test_only_one_thread_spins_at_a_time(
     pipe: tuple[select.poll, socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     readable, far = pipe

@@ -72,7 +72,7 @@ def test_a_session_that_goes_takes_its_grants_with_it_and_no_other() -> None:
     ("asked", "given"),
     [(-1.0, LEASE_S_MIN), (float("nan"), LEASE_S_MIN), (1e9, LEASE_S_MAX), (float("inf"), LEASE_S_MAX)],
 )
-def test_whatever_a_client_asks_for_a_grant_ends(asked: float, given: float) -> None:
+def test_requested_lease_time_is_clamped(asked: float, given: float) -> None:
     grants = ClientLeaseTable(store_with_a_chunk())
     assert grants.open(1, 1, asked, now=0.0).lease_s == given
     assert grants.expire(given) == 1
@@ -120,7 +120,7 @@ def test_leases_are_renewed_until_they_are_of_no_use_and_then_the_thread_ends() 
     [((1, [False]), [0.0]), ((2, [False]), [float("inf")]), (None, [])],
     ids=["over", "an agent that started again", "no answer"],
 )
-def test_what_an_answer_means(answer: tuple[int, list[bool]] | None, told: list[float]) -> None:
+def test_renewal_reply_updates_leases(answer: tuple[int, list[bool]] | None, told: list[float]) -> None:
     asked = threading.Event()
 
     def exchange(_: list[tuple[int, int]]) -> tuple[int, list[bool]] | None:

@@ -27,7 +27,7 @@ from tests.support.chunks import SPACE, chain_of, leases, pair, put, tensor
 from tests.support.waiting import wait_until
 
 
-def test_what_a_process_reserved_goes_back_though_a_child_of_it_lives(agents: LocalAgents) -> None:
+def test_reservation_is_freed_although_forked_child_lives(agents: LocalAgents) -> None:
     """The connection closes with the last copy of the socket: a forked child must not keep one."""
     a = agents.start("a")
     mesh = agents.mesh("a")

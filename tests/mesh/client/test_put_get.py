@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 LARGE = kvmesh.Namespace(model="m", revision="r", dtype="float32", layers=17, kv_heads=8, head_dim=64, chunk_tokens=16)
 
 
-def test_what_was_put_is_got_without_a_copy(agents: LocalAgents) -> None:
+def test_get_returns_put_chunks_as_leased_views(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 3)
@@ -173,7 +173,7 @@ def test_named_tensors_and_fill_functions(agents: LocalAgents) -> None:
         assert torch.equal(second["ids"], torch.arange(5) * 7)
 
 
-def test_what_a_fill_function_raises_goes_to_the_caller_and_nothing_is_left_behind(agents: LocalAgents) -> None:
+def test_fill_exception_propagates_and_frees_reservation(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     chain = chain_of(SPACE, 3)
@@ -188,7 +188,7 @@ def test_what_a_fill_function_raises_goes_to_the_caller_and_nothing_is_left_behi
     assert mesh.put(SPACE, {chain[1]: tensor(SPACE, 1)}).stored == 1
 
 
-def test_what_comes_from_a_peer_while_it_is_put_counts_as_there_already(agents: LocalAgents) -> None:
+def test_chunk_fetched_during_put_counts_as_existing(agents: LocalAgents) -> None:
     a = agents.start("a")
     chain = chain_of(SPACE, 2)
 

@@ -108,7 +108,7 @@ def texts(count: int) -> dict[str, str]:
     return {f"{number}.txt": f"document {number} " + "x" * 40 for number in range(count)}
 
 
-def test_what_was_computed_is_not_computed_again(mesh: Mesh, engine: Engine) -> None:
+def test_warm_skips_already_computed_documents(mesh: Mesh, engine: Engine) -> None:
     done = mesh.warm(engine.url, texts(3), system="You help.", keep_s=60)
     sizes = [len(tokens_of(document)) for document in engine.requests()]
     assert (done.computed, done.skipped, done.failed, done.tokens) == (3, 0, {}, sum(sizes))
@@ -125,7 +125,7 @@ def test_what_was_computed_is_not_computed_again(mesh: Mesh, engine: Engine) -> 
     assert (again.computed, again.skipped) == (2, 3)
 
 
-def test_what_is_there_already_is_kept_and_named(mesh: Mesh, engine: Engine) -> None:
+def test_warm_retains_and_labels_cached_documents(mesh: Mesh, engine: Engine) -> None:
     mesh.warm(engine.url, texts(1))
     stored(mesh, engine)
     assert mesh.stats()["store"]["kept_chunks"] == 0
@@ -163,7 +163,7 @@ def test_a_new_model_is_warmed_beside_the_old_one(
     assert mesh.warm(engine.url, texts(2)).skipped == (2 if tells_url else 0)
 
 
-def test_nothing_is_skipped_for_a_hybrid_model(mesh: Mesh, engine: Engine) -> None:
+def test_warm_skips_no_document_for_hybrid_model(mesh: Mesh, engine: Engine) -> None:
     """Its attention layers may have all chunks of a document, while no recurrent state is stored at its end."""
     mesh.tell_load(0, serves={"m": SPACE}, serves_all=False)
     mesh.warm(engine.url, texts(1))
@@ -259,7 +259,7 @@ def test_a_files_name_may_have_any_bytes(mesh: Mesh, engine: Engine) -> None:
     assert mesh.inspect(label="M?nchen.txt")["chunks"]
 
 
-def test_nobody_waits_for_an_engine_after_an_error(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_warm_does_not_wait_for_engine(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     answers, ask = threading.Event(), warming.Engine.ask
 
     def slow(self: warming.Engine, path: str, *arguments: Any, **more: Any) -> bytes:
@@ -306,7 +306,7 @@ def test_closing_an_asyncio_client_ends_its_warming(
         join_requests()
 
 
-def test_what_only_an_engine_has_is_computed(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_recomputes_chunks_held_only_on_gpu(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """No other node can read it there, and the engine drops it when it likes."""
 
     def locate(chain: Sequence[bytes]) -> dict[str, Any]:
@@ -318,7 +318,7 @@ def test_what_only_an_engine_has_is_computed(mesh: Mesh, engine: Engine, monkeyp
     assert (done.computed, done.skipped) == (2, 0)
 
 
-def test_one_that_fails_stops_no_other(mesh: Mesh, engine: Engine) -> None:
+def test_failed_document_does_not_stop_warming(mesh: Mesh, engine: Engine) -> None:
     engine.refuses = "document 1 "
     done = mesh.warm(engine.url, {**texts(3), "odd": {"input_ids": [1]}})
     assert done.computed == 2
@@ -328,7 +328,7 @@ def test_one_that_fails_stops_no_other(mesh: Mesh, engine: Engine) -> None:
     }
 
 
-def test_others_come_first(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_waits_for_engine_queue_to_empty(mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(warming, "WARM_POLL_S", 0.01)
     engine.waiting = 2
     thread = threading.Thread(target=mesh.warm, args=(engine.url, texts(2)))
@@ -366,7 +366,7 @@ def test_an_engine_that_is_gone_is_said(mesh: Mesh, engine: Engine, agents: Loca
         mesh.warm(engine.url, texts(1))
 
 
-def test_the_command(
+def test_warm_command_prefills_files_and_reports_bad_input(
     mesh: Mesh, engine: Engine, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.key, key = "secret", {"KVMESH_ENGINE_API_KEY": "secret"}
@@ -403,7 +403,7 @@ def test_the_command(
     ("answer", "says"),
     [("<html>", "is not an engine"), ('{"data": []}', "serves no model"), ("[]", "is not an engine")],
 )
-def test_what_is_no_engine_is_said(
+def test_warm_rejects_url_without_usable_engine(
     mesh: Mesh, engine: Engine, monkeypatch: pytest.MonkeyPatch, answer: str, says: str
 ) -> None:
     monkeypatch.setattr(warming.Engine, "ask", lambda *_given, **_more: answer.encode())

@@ -22,7 +22,7 @@ from tests.support.chunks import SPACE, chain_of, put
 __all__ = ["folder"]
 
 
-def test_what_memory_has_no_room_for_comes_from_disk(agents: LocalAgents, folder: Path) -> None:
+def test_chunks_evicted_from_memory_are_read_from_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     chains = prompts(5)
     tensors = node.fill(chains)
@@ -31,7 +31,7 @@ def test_what_memory_has_no_room_for_comes_from_disk(agents: LocalAgents, folder
     assert node.stats()["lost_chunks"] == 0
 
 
-def test_all_that_was_on_disk_is_there_after_a_crash(agents: LocalAgents, folder: Path, tmp_path: Path) -> None:
+def test_written_chunks_survive_crash(agents: LocalAgents, folder: Path, tmp_path: Path) -> None:
     """The files as they are while the agent runs are those that ``kill -9`` leaves."""
     node = Node(agents, folder)
     chains = prompts(3)
@@ -119,7 +119,7 @@ def test_an_agent_that_is_stopped_while_it_writes_frees_its_memory(
     Node(agents, folder, "b").wait(lambda stats: stats["disks"][0]["loaded"] == PROMPT)
 
 
-def test_what_one_disk_refuses_does_not_keep_the_rest_from_being_saved(
+def test_full_disk_does_not_block_shutdown_save_to_other_disk(
     agents: LocalAgents, folder: Path, tmp_path: Path
 ) -> None:
     (other := tmp_path / "other").mkdir()
@@ -145,7 +145,7 @@ def test_a_damaged_list_of_namespaces_costs_nothing_else(agents: LocalAgents, fo
     node.wait_written(PROMPT)
 
 
-def test_what_two_requests_have_asked_for_is_written(agents: LocalAgents, folder: Path) -> None:
+def test_chunks_requested_twice_are_written_to_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disk_write="asked")
     once, twice = prompts(2)
     for chain in (once, twice):
@@ -159,7 +159,7 @@ def test_what_two_requests_have_asked_for_is_written(agents: LocalAgents, folder
     node.wait_written(10)
 
 
-def test_what_is_kept_for_a_time_is_written(agents: LocalAgents, folder: Path) -> None:
+def test_kept_chunks_are_written_to_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disk_write="asked")
     kept, other = prompts(2)
     put(node.mesh, SPACE, other[:5])
@@ -168,7 +168,7 @@ def test_what_is_kept_for_a_time_is_written(agents: LocalAgents, folder: Path) -
     node.wait_written(5)
 
 
-def test_what_is_kept_stays_on_disk_and_over_a_restart(agents: LocalAgents, folder: Path) -> None:
+def test_kept_chunks_survive_disk_eviction_and_restart(agents: LocalAgents, folder: Path) -> None:
     small = {"disks": (f"{folder}:{2 * PROMPT * SPACE.chunk_bytes}",)}
     node = Node(agents, folder, **small)
     kept, *others = prompts(6)
@@ -194,7 +194,7 @@ def test_what_is_kept_stays_on_disk_and_over_a_restart(agents: LocalAgents, fold
     assert node.mesh.lookup(SPACE, kept).local == 0
 
 
-def test_what_is_got_from_memory_stays_on_disk(agents: LocalAgents, folder: Path) -> None:
+def test_memory_hits_protect_disk_copy_from_eviction(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disks=(f"{folder}:{2 * PROMPT * SPACE.chunk_bytes}",))
     hot, *others = [chain[:3] for chain in prompts(12)]
     tensors = put(node.mesh, SPACE, hot)
@@ -350,7 +350,7 @@ def test_a_peer_is_told_when_a_disk_has_lost_a_chunk(agents: LocalAgents, folder
     agents.wait(peer, lambda: [run.run_chunks for run in peer.node.discovery.map.runs(chain)] == [4])
 
 
-def test_nothing_is_lost_when_more_is_put_than_the_disk_holds(agents: LocalAgents, folder: Path) -> None:
+def test_overfilled_disk_evicts_and_serves_newest_prompt(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder, disks=(f"{folder}:{25 * SPACE.chunk_bytes}",))
     chains = prompts(6)
     for chain in chains:

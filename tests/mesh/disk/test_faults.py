@@ -107,7 +107,7 @@ def test_a_disk_that_never_answers_holds_up_nobody(
     assert "does not respond; the agent exits without it" in caplog.text
 
 
-def test_what_a_hanging_disk_has_is_not_asked_for_until_it_answers(
+def test_hung_disk_is_skipped_until_it_recovers(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvmesh.disk.disk.DISK_HANG_S", 0.2)

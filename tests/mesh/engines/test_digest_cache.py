@@ -89,7 +89,7 @@ def test_each_field_is_in_the_key(field: str) -> None:
     [(60, 60, 1, True), (60, 1, 1, False), (1, 60, 1, False), (-60, 60, 1, False), (60, 60, 0, False)],
     ids=["old", "a recent ctime", "a recent mtime", "the future", "whole seconds"],
 )
-def test_which_timestamps_are_trusted(
+def test_only_old_subsecond_timestamps_are_trusted(
     monkeypatch: pytest.MonkeyPatch, mtime_age_s: int, ctime_age_s: int, ctime_ns: int, is_reliable: bool
 ) -> None:
     monkeypatch.setattr(digest_cache, "AGE_NS_MIN", AGE_NS_MIN)

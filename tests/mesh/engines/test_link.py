@@ -72,7 +72,7 @@ def no_answers(agents: LocalAgents) -> Iterator[None]:
         go_on.set()
 
 
-def test_one_connection_is_made_and_kept() -> None:
+def test_link_reuses_one_connection() -> None:
     agent = Agent()
     link = agent.link()
     assert use(link) is use(link)

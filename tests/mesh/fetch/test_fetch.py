@@ -55,7 +55,7 @@ def test_two_holders_share_a_chain(agents: LocalAgents) -> None:
     at_rest(agents, r)
 
 
-def test_what_many_holders_have_one_after_the_other_takes_the_time_of_all(agents: LocalAgents) -> None:
+def test_estimate_sums_time_of_successive_surveys(agents: LocalAgents) -> None:
     """A survey has 8 holders at most. The next one begins when these have sent all."""
     chain = SPACE.chain(list(range(12 * 16)))
     r = reader(agents, {"a": []})
@@ -81,7 +81,7 @@ def test_a_chain_that_only_one_holder_has_is_one_read(agents: LocalAgents) -> No
 
 
 @MOVES_MIB
-def test_what_a_dead_holder_owes_comes_from_the_other(agents: LocalAgents) -> None:
+def test_fetch_reassigns_chunks_of_dead_holder(agents: LocalAgents) -> None:
     """faults.md, row 1: a holder killed in the middle of a read."""
     chain = LARGE.chain(list(range(10 * 16)))
     r = reader(agents, {"a": chain, "b": chain}, LARGE, memory=20 * MIB)
@@ -153,7 +153,7 @@ def slow(r: Agent, peer: str) -> None:
     r.fetcher.reads.rates.ended(path, now, late_bytes=MIB)
 
 
-def test_what_computing_does_faster_is_not_fetched(agents: LocalAgents) -> None:
+def test_fetch_is_refused_if_computing_is_faster(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: slow(r, "a"))
@@ -164,7 +164,7 @@ def test_what_computing_does_faster_is_not_fetched(agents: LocalAgents) -> None:
     assert fetch(agents, r, chain, ask(SPACE, prefill=100.0)) == [None] * 20, "a slower engine waits for it"
 
 
-def test_what_cannot_come_in_time_is_not_asked_for(agents: LocalAgents) -> None:
+def test_fetch_skips_chunks_that_would_miss_deadline(agents: LocalAgents) -> None:
     """8 KiB take 78 ms at the measured rate; twice as fast is thought possible."""
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})

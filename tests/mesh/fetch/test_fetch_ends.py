@@ -35,9 +35,7 @@ from tests.support.agents import MIB, LocalAgents
 
 
 # --- cancelled reads -------------------------------------------------------------------------------------------------
-def test_nobody_waits_for_the_quarantine_of_a_cancelled_read(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_quarantine_of_cancelled_read_blocks_no_fetch(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     """faults.md, defect 8: what a transfer may still write to goes to nobody else."""
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain})
@@ -152,7 +150,7 @@ def test_a_chunk_that_is_here_already_lands_at_once(agents: LocalAgents) -> None
     assert agents.do(r.fetcher.stats)["landed"] == 1
 
 
-def test_what_ended_by_another_readers_deadline_is_fetched_again_together(
+def test_chunks_cut_by_other_readers_deadline_refetch_together(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
@@ -251,7 +249,7 @@ def test_a_prefetch_that_is_longer_than_the_arena_keeps_its_front(agents: LocalA
     assert right(agents, r, SPACE, chain[:fits])
 
 
-def test_those_who_watch_are_told_one_after_the_other(agents: LocalAgents) -> None:
+def test_watchers_are_notified_without_recursion(agents: LocalAgents) -> None:
     """Each may begin a fetch that ends at once: with hundreds of them the stack would not hold."""
     r = reader(agents, {})
     told: list[int] = []
@@ -272,7 +270,7 @@ def test_those_who_watch_are_told_one_after_the_other(agents: LocalAgents) -> No
     assert told == list(range(1001))
 
 
-def test_what_is_over_is_gone_without_the_collector(agents: LocalAgents) -> None:
+def test_finished_fetch_is_freed_without_gc(agents: LocalAgents) -> None:
     """It runs seldom in an agent: until then each fetch would keep its views, and new ones would get cold memory."""
     chain = SPACE.chain(list(range(8 * 16)))
     r = reader(agents, {"a": chain})
@@ -291,9 +289,7 @@ def test_what_is_over_is_gone_without_the_collector(agents: LocalAgents) -> None
     assert left == []
 
 
-def test_who_waits_for_the_next_chunk_hears_of_it_and_who_waits_for_the_end_is_left_alone(
-    agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_progress_is_reported_per_chunk_only_on_demand(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(getting, "PROGRESS_GATHER_S_MIN", 0.0)
     monkeypatch.setattr(getting, "PROGRESS_GATHER_SHARE", 0.0)
     chain = SPACE.chain(list(range(6 * 16)))

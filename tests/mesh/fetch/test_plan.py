@@ -35,7 +35,7 @@ def started(world: World, holder: int) -> list[int]:
     return [chunk for _, start in world.starts if start.holder == holder for chunk in start.chunks]
 
 
-def test_one_holder_gets_everything_in_few_reads_each_begun_before_the_last_is_done() -> None:
+def test_single_holder_gets_few_pipelined_reads() -> None:
     for told in (None, 2e9, 5e8):
         world = World(1500, [SimHolder(G, told=told)]).run()
         sizes = [len(start.chunks) for _, start in world.starts]
@@ -70,7 +70,7 @@ def test_a_landing_is_committed_and_the_last_one_ends_the_plan() -> None:
     assert plan.handle(TimerFired(), 9.0) == []
 
 
-def test_what_is_in_the_store_already_is_done_without_a_commit() -> None:
+def test_already_stored_chunk_needs_no_commit() -> None:
     plan = ReadPlan(2, MIB, [Holder((range(2),), None, 0.0)], 5.0)
     plan.handle(FetchStarted(), 0.0)
     assert plan.handle(ChunkAlreadyStored(0, 0), 0.0) == [SetTimer(5.0)]
@@ -122,7 +122,7 @@ def test_a_holder_that_cannot_be_in_time_does_not_hide_one_of_unknown_rate(chunk
     assert started(world, 0) == []
 
 
-def test_what_is_too_little_to_share_goes_to_one_holder_the_preferred_of_equals() -> None:
+def test_single_chunk_goes_to_preferred_or_much_faster_holder() -> None:
     for told in (None, G):
         assert {s.holder for _, s in World(1, [SimHolder(G, told=told)] * 2).run().starts} == {0}
     world = World(1, [SimHolder(G, told=G), SimHolder(1.1 * G, told=1.1 * G)]).run()
@@ -167,7 +167,7 @@ def test_a_chunk_is_asked_of_two_failing_holders_and_no_more() -> None:
     assert 0 in world.commits
 
 
-def test_not_held_costs_a_round_trip() -> None:
+def test_not_held_reply_costs_one_round_trip() -> None:
     world = World(1, [SimHolder(G, 0.01, not_held=frozenset([0])), SimHolder(G, 0.01)]).run()
     assert world.commits[0] == pytest.approx(0.02 + MIB / G)
 
@@ -206,7 +206,7 @@ def test_a_hedge_that_loses_is_cancelled_and_what_lands_twice_counts_once() -> N
     assert world.lost == {}
 
 
-def test_who_delivers_a_hundredth_of_what_was_said_is_left() -> None:
+def test_holder_far_below_expected_rate_is_abandoned() -> None:
     world = World(64, [SimHolder(1e7, told=G), SimHolder(G, told=G)]).run()
     assert len(world.commits) == 64
     assert world.finished_at < 0.2, "it would take 3.3 s for its half"
@@ -235,7 +235,7 @@ def test_a_plan_ends_before_its_deadline_when_the_front_cannot_make_it() -> None
     assert set(world.lost.values()) == {Reason.SLOWER_THAN_COMPUTING}
 
 
-def test_nobody_is_asked_for_what_is_surely_too_late() -> None:
+def test_plan_starts_no_read_that_must_miss_deadline() -> None:
     for chunks, holders in ((1, 1), (1, 2), (10, 1), (10, 2)):
         world = World(chunks, [SimHolder(1e6, told=1e6) for _ in range(holders)], deadline=0.4).run()
         assert world.finished_at < 0.01

@@ -43,7 +43,7 @@ def clipped(holder: SimHolder, chunks: int) -> SimHolder:
 @pytest.mark.slow  # a hundred plans and more
 @settings(max_examples=150, deadline=None)
 @given(st.integers(1, 80), st.lists(unreliable(), min_size=1, max_size=5), st.floats(0.01, 2.0), SIZES)
-def test_whatever_holders_do(chunks: int, holders: list[SimHolder], deadline: float, size: int) -> None:
+def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder], deadline: float, size: int) -> None:
     world = World(chunks, [clipped(h, chunks) for h in holders], deadline=deadline, size=size).run()
     assert world.finished_at <= deadline
     assert world.commits.keys() | world.lost.keys() == set(range(chunks))

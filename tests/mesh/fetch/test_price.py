@@ -63,7 +63,7 @@ def ask(
 
 
 @pytest.mark.parametrize("chunks", [1, 100])
-def test_what_is_not_known_speaks_for_the_fetch(chunks: int) -> None:
+def test_unknown_rates_favour_fetching(chunks: int) -> None:
     assert ask(Stretch(chunks, None)) == chunks
     assert ask(Stretch(chunks, 1e9), prefill=None) == chunks
     assert ask(Stretch(chunks, None), prefill=None) == chunks
@@ -92,7 +92,7 @@ def test_only_the_stretches_that_pay_are_fetched() -> None:
     assert ask(Stretch(10, 1e9), Stretch(10, 4e7), Stretch(80, 1e9)) == 100, "the slow middle is paid by what follows"
 
 
-def test_what_would_come_after_the_deadline_does_not_count() -> None:
+def test_price_excludes_chunks_past_deadline() -> None:
     """105 ms a chunk, or half of that with luck: 9 in half a second."""
     assert ask(Stretch(50, 1e7), prefill=None, left_s=0.5) == 9
     assert ask(Stretch(50, 1e6), prefill=None, left_s=0.5) == 0

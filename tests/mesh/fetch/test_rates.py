@@ -20,7 +20,7 @@ def read(rates: Rates, bytes_per_s: float, *, start: float, chunks: int = 16, pa
     return end
 
 
-def test_nothing_is_known_at_first() -> None:
+def test_new_rates_have_no_estimates() -> None:
     rates = Rates()
     assert rates.bytes_per_s(A, 1.0) is None
     assert rates.one_more(A, 1.0) is None

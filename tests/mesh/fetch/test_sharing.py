@@ -14,7 +14,7 @@ from tests.support.chunks import SPACE, chain_of, pair, put, tensor
 from tests.support.waiting import wait_until
 
 
-def test_what_one_node_has_another_gets(agents: LocalAgents) -> None:
+def test_chunks_put_on_one_node_are_fetched_by_another(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 5)
     tensors = put(agents.mesh("a"), SPACE, chain)

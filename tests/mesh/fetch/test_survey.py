@@ -62,7 +62,7 @@ def test_holders_of_longer_runs_come_first_and_of_equals_the_faster_tier() -> No
     assert found.rtt_s == 0.25
 
 
-def test_who_goes_on_after_the_end_of_a_run_is_found() -> None:
+def test_survey_finds_holders_that_continue_a_run() -> None:
     places = {"a": range(7), "b": range(5, 12), "c": [0, 1, *range(12, 20)]}
     found = surveyor(places).survey(KEYS, 0.0)
     spans = {peer.name: peer.spans for peer in found.holders}
@@ -82,7 +82,7 @@ def test_a_node_that_cannot_be_reached_is_left_out() -> None:
     assert ([peer.name for peer in found.holders], found.chunks) == (["b"], 3)
 
 
-def test_of_each_chunk_it_is_known_whether_somebody_has_it_who_can_be_reached() -> None:
+def test_chunk_rates_count_only_reachable_holders() -> None:
     places = {"a": range(20), "b": [0, 1, 5], "r": range(20)}
     asked: list[Collection[str]] = []
 
@@ -99,7 +99,7 @@ def test_of_each_chunk_it_is_known_whether_somebody_has_it_who_can_be_reached() 
     )
 
 
-def test_of_many_holders_those_are_kept_that_carry_the_chain_furthest() -> None:
+def test_survey_keeps_holders_that_extend_chain_furthest() -> None:
     places: dict[str, Collection[int]] = {f"n{number}": range(10) for number in range(30)}
     places |= {"tail": range(10, 20)}
     found = surveyor(places).survey(KEYS, 0.0)

@@ -100,7 +100,7 @@ def test_prompts_that_begin_alike(rng: Random) -> None:
         assert set(engine.held) == {key for key, blocks in chunks.items() if blocks <= here}
 
 
-def test_a_new_start_and_a_gap_empty_it() -> None:
+def test_engine_restart_or_event_gap_clears_gpu_cache() -> None:
     engine = Engine()
     engine.tell(prompt(0, 8))
     engine.number = 0
@@ -111,7 +111,7 @@ def test_a_new_start_and_a_gap_empty_it() -> None:
     assert engine.tell(prompt(4, 8)) == set(), "nobody knows what is before it"
 
 
-def test_what_cannot_be_read_costs_itself_alone() -> None:
+def test_malformed_events_are_counted_and_skipped() -> None:
     engine = Engine()
     engine.tell(prompt(0, 4))
     payloads = [b"", b"\xc1", batch()[:-3], b"\x93\x01\x02\x03", b"\x91" * 5000]
@@ -159,7 +159,7 @@ def test_a_namespace_that_is_known_later() -> None:
     assert engine.tell(prompt(8, 9), prompt(13, 16)) == set(CHAIN[:2]), "named without the block that was away"
 
 
-def test_it_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_cache_refuses_blocks_over_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_cache, "ENGINE_BLOCKS_MAX", 6)
     engine = Engine()
     assert engine.tell(prompt(0, 8)) == {CHAIN[0]}

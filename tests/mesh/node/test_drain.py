@@ -130,7 +130,7 @@ def test_a_peer_cannot_drain_a_node(agents):
 
 
 @pytest.mark.parametrize(("room", "lost"), [(16, 0), (8, 4)])
-def test_what_a_peer_took_before_it_failed_is_handed_over_again(agents, monkeypatch, room, lost):
+def test_drain_resends_chunks_taken_by_failed_peer(agents, monkeypatch, room, lost):
     monkeypatch.setattr(drain, "BATCHES_AT_ONCE", 1)
     a, b, c = nodes(agents, a=16, b=64, c=room)
     for seed in (1, 2):

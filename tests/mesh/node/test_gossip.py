@@ -43,7 +43,7 @@ def test_the_advertised_address_is_told_for_gossip_and_for_the_mesh_port(tmp_pat
 
 
 @pytest.mark.slow  # as above
-def test_without_one_it_is_where_the_node_listens(tmp_path: Path) -> None:
+def test_advertised_address_defaults_to_listen_address(tmp_path: Path) -> None:
     said, own_address = facts(tmp_path)
     assert str(said["gossip_address"]).startswith("127.0.0.1:")
     assert str(said["mesh_address"]).startswith("127.0.0.1:")

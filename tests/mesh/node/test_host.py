@@ -50,7 +50,7 @@ def facts(*names: str, hostname: str = "h1") -> HostFacts:
     return HostFacts(hostname, "a" * 36, 16, 128 << 30, 64 << 30, "580.1" if names else "", gpus)
 
 
-def test_this_host_is_described():
+def test_host_facts_report_name_cpus_and_memory():
     found = host_facts()
     assert found.hostname
     assert found.cpus >= 1
@@ -65,7 +65,7 @@ def test_gpus_are_listed_and_nvml_is_given_back():
     assert nvml.users == 0
 
 
-def test_what_a_machine_lacks_is_no_error():
+def test_missing_or_broken_nvml_is_no_error():
     assert nvidia_gpus(Nvml(loads=False)) == ("", ())
     broken = Nvml(H100, counts=False)
     assert nvidia_gpus(broken) == ("", ())

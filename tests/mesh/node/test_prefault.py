@@ -24,7 +24,7 @@ def taken_bytes(arena: Arena) -> int:
     return os.fstat(arena.fileno()).st_blocks * 512
 
 
-def test_all_of_it_is_taken_and_nothing_changed(arena: Arena):
+def test_prefault_allocates_whole_arena_and_keeps_content(arena: Arena):
     arena.view(20 * MIB, 3)[:] = b"abc"
     assert taken_bytes(arena) < MIB
     assert prefault.prefault(arena.fileno(), arena.size_bytes, os.getppid())
@@ -32,12 +32,12 @@ def test_all_of_it_is_taken_and_nothing_changed(arena: Arena):
     assert bytes(arena.view(20 * MIB, 3)) == b"abc"
 
 
-def test_it_ends_with_the_agent(arena: Arena):
+def test_prefault_stops_when_agent_is_gone(arena: Arena):
     assert prefault.prefault(arena.fileno(), arena.size_bytes, os.getpid())
     assert taken_bytes(arena) == 0
 
 
-def test_what_others_need_is_left(arena: Arena, monkeypatch: pytest.MonkeyPatch):
+def test_prefault_leaves_memory_reserve(arena: Arena, monkeypatch: pytest.MonkeyPatch):
     total = 64 * MIB
     monkeypatch.setattr(prefault, "memory_now", lambda: Memory(total, 34 * MIB - taken_bytes(arena)))
     assert not prefault.prefault(arena.fileno(), arena.size_bytes, os.getppid())
@@ -45,7 +45,7 @@ def test_what_others_need_is_left(arena: Arena, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize(("host_gib", "is_whole"), [(2048, True), (1040, False)])
-def test_of_a_cgroup_little_is_left_and_of_the_host_its_share(monkeypatch, host_gib, is_whole):
+def test_prefault_reserve_is_small_in_cgroup_and_large_on_host(monkeypatch, host_gib, is_whole):
     """An arena of 1 TiB, in a cgroup that has 4 GiB more."""
     limit, host, taken = 1028 << 30, host_gib << 30, [256 * MIB]
     monkeypatch.setattr(prefault, "PREFAULT_STEP_BYTES", 512 * MIB)

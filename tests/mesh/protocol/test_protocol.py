@@ -82,7 +82,7 @@ def test_a_frame_beyond_the_bound_is_refused_before_it_is_read() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_anything_else_is_a_protocol_error(body: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_protocol_error(body: bytes) -> None:
     for decode in (p.decode_request, p.decode_reply):
         with contextlib.suppress(ProtocolError):
             decode(body)
@@ -97,7 +97,7 @@ def test_anything_else_is_a_protocol_error(body: bytes) -> None:
         b"\x91" * 100_000,
     ],
 )
-def test_closed_types(body: bytes) -> None:
+def test_request_with_unknown_or_wrong_types_is_rejected(body: bytes) -> None:
     with pytest.raises(ProtocolError, match="malformed message from a client"):
         p.decode_request(body)
 
@@ -158,7 +158,7 @@ def test_a_wrong_namespace_is_refused_by_the_fields_name(document: bytes, named:
         spaces.namespace_from_json(document)
 
 
-def test_one_message_renews_no_more_than_it_may() -> None:
+def test_renewals_per_message_are_bounded() -> None:
     (body,) = FrameReader().feed(p.frame(p.RenewLeasesRequest(1, [(0, 0)] * (RENEWALS_PER_MESSAGE_MAX + 1))))
     with pytest.raises(ProtocolError):
         p.decode_request(body)

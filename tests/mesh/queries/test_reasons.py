@@ -49,7 +49,7 @@ def missed(
     return first
 
 
-def test_absent(agents: LocalAgents) -> None:
+def test_never_stored_chunk_has_reason_absent(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 5)
     put(agents.mesh("a"), SPACE, chain[:2])
@@ -58,7 +58,7 @@ def test_absent(agents: LocalAgents) -> None:
     assert (first["node"], first["holders"]) == (None, [])
 
 
-def test_evicted(agents: LocalAgents) -> None:
+def test_evicted_chunk_has_reason_evicted(agents: LocalAgents) -> None:
     """By others that needed the room. What was never stored behind it is absent."""
     agents.start("a", memory=4 * SPACE.chunk_bytes)
     b = agents.start("b", join=("a",))
@@ -75,7 +75,7 @@ def test_evicted(agents: LocalAgents) -> None:
         assert 0 <= first["age_s"] < 10
 
 
-def test_other_namespace(agents: LocalAgents) -> None:
+def test_mismatched_settings_give_reason_other_namespace(agents: LocalAgents) -> None:
     """Both serve the same model; one of them in another dtype and with other chunks."""
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
@@ -89,7 +89,7 @@ def test_other_namespace(agents: LocalAgents) -> None:
     missed(mesh, tenant, tenant.chain(list(range(8))), ["absent"], "miss")
 
 
-def test_holder_gone(agents: LocalAgents) -> None:
+def test_stopped_holder_gives_reason_holder_gone(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -104,7 +104,7 @@ def test_holder_gone(agents: LocalAgents) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow  # two processes start
-def test_slower_than_computing(tmp_path: Path) -> None:
+def test_slow_link_gives_reason_slower_than_computing(tmp_path: Path) -> None:
     """Over TCP, through a link that a get before has measured."""
     space = content.space_of(MIB)
     chain, before = (content.chain_of(space, seed, 4) for seed in (1, 2))
@@ -121,7 +121,7 @@ def test_slower_than_computing(tmp_path: Path) -> None:
         assert first["holders"] == ["a"]
 
 
-def test_deadline(agents: LocalAgents) -> None:
+def test_stalled_holder_gives_reason_deadline(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -133,7 +133,7 @@ def test_deadline(agents: LocalAgents) -> None:
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_no_room(agents: LocalAgents) -> None:
+def test_full_arena_gives_reason_no_room(agents: LocalAgents) -> None:
     agents.start("a")
     b = agents.start("b", memory=4 * SPACE.chunk_bytes, join=("a",))
     agents.wait_alive(b, "a")
@@ -145,7 +145,7 @@ def test_no_room(agents: LocalAgents) -> None:
     missed(mesh, SPACE, chain, ["no_room"] * 2, "arena full", deadline_s=5)
 
 
-def test_damaged(agents: LocalAgents) -> None:
+def test_corrupt_chunk_has_reason_damaged(agents: LocalAgents) -> None:
     """In the memory of the only holder, which takes its copy out."""
     a, b = pair(agents, memory=16 * MIB)
     chain = chain_of(SPACE, 3)

@@ -44,7 +44,7 @@ def made(count: int, seed: int = 1) -> list[TracedRequest]:
     return requests(*rows)
 
 
-def test_a_trace_by_hand() -> None:
+def test_small_trace_gives_expected_hit_rate_and_ttft() -> None:
     found = replayed(requests((0, [1, 2, 3]), (1, [1, 2, 3, 4]), (2, [5])), nodes=1)
     assert (found["requests"], found["blocks"]) == (3, 8)
     assert found["hit_rate"] == found["local_hit_rate"] == 3 / 8
@@ -52,7 +52,7 @@ def test_a_trace_by_hand() -> None:
     assert found["load"] == pytest.approx({"mean": 0.5 / 2.1, "busiest": 0.5 / 2.1})
 
 
-def test_what_another_node_holds_is_moved() -> None:
+def test_replay_fetches_prefix_from_other_node() -> None:
     found = replayed(requests((0, [1, 2, 3]), (1, [1, 2, 3, 4])), policy="round-robin")
     assert (found["hit_rate"], found["local_hit_rate"], found["bytes_moved"]) == (3 / 7, 0, 3_000_000)
     assert found["ttft_s"]["p50"] == pytest.approx(0.1 + 0.001 + 0.003)
@@ -203,7 +203,7 @@ def test_traces_as_exports_have_them(tmp_path: Path) -> None:
             read_trace(tmp_path / "wrong")
 
 
-def test_the_command(cli: Cli, tmp_path: Path) -> None:
+def test_replay_command_reports_hit_rate_and_ttft(cli: Cli, tmp_path: Path) -> None:
     trace = write(tmp_path / "t.jsonl", made(20))
     ran = cli("replay", trace, "--nodes", 2, "--capacity-chunks", 50, "--load", 0.5, "--json")
     found = json.loads(ran.out)
@@ -225,7 +225,7 @@ def test_the_command(cli: Cli, tmp_path: Path) -> None:
         ("", ["--load", "nan"], "above 0"),
     ],
 )
-def test_what_cannot_be_replayed(cli: Cli, tmp_path: Path, text: str, flags: list[str], said: str) -> None:
+def test_replay_rejects_bad_trace_or_flags(cli: Cli, tmp_path: Path, text: str, flags: list[str], said: str) -> None:
     (tmp_path / "t.jsonl").write_text(text)
     ran = cli("replay", tmp_path / "t.jsonl", *flags)
     assert ran.code == 2

@@ -64,7 +64,7 @@ def load(queue: float | None = 0, serves: dict[str, str] = SERVES, **paths: floa
 
 @pytest.mark.parametrize("salt", ["", "s"])
 @pytest.mark.parametrize("model", ["m", ""])
-def test_the_holder_gets_it_and_the_others_fetch_while_it_is_busy(cluster: ClusterMap, model: str, salt: str) -> None:
+def test_request_goes_to_holder_unless_it_is_busy(cluster: ClusterMap, model: str, salt: str) -> None:
     request = InferenceRequest(model, salt, TOKENS)
     idle, busy = (Decider(cluster, a=load(queue), b=load(a=1e6)) for queue in (0, 10_000))
     found = idle.decide(request, IDLE)
@@ -167,7 +167,7 @@ def test_a_node_whose_chunks_have_no_known_names_computes_all(cluster: ClusterMa
         (InferenceRequest("m", is_inference=False), {"a": load(9)}),
     ],
 )
-def test_else_the_fewest_requests_decide(
+def test_fallback_picks_engine_with_fewest_requests(
     cluster: ClusterMap, request_: InferenceRequest, loads: dict[str, NodeLoad]
 ) -> None:
     found = Decider(cluster, **loads).decide(request_, {"a": 2, "b": 1, "d": 4})

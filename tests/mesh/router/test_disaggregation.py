@@ -74,7 +74,7 @@ def run(work, roles=("prefill", "decode"), space=SPACE):
 
 
 @pytest.mark.parametrize("roles", [("prefill", "decode"), ("prefill", "both")], ids=str)
-def test_both_engines_are_asked_at_once(roles):
+def test_prefiller_and_decoder_are_asked_concurrently(roles):
     async def work(r):
         r.p.hangs = True
         forged = {"kvmesh": {"keep_s": 5}, FIELD: {"tp": 1, "node": "x"}, "remote_host": "x", "do_remote_decode": True}

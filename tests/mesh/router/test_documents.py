@@ -27,7 +27,7 @@ def store(mesh: kvmesh.Mesh, texts: list[list[int]]) -> None:
     mesh.put(SPACE, dict.fromkeys(chain, lambda view: view.zero_()))
 
 
-def test_what_continues_the_cached_beginning_comes_first(agents: LocalAgents) -> None:
+def test_order_puts_documents_of_cached_prefix_first(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     a, b, c, d = documents(4)

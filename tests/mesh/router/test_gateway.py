@@ -143,7 +143,7 @@ def test_a_buffered_body_comes_after_the_answer_to_the_headers() -> None:
 
 
 @pytest.mark.parametrize("mode", ["NONE", "STREAMED"])
-def test_where_the_body_comes_too_late_the_load_decides(mode: str) -> None:
+def test_gateway_routes_by_load_if_body_comes_too_late(mode: str) -> None:
     world = World()
     world.engines.all()[1].running_requests = 1
     said = world.talk(headers(), *[body()] * (mode == "STREAMED"), mode=mode)
@@ -201,7 +201,7 @@ def test_a_body_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (world.picker._proxy.stats()["statuses"]["413"], world.picker._proxy.bodies.used_bytes) == (1, 0)
 
 
-def test_it_decides_as_the_proxy_for_sleep_stored_responses_and_changes() -> None:
+def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
     def request(path: str, data: bytes) -> list[Any]:
         fields = [{"key": ":path", "raw_value": path.encode()}]
         return [{"request_headers": {"headers": {"headers": fields}}}, body(data)]
@@ -220,7 +220,7 @@ def test_it_decides_as_the_proxy_for_sleep_stored_responses_and_changes() -> Non
 
 
 @pytest.mark.parametrize("parts", [[{"observability_mode": True}], [body()], [headers(), {"observability_mode": True}]])
-def test_what_is_no_request_is_refused(parts: list[dict[str, Any]]) -> None:
+def test_invalid_ext_proc_stream_is_refused(parts: list[dict[str, Any]]) -> None:
     with pytest.raises(LookupError, match="INVALID_ARGUMENT"):
         World().talk(*parts)
 
@@ -230,7 +230,7 @@ def test_an_answer_of_the_gateway_itself_does_not_wait_for_the_request() -> None
     assert answer.HasField("response_headers")
 
 
-def test_health() -> None:
+def test_grpc_readiness_follows_engine_health() -> None:
     world = World()
 
     def status(service: str) -> str:

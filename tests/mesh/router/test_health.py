@@ -59,7 +59,7 @@ def test_an_engine_rests_after_failures_in_a_row_and_then_for_longer() -> None:
     [(200, False, 99, False), (404, False, 1, False), (501, False, 1, False), (503, False, 1, True),
      (200, True, 1, True), (0, True, 1, True), (0, False, STALL_S, True), (0, False, STALL_S - 1, False)],
 )  # fmt: skip
-def test_what_counts_as_a_failure(status: int, is_broken: bool, seconds: float, failed: bool) -> None:
+def test_errors_and_stalls_count_as_failures(status: int, is_broken: bool, seconds: float, failed: bool) -> None:
     health = Health()
     for _ in range(FAILURES_MAX):
         attempt = Attempt(health, 0)
@@ -124,7 +124,7 @@ def test_an_engine_that_hangs_or_only_fails_is_not_up(
     checked(work)
 
 
-def test_not_known_is_not_any() -> None:
+def test_engine_with_unknown_models_is_only_a_fallback() -> None:
     def engine(*models: str, is_up: bool = True) -> Engine:
         return Engine("n", "http://x", models=models, is_up=is_up)
 

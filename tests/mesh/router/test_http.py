@@ -31,7 +31,7 @@ async def test_a_request_that_has_ended_two_engines_is_not_given_to_a_third(
 
 
 @through()
-async def test_what_a_kept_connection_lost_is_asked_again(
+async def test_request_lost_on_keepalive_connection_is_retried(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     for _ in range(3):
@@ -86,7 +86,7 @@ def test_models_outside_json(target: str, body: bytes, model: str) -> None:
     assert model_outside_json(target, body) == model
 
 
-def test_what_cannot_be_decompressed_stays_as_it_is() -> None:
+def test_undecodable_body_is_left_unchanged() -> None:
     for encoding in ("gzip", "br", ""):
         assert decompressed(b"no gzip", encoding) == b"no gzip"
 
@@ -111,7 +111,7 @@ async def raw(url: str, *lines: str) -> str:
 
 
 @through()
-async def test_headers(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+async def test_proxy_forwards_headers(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
     (engine,) = engines
     token = "Bearer " + "x" * 12_000
     async with session.post(
@@ -139,7 +139,7 @@ def test_no_log_and_no_answer_has_a_part_of_a_key(caplog: pytest.LogCaptureFixtu
 
 
 @through()
-async def test_a_websocket(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
+async def test_proxy_relays_websocket(session: aiohttp.ClientSession, url: str, engines: list[StubEngine]) -> None:
     async with session.ws_connect(f"{url}/v1/realtime?model=m", protocols=("other", "realtime")) as socket:
         assert socket.protocol == "realtime"
         await socket.send_str("hello")

@@ -153,7 +153,7 @@ def test_a_body_that_is_announced_too_large_is_refused_at_once(lines):
     asyncio.run(scene())
 
 
-def test_all_bodies_together_have_a_bound_and_a_silent_client_loses_its_share(monkeypatch):
+def test_body_memory_is_bounded_and_silent_client_times_out(monkeypatch):
     monkeypatch.setattr(bodies, "SILENCE_S_MAX", 0.2)
 
     async def scene():

@@ -103,7 +103,7 @@ def test_messages_of_claude_code() -> None:
     assert tools == [[{"type": "function", "function": function}]]
 
 
-def test_an_image_is_not_loaded_for_it() -> None:
+def test_prompt_is_tokenized_only_up_to_first_image() -> None:
     image = {"role": "user", "content": [{"type": "text", "text": "?"}, {"type": "image_url", "image_url": {}}]}
     (request,), engine = read((CHAT, {"messages": [HELLO, image, HELLO]}), routes=("/tokenize", f"{CHAT}/render"))
     assert text(request) == "<user>hi"
@@ -125,7 +125,7 @@ ANSWER = {"role": "assistant", "content": "x" * 9999}
                                      {"type": "function_call_output", "output": "x" * 8000}]}, 8, 2000),
     ],
 )  # fmt: skip
-def test_what_is_not_counted_is_estimated(path: str, document: dict[str, Any], known: int, more: int) -> None:
+def test_untokenized_content_is_estimated(path: str, document: dict[str, Any], known: int, more: int) -> None:
     (request,), _ = read((path, document))
     assert request.tokens is not None
     assert (len(request.tokens), request.more_tokens) == (known, pytest.approx(more, abs=20))
@@ -146,7 +146,7 @@ def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.Lo
     [b"", b"\xff", b"[]", b"[" * 100_000, {"messages": "x"}, {"prompt": {}},
      {"previous_response_id": "r", "input": "x"}, {"input": [{"type": "item_reference"}]}],
 )  # fmt: skip
-def test_what_is_wrong_with_a_request_is_for_the_engine_to_say(body: object) -> None:
+def test_malformed_request_is_left_untokenized(body: object) -> None:
     (request,), _ = read((CHAT, body))
     assert request.tokens is None
 

@@ -169,7 +169,7 @@ async def test_another_engine_gets_what_one_has_not_begun_to_answer(
 
 
 @through(2)
-async def test_what_has_begun_is_not_repeated(
+async def test_request_is_not_retried_after_response_begins(
     session: aiohttp.ClientSession, url: str, engines: list[StubEngine]
 ) -> None:
     for engine in engines:
@@ -267,7 +267,7 @@ def test_an_engine_outlives_its_agent() -> None:
 
 
 @pytest.mark.parametrize("url", ["http://x..y:1", "http://x:99999", "http://["])
-def test_what_is_no_url_does_not_end_the_watch(url: str) -> None:
+def test_invalid_engine_url_does_not_stop_watch(url: str) -> None:
     async def scene() -> None:
         async with StubEngine("b") as stub, aiohttp.ClientSession() as session:
             engines = EnginePool(session, [("b", stub.url)])

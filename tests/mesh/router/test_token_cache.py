@@ -73,7 +73,7 @@ def test_completions_with_a_shared_prefix_do_not_wait():
     ],
     ids=["mostly new", "model", "salt", "tools", "template"],
 )
-def test_what_may_have_other_tokens_is_tokenized(second):
+def test_token_cache_misses_if_tokens_may_differ(second):
     assert waited(chat(6000), second) == [True, True]
 
 

@@ -42,7 +42,7 @@ def test_a_chunk_is_whole_only_with_its_lookahead():
         replace(SPACE, lookahead_tokens=-1)
 
 
-def test_a_router_learns_of_it_and_older_nodes_do_not():
+def test_lookahead_reaches_routers_but_not_older_nodes():
     serves = {"plain": namespace_to_json(SPACE).decode(), "drafted": namespace_to_json(DRAFTED).decode()}
     sent = NodeLoad(serves=serves).encode()
     assert "lookahead" not in json.dumps(json.loads(sent)["serves"])

@@ -50,7 +50,7 @@ def test_the_parts_of_a_cost() -> None:
         ("ram", {}, BYTES_PER_S_ASSUMED, False),
     ],
 )
-def test_what_a_fetch_is_expected_to_get(tier: str, paths: dict[str, float], rate: float, is_measured: bool) -> None:
+def test_fetch_cost_uses_expected_rate(tier: str, paths: dict[str, float], rate: float, is_measured: bool) -> None:
     (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", **paths)], [run("a", 10, tier)], 0.0)
     assert cost.fetch_s == pytest.approx(RTT_S + 10e6 / rate)
     assert cost.is_path_measured == is_measured
@@ -65,7 +65,7 @@ def test_a_node_reads_its_own_disk_at_the_rate_that_it_has_measured() -> None:
     assert (a.held_chunks, a.fetch_chunks) == (10, 0)
 
 
-def test_what_is_computed_sooner_is_not_read_from_disk() -> None:
+def test_cost_skips_disk_read_if_computing_is_faster() -> None:
     runs = [run("a", 10, "disk")]
     (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a", **{OWN_DISK: 1e6})], runs, 0.0)
     assert (cost.fetch_s, cost.held_chunks, cost.prefill_s) == (0.0, 0, 1.0)
@@ -104,7 +104,7 @@ def test_a_shorter_prefix_in_memory_is_fetched_though_a_slow_disk_has_more() -> 
     assert (cost.fetch_chunks, cost.fetch_s) == (6, pytest.approx(RTT_S + 6e6 / FAST))
 
 
-def test_what_is_computed_sooner_is_not_fetched() -> None:
+def test_cost_skips_fetch_if_computing_is_faster() -> None:
     (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", a=5e6)], [run("a", 10)], 0.0)
     assert (cost.fetch_s, cost.fetch_chunks, cost.prefill_s) == (0.0, 0, 1.0)
 
@@ -135,7 +135,7 @@ def test_a_cold_start_is_spread_by_chance() -> None:
     assert max(found.values()) < 200
 
 
-def test_what_was_sent_is_expected_there_until_it_must_be_computed() -> None:
+def test_routed_prompt_counts_as_cached_for_limited_time() -> None:
     choice, both = NodeSelector(Random(1)), [node("a"), node("b")]
     first = choice.costs(PROMPT, both, [], 0.0)[1]
     choice.sent(KEYS, first, 0.0)

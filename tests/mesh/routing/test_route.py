@@ -40,7 +40,7 @@ def test_a_node_has_the_mean_load_of_its_engines() -> None:
     assert engines.load(2.0, {}).queue_tokens == 0
 
 
-def test_who_does_not_answer_is_left_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_agent_is_not_polled_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 10.0)
     asked: list[str] = []
 
@@ -93,7 +93,7 @@ def test_an_engine_that_only_decodes_loses_a_short_prefix_to_an_idle_one(agents:
     assert agents.mesh("b").route(SPACE, chain, tokens=100)["node"] == "b"
 
 
-def test_what_no_engine_has_told_is_assumed_and_what_was_sent_counts(
+def test_route_assumes_unreported_load_and_counts_sent_prompts(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 60.0)
@@ -170,7 +170,7 @@ def test_a_reader_may_ask(agents: LocalAgents) -> None:
         agents.run(a.node.handle_reader(queries.CALL_PREFIX + queries.encode(queries.KeysQuery("list"))))
 
 
-def test_what_cannot_be_asked_or_told(agents: LocalAgents) -> None:
+def test_route_and_tell_load_reject_invalid_arguments(agents: LocalAgents) -> None:
     agents.start("a")
     mesh = agents.mesh("a")
     with pytest.raises(CallerError, match="the chain alone covers 32 tokens"):
@@ -179,7 +179,7 @@ def test_what_cannot_be_asked_or_told(agents: LocalAgents) -> None:
         mesh.tell_load(-1)
 
 
-def test_from_asyncio(agents: LocalAgents, tmp_path: Path) -> None:
+def test_asyncio_client_tells_load_and_routes(agents: LocalAgents, tmp_path: Path) -> None:
     agents.start("a")
 
     async def ask() -> str | None:

@@ -44,7 +44,7 @@ class Node:
 
 
 @pytest.mark.parametrize("read", [CHAIN, CHAIN[:1], CHAIN[2:]], ids=["all", "its share", "what it lacked"])
-def test_what_a_peer_has_fetched_goes_first_from_its_end(read):
+def test_chain_fetched_by_peer_is_evicted_first_from_its_end(read):
     node = Node()
     node.read(read)
     assert node.next_victims(4) == [13, 12, 11, 3]
@@ -68,7 +68,7 @@ def test_what_a_peer_has_fetched_goes_first_from_its_end(read):
     ],
     ids=["used again", "read again", "leased", "pinned", "kept", "the reader is gone", "the reader drains"],
 )
-def test_it_stays_if_it_is_needed_or_the_last_copy(needs_it):
+def test_duplicate_stays_if_needed_or_last_copy(needs_it):
     node = Node()
     node.read(CHAIN)
     needs_it(node)

@@ -85,7 +85,7 @@ def test_the_line_of_suspicions_is_bounded(agents: LocalAgents, monkeypatch: pyt
     assert a.inspector.counts == {"suspected": 4, "sound": 2}
 
 
-def test_who_does_not_verify_sees_what_is_there(agents: LocalAgents) -> None:
+def test_unverified_get_returns_corrupt_bytes(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     put(mesh)

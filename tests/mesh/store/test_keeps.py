@@ -49,7 +49,7 @@ def keys(chain: str) -> list[bytes]:
     return [key.encode() for key in chain]
 
 
-def test_what_is_kept_is_evicted_after_all_others() -> None:
+def test_kept_chunks_are_evicted_last() -> None:
     memory = Memory(8)
     memory.put("abc")
     assert memory.keep("abcx") == 3
@@ -146,7 +146,7 @@ def test_a_new_chunk_never_evicts_those_before_it(is_kept: bool) -> None:
     assert memory.evicted == []
 
 
-def test_nothing_is_given_up_if_that_makes_no_room() -> None:
+def test_keeps_are_not_dropped_if_that_frees_no_room() -> None:
     memory = Memory(8)
     memory.put("wxyz")
     for key in keys("wxyz"):
@@ -243,7 +243,7 @@ def test_a_kept_chunk_that_is_deleted_is_not_counted() -> None:
     assert memory.store.stats().kept_for == {"tool": 2 * PAGE}
 
 
-def test_labels() -> None:
+def test_labels_cover_chains_but_not_shared_prefixes() -> None:
     memory = Memory(20)
     for document in ("sabc", "sdef"):
         memory.put(document)
@@ -299,7 +299,7 @@ def test_an_engine_keeps_what_it_is_still_storing(agents: LocalAgents) -> None:
     assert mesh.stats()["store"]["kept_chunks"] == 0, "the next turn is there"
 
 
-def test_what_is_over_goes_first_but_not_what_others_share(agents: LocalAgents) -> None:
+def test_finished_chain_is_evicted_first_except_shared_prefix(agents: LocalAgents) -> None:
     agents.start("a", memory=ROOM)
     mesh, front = agents.mesh("a"), [0] * 2 * SPACE.chunk_tokens
     over, other = (SPACE.chain([*front, *[number] * 2 * SPACE.chunk_tokens]) for number in (1, 2))
@@ -323,7 +323,7 @@ def test_hints_that_wait_are_bounded(agents: LocalAgents, monkeypatch: pytest.Mo
     assert list(a.held._awaited) == [*chain(18), *chain(19)]
 
 
-def test_an_engine_may_take_long_to_store_them(agents: LocalAgents) -> None:
+def test_keep_applies_to_chunks_stored_late(agents: LocalAgents) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     put(mesh, SPACE, chain(1)[:1])
@@ -346,7 +346,7 @@ def test_the_longer_keep_counts_for_what_comes_late_too(agents: LocalAgents) -> 
     assert not keep.until_used
 
 
-def test_what_never_comes_is_forgotten(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_keep_expires_if_chunks_never_arrive(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(held_chunks, "AWAITED_S", 0.05)
     a = agents.start("a", memory=ROOM)
     assert agents.mesh("a").keep(chain(1), 60) == 0
@@ -355,7 +355,7 @@ def test_what_never_comes_is_forgotten(agents: LocalAgents, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("end", ["unpin", "delete", "over"])
-def test_what_comes_late_is_not_kept_if_somebody_has_ended_that(agents: LocalAgents, end: str) -> None:
+def test_cancelled_keep_does_not_apply_to_late_chunks(agents: LocalAgents, end: str) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     assert mesh.keep(chain(1), 60) == mesh.keep(chain(2), 60) == 0
@@ -367,7 +367,7 @@ def test_what_comes_late_is_not_kept_if_somebody_has_ended_that(agents: LocalAge
 
 
 @pytest.mark.parametrize("wrong", [{"keep_s": -1}, {"keep_s": float("nan")}, {"keep_s": "60"}, {"label": "x" * 101}])
-def test_what_cannot_be_kept_is_said(agents: LocalAgents, wrong: dict[str, object]) -> None:
+def test_pin_rejects_invalid_keep_time_or_label(agents: LocalAgents, wrong: dict[str, object]) -> None:
     agents.start("a")
     with pytest.raises(kvmesh.KVMeshError, match=r"use (seconds|a string)"):
         agents.mesh("a").pin(chain(1), **wrong)

@@ -120,7 +120,7 @@ def test_a_chains_front_outlives_its_end() -> None:
 
 
 @pytest.mark.parametrize("keep", ["leased", "pinned"])
-def test_what_is_leased_or_pinned_stays_and_a_put_without_room_is_refused(keep: str) -> None:
+def test_put_is_refused_if_all_chunks_are_leased_or_pinned(keep: str) -> None:
     r = Recorder(2)
     for number in (1, 2):
         r.put(number, pinned=keep == "pinned")
@@ -137,7 +137,7 @@ def test_what_is_leased_or_pinned_stays_and_a_put_without_room_is_refused(keep: 
     assert r.held() == [2, 3]
 
 
-def test_nothing_is_evicted_for_a_chunk_that_cannot_fit_anyway() -> None:
+def test_chunk_that_cannot_fit_evicts_nothing() -> None:
     r = Recorder(4)
     for number in (1, 2, 3, 4):
         r.put(number)
@@ -221,7 +221,7 @@ def test_pin_and_delete_of_what_is_not_held_say_so() -> None:
 
 
 @given(st.lists(st.integers(0, 7), min_size=1, max_size=40))
-def test_what_was_told_adds_up_to_what_is_held(numbers: list[int]) -> None:
+def test_admit_and_evict_events_match_held_chunks(numbers: list[int]) -> None:
     r = Recorder(3)
     for number in numbers:
         r.put(number)

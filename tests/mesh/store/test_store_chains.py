@@ -45,7 +45,7 @@ def test_the_end_goes_first_whatever_the_order_of_puts_was(order: str, step: int
 
 
 @pytest.mark.parametrize("step", [1, 3, 12])
-def test_of_a_prompt_longer_than_the_arena_the_front_stays(step: int) -> None:
+def test_prompt_longer_than_arena_keeps_its_front(step: int) -> None:
     r = Recorder(8)
     r.put(99)
     chain = range(1, 13)
@@ -76,7 +76,7 @@ def test_a_use_of_a_branch_is_one_of_the_common_front() -> None:
     assert {1, 2} <= set(r.held())
 
 
-def test_what_is_put_again_is_kept_as_long_as_asked() -> None:
+def test_repeated_put_extends_retention() -> None:
     r = Recorder(4)
     reserve = r.store.reserve
     r.put(1)

@@ -124,7 +124,7 @@ def test_a_label_outlives_restarts_and_other_labels_and_reaches_the_copies_of_pe
     assert [b"customer 17" in file.read_bytes() for file in files] == [False] * 4
 
 
-def test_what_evicted_chunks_have_left_on_disk_is_erased(agents: LocalAgents) -> None:
+def test_purge_erases_disk_remnants_of_evicted_chunks(agents: LocalAgents) -> None:
     node, large = Node(agents, disks=(8,)), content.space_of(5 * SPACE.chunk_bytes, tenant="acme")
     node.put(keys := chain(0, 1, large), large)
     node.put(chain(1))  # it evicts the large chunk, and overwrites only a part of it
@@ -136,7 +136,7 @@ def test_what_evicted_chunks_have_left_on_disk_is_erased(agents: LocalAgents) ->
     assert node.get(chain(1)) == 4
 
 
-def test_it_repeats_until_no_node_has_a_match(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_repeats_until_no_node_has_a_match(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b = nodes
     keys, step, copies = share(a, b, chain(0)), purge.Purge._step, [1]
     monkeypatch.setattr(node_purge, "DELETED_AT_ONCE", 3)
@@ -180,7 +180,7 @@ def test_a_node_that_is_not_reached_is_named(nodes, cli: Cli, fault: str, monkey
 
 
 @pytest.mark.parametrize("event", ["its disk is back", "it restarts"])
-def test_what_happens_to_a_node_between_two_steps_is_no_success(nodes, monkeypatch, event: str) -> None:
+def test_purge_is_incomplete_if_node_changes_between_steps(nodes, monkeypatch, event: str) -> None:
     a, b = nodes
     share(a, b, chain(0))
     erase = purge.Purge._erase

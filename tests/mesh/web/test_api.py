@@ -107,7 +107,7 @@ def test_the_documents_are_those_of_the_cli_and_as_described(client: Client, age
         ({"model": "chat", "token_ids": [1, 2]}, 400, "the prompt has 2 tokens, less than one chunk of 16"),
     ],
 )
-def test_what_is_wrong_with_a_question_is_said(client: Client, fields: Any, status: int, says: str) -> None:
+def test_invalid_locate_request_gets_explanatory_error(client: Client, fields: Any, status: int, says: str) -> None:
     answer = client("POST", "locate", fields)
     assert answer[0] == status
     assert says in answer[1]["error"]
@@ -208,7 +208,7 @@ def test_a_row_says_how_far_from_the_front_each_node_holds_a_prefix() -> None:
     assert document["moves"] == []
 
 
-def test_what_moves_is_told_by_two_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_rates_come_from_two_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
     monkeypatch.setattr("kvmesh.queries.top.TOP_FRESH_S", 0.0)
     crowd = Crowd(["n1", "n2"])

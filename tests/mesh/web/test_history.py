@@ -24,7 +24,7 @@ def test_points_are_differences_and_survive_restarts_and_silence():
     assert points == [(295, 30, 100, {"p50": 0.15, "p90": 0.19}), (290, 90, 20, {"p50": None, "p90": None})]
 
 
-def test_it_keeps_an_hour_in_few_points():
+def test_history_keeps_an_hour_in_few_points():
     kept = History()
     for now in range(0, 4 * 3600, 5):
         kept.add(now, {"a": {"computed": now}})

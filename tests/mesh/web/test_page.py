@@ -29,7 +29,7 @@ KEY = generate_key()
 
 @pytest.mark.slow  # a browser, and two requests
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-def test_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
     crowd = Crowd(["n1", "n2", "n3"], 500)
     space = SPACES[0]
@@ -106,7 +106,7 @@ def test_the_chunks_of_a_prompt_and_of_a_label_are_shown(tmp_path: Path, agents:
 
 @pytest.mark.slow  # a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-def test_what_is_on_a_disk_takes_no_memory(tmp_path: Path, agents: LocalAgents) -> None:
+def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: LocalAgents) -> None:
     disk = f"{tmp_path}:{4 * MIB}"
     agent, mesh = agents.start("a", http_port=0, memory=MIB, disks=(disk,), disk_write="all"), agents.mesh("a")
     chunks = MIB * 3 // 4 // SPACE.chunk_bytes

@@ -84,7 +84,7 @@ def test_a_disk_of_the_agent(changes: dict[str, Any], status: str, says: str) ->
     assert checks.check_running(Path(), refuse(AgentUnavailableError("no"))) == []
 
 
-def test_python():
+def test_doctor_checks_python_version():
     assert checks.check_python((3, 11, 0)).status == "ok"
     assert checks.check_python((3, 10, 9)) == Finding(
         "python", "problem", "3.10.9 is too old", "use Python 3.11 or later"
@@ -104,7 +104,7 @@ def test_the_part_in_c_is_there_or_said_to_be_missing() -> None:
     [("2.4", True, "ok"), ("2.13.0+cpu", True, "ok"), ("2.3.9", True, "problem"), (None, True, "problem"),
      (None, False, "note"), ("1.0", False, "warning")],
 )  # fmt: skip
-def test_packages(installed: str | None, needed: bool, status: str):
+def test_doctor_checks_package_versions(installed: str | None, needed: bool, status: str):
     finding = checks.check_package("torch", "2.4", needed, lambda name: installed)
     assert finding.status == status
     assert bool(finding.advice) == (status != "ok")
@@ -180,7 +180,7 @@ def test_an_agent_that_answers(listening: Path):
     assert mesh.closed
 
 
-def test_an_agent_that_does_not(listening: Path):
+def test_doctor_reports_unusable_agent(listening: Path):
     for error in (VersionMismatchError("it speaks 2, we speak 1"), AgentUnavailableError("no answer in 5 s")):
         finding, _ = checks.check_agent(listening, UID, refuse(error))
         assert (finding.status, finding.what) == ("problem", str(error))
@@ -246,14 +246,14 @@ def test_shared_memory():
     assert checks.check_memfd(denied).status == "problem"
 
 
-def test_memory():
+def test_doctor_warns_of_insufficient_memory():
     assert checks.check_memory(8 * GIB, 4 * GIB, agent_runs=False).status == "ok"
     finding = checks.check_memory(2 * GIB, 4 * GIB, agent_runs=False)
     assert (finding.status, finding.advice) == ("warning", "start the agent with --memory 1024MiB")
     assert checks.check_memory(2 * GIB, 4 * GIB, agent_runs=True).status == "ok"
 
 
-def test_limits():
+def test_doctor_checks_shm_memlock_and_descriptor_limits():
     assert checks.check_dev_shm(None).status == "note"
     assert checks.check_dev_shm(64 << 20).advice
     assert checks.check_dev_shm(8 * GIB).status == "ok"

@@ -50,7 +50,7 @@ CHANGES: dict[str, Callable[[Path, str], identity.ServedModel]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_what_changes_the_pages_changes_the_revision(tmp_path: Path, scales: str, change: str) -> None:
+def test_page_affecting_changes_alter_revision(tmp_path: Path, scales: str, change: str) -> None:
     before = model_of(save_model(tmp_path / "a"))
     assert CHANGES[change](tmp_path, scales).revision != before.revision
 

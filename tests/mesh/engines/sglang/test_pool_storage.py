@@ -69,7 +69,7 @@ def test_pages_before_a_bad_one_are_used() -> None:
     assert [pages for pages, _, _ in stats.take()[0]] == [2]
 
 
-def test_nothing_is_used_of_a_hit_whose_leases_ran_out() -> None:
+def test_hit_with_expired_leases_loads_no_pages() -> None:
     stats = TransferStats()
     loading = cache(Mesh(2, LeaseError("they ran out"), at_the_end=True), host_pool("page_first"), stats)
     assert loading.load(page_names(2), places(0, 1)) == [False, False]

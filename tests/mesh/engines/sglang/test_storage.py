@@ -74,7 +74,7 @@ def test_pages_put_from_one_pool_arrive_in_another_nodes_pool_at_other_places(
 
 
 @pytest.mark.parametrize("layout", engine.LAYOUTS)
-def test_both_interfaces_mean_the_same_bytes(agents: LocalAgents, attach: Attach, layout: str) -> None:
+def test_v1_and_generic_interfaces_share_bytes(agents: LocalAgents, attach: Attach, layout: str) -> None:
     agents.start("a")
     pool, names = host_pool(layout), page_names(3)
     storage = attach("a", pool)
@@ -88,7 +88,7 @@ def test_both_interfaces_mean_the_same_bytes(agents: LocalAgents, attach: Attach
     assert equal(contents(pool, 6), contents(pool, 2))
 
 
-def test_a_page_at_a_time(agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture) -> None:
+def test_single_page_set_get_and_exists(agents: LocalAgents, attach: Attach, caplog: pytest.LogCaptureFixture) -> None:
     agents.start("a")
     pool = host_pool("page_first")
     storage = attach("a", pool)
@@ -105,7 +105,7 @@ def test_a_page_at_a_time(agents: LocalAgents, attach: Attach, caplog: pytest.Lo
     assert not storage.exists("cd")
 
 
-def test_what_exists_is_counted_from_the_front(agents: LocalAgents, attach: Attach) -> None:
+def test_batch_exists_counts_leading_pages(agents: LocalAgents, attach: Attach) -> None:
     agents.start("a")
     pool, names = host_pool("page_first"), page_names(300)
     storage = attach("a", pool)

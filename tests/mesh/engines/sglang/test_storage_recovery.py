@@ -85,7 +85,7 @@ def slow_weights(monkeypatch):
     return lambda: (may_end.set(), wait())
 
 
-def test_what_was_computed_before_the_weights_were_read_is_saved_later(agents, attach, slow_weights):
+def test_pages_computed_before_weights_are_read_are_saved_later(agents, attach, slow_weights):
     agents.start("a")
     storage = attach("a", host_pool("page_first"))
     assert all(storage.batch_set_v1(NAMES[:3], places(0, 1, 2)))

@@ -72,7 +72,7 @@ def test_a_row_needs_the_chunks_that_touch_the_columns() -> None:
     assert [chunks_needed(row, columns, 16) for columns in (5, 10, 11, 26, 27)] == [0, 0, 1, 1, 2]
 
 
-def test_what_is_missing_is_computed_prompt_by_prompt_and_a_common_beginning_once() -> None:
+def test_separate_prefills_compute_shared_prefix_once() -> None:
     rows = [Row(0, torch.zeros(70)), Row(4, torch.zeros(66)), Row(60, torch.zeros(10))]
     chains = [[b"a", b"b", b"c", b"d"], [b"a", b"b", b"x", b"y"], []]
     assert plan_separate_prefills(rows, chains, set(), 60, 16) == [PromptPart(0, 0, 60), PromptPart(1, 32, 56)]
@@ -83,7 +83,7 @@ def test_what_is_missing_is_computed_prompt_by_prompt_and_a_common_beginning_onc
     assert plan_separate_prefills(rows, chains, {*chains[0], *chains[1]}, 60, 16) == []
 
 
-def test_what_fills_a_finished_row_is_no_part_of_its_answer() -> None:
+def test_trailing_padding_is_stripped_from_answer() -> None:
     assert without_filling(torch.tensor([5, 6, 2, 0, 0]), 0).tolist() == [5, 6, 2, 0]
     assert without_filling(torch.tensor([5, 6, 2, 2, 2]), 2).tolist() == [5, 6, 2]  # the end token is the pad token
     assert without_filling(torch.tensor([5, 0, 6]), 0).tolist() == [5, 0, 6]
@@ -144,7 +144,7 @@ def test_equal_rows_and_equal_beginnings_are_fetched_and_stored_once() -> None:
     assert sum(hit.count for hit in mesh.hits) == 5
 
 
-def test_nothing_is_fetched_that_the_row_with_the_fewest_chunks_makes_useless() -> None:
+def test_batch_fetches_only_chunks_it_can_reuse() -> None:
     mesh = MeshStandIn()
     ask(mesh, prompt(6 * CHUNK))
     known = torch.cat([prompt(6 * CHUNK), prompt(5, 9)], dim=1)
@@ -168,7 +168,7 @@ def test_a_lookup_that_promised_too_much_costs_only_the_difference() -> None:
     assert ask(mesh, *prompts).tokens_reused_by_row == (2 * CHUNK, 2 * CHUNK)
 
 
-def test_one_prompt_behind_padding_is_shared_as_well() -> None:
+def test_single_padded_prompt_reuses_cache() -> None:
     mesh = MeshStandIn()
     one = prompt(3 * CHUNK + 2)
     ask(mesh, one)
@@ -201,7 +201,7 @@ def work_of(engine: MeshModel, *prompts: torch.Tensor) -> tuple[int, Generation]
     return sum(call.args[0].numel() for call in embedded.call_args_list), result
 
 
-def test_one_new_prompt_does_not_cost_the_others_what_they_have() -> None:
+def test_uncached_prompt_does_not_cost_batch_its_reuse() -> None:
     model, mesh = make_llama(), MeshStandIn()
     known = [torch.cat([prompt(6 * CHUNK, seed), prompt(4, 9)], dim=1) for seed in (1, 2, 3)]
     for one in known:

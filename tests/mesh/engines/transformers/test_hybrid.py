@@ -78,7 +78,7 @@ def ask(engine: MeshModel, *prompts: torch.Tensor) -> tuple[Generation, bool]:
 
 
 @pytest.mark.parametrize("kind", [*WINDOWS, *STATES])
-def test_their_code_is_known(kind: str) -> None:
+def test_hybrid_models_have_no_unknown_code(kind: str) -> None:
     assert unknown_part(model_of(kind), named=False) is None
 
 

@@ -62,7 +62,7 @@ def test_weights_that_are_written_in_any_way_get_a_name_of_their_own(way: str) -
     assert ask(engine_of(mesh, other)).tokens_reused == 4 * CHUNK
 
 
-def test_one_written_byte_counts() -> None:
+def test_single_changed_weight_byte_changes_digest() -> None:
     model = make_llama()
     before, name = weights_digest(model), fingerprint(model)
     model.generate(prompt(20), **OPTIONS)
@@ -87,9 +87,7 @@ def test_chunks_are_not_published_when_the_weights_changed_while_they_were_compu
 
 
 @pytest.mark.parametrize("when", ["load", "compute"])
-def test_what_old_weights_computed_is_not_used_if_another_thread_notices_the_change(
-    when: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_weight_change_prevents_stale_reuse(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = engine_of(MeshStandIn(), make_llama())
     ask(engine)
     notice = engine._identity.update_if_weights_changed
@@ -303,7 +301,7 @@ CODE: dict[str, tuple[Callable[[Any], Any], str]] = {
 
 
 @pytest.mark.parametrize("kind", CODE)
-def test_nothing_is_shared_while_foreign_code_runs_in_the_model(kind: str) -> None:
+def test_foreign_code_in_model_disables_sharing(kind: str) -> None:
     mesh, model = MeshStandIn(), make_llama()
     change, reason = CODE[kind]
     engine = engine_of(mesh, model)

@@ -84,7 +84,7 @@ def test_an_image_is_encoded_once(kind: str, engine: MeshModel) -> None:
 
 
 @pytest.mark.parametrize("more", [{"num_beams": 2}, {"num_return_sequences": 2, "do_sample": True}], ids=str)
-def test_what_several_answers_leave_is_right(kind: str, engine: MeshModel, more: dict[str, Any]) -> None:
+def test_multi_sequence_generation_leaves_correct_cache(kind: str, engine: MeshModel, more: dict[str, Any]) -> None:
     plain = ask(engine, question(kind, 1), use_mesh=False)[1]
     engine.generate(**question(kind, 1), max_new_tokens=2, eos_token_id=None, **more)
     assert ask(engine, question(kind, 1)) == (1, plain)

@@ -80,7 +80,7 @@ def test_the_answer_is_published_for_the_next_turn() -> None:
     assert torch.equal(second.sequences, plain(follow_up))
 
 
-def test_what_exists_is_not_published_again() -> None:
+def test_existing_chunks_are_not_republished() -> None:
     mesh, tokens = MeshStandIn(), prompt(4 * CHUNK)
     engine = engine_of(mesh)
     assert engine.generate(tokens, max_new_tokens=1, do_sample=False).tokens_published == 4 * CHUNK

@@ -91,7 +91,7 @@ def test_linear_layers_give_the_same_for_few_tokens(shape: tuple[int, ...], bias
     torch.testing.assert_close(found, layer(rows))
 
 
-def test_what_stands_behind_its_own_beginning_stays_exact() -> None:
+def test_splice_after_exact_prefix_stays_exact() -> None:
     tokens = text(90, 1)
     state, count = Splicer(llama(), inspect_model(llama())).splice(tokens, [], computed(tokens)[..., :64, :])
     assert count == 26
@@ -264,7 +264,7 @@ def test_a_call_that_fails_leaves_the_model_as_it_was(where: str, monkeypatch: p
     assert not torch.overrides._get_current_function_mode_stack()
 
 
-def test_what_is_not_shared_is_not_warmed() -> None:
+def test_warm_refuses_training_mode_and_autocast() -> None:
     mesh = MeshStandIn()
     engine = engine_of(mesh)
     engine.model.train()

@@ -59,7 +59,7 @@ def test_layers_of_one_kind_are_stored_together() -> None:
     [(None, range(5), range(6, 8)), (1, range(4, 5), [7]), (17, range(4, 5), [6, 7]), (32, range(4, 5), [6, 7]),
      (33, range(3, 5), [6, 7]), (200, range(5), [6, 7])],
 )  # fmt: skip
-def test_what_a_hit_needs_of_layers_that_forget(reach: int | None, needed: range, places: list[int]) -> None:
+def test_sliding_window_reach_determines_needed_chunks(reach: int | None, needed: range, places: list[int]) -> None:
     cache = replace(CACHE, reach=reach)
     assert cache.needed_chunks(5, 32) == needed
     assert cache.block_indexes(range(3, 4), 32) == list(places)

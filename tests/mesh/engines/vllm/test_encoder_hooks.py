@@ -116,7 +116,7 @@ def test_a_consumer_knows_the_width_from_its_model(start, monkeypatch):
 
 @pytest.mark.parametrize("asks_workers", [False, True], ids=["model runner V1", "model runner V2"])
 @pytest.mark.parametrize("outcome", ["encoder_saved", "encoder_dropped"])
-def test_what_workers_count_reaches_the_metrics_once(start, agents, asks_workers, outcome):
+def test_worker_counts_reach_metrics_once(start, agents, asks_workers, outcome):
     engine = start()
     assert engine.run(request("hash", 1), lambda: outcome == "encoder_saved" or agents.stop("a")) == "encoded"
     found = [engine.worker.get_ec_connector_stats()] if asks_workers else []
@@ -147,7 +147,7 @@ def test_a_salt_separates_users(start):
 @pytest.mark.parametrize(
     "settings", [{"prefix_caching": False, "mm_processor_cache_gb": 0}, {"mm_processor_cache_type": "shm"}]
 )
-def test_nothing_is_shared_where_numbers_stand_for_images(start, settings):
+def test_encoder_outputs_are_not_shared_for_numbered_images(start, settings):
     assert [start(**settings).run(request("renderer0-mm-1-image-0", 1)) for _ in range(2)] == ["encoded"] * 2
 
 

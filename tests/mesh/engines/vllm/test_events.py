@@ -85,7 +85,7 @@ def test_a_router_that_has_forgotten_all_is_told_again(agents: LocalAgents, told
     told.wait(0, 1)
 
 
-def test_when_the_agent_goes_so_do_its_chunks(agents: LocalAgents, told: Told) -> None:
+def test_agent_loss_removes_its_announced_chunks(agents: LocalAgents, told: Told) -> None:
     put(agents.mesh("a"), SPACE, CHAIN)
     told.name(0, 1)
     told.wait(0, 1)

@@ -156,9 +156,7 @@ def test_copies_wait_for_the_model_and_the_model_for_copies(case: Callable[[Shel
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_without_the_wait_for_the_model_these_fail(
-    case: Callable[[Shelf], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_gpu_cases_fail_without_wait_for_model(case: Callable[[Shelf], None], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         case(Shelf())

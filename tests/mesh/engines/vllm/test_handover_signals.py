@@ -70,7 +70,7 @@ def test_behind_another_proxy_the_prefill_engine_names_the_handover(agents):
         ("stop", {End.FAILED}),
     ],
 )
-def test_all_waits_end_with_their_prefills(pair, cause, ends):
+def test_handover_waits_end_when_prefills_fail(pair, cause, ends):
     names = [str(number) for number in range(2 * handover_waiter.POLLERS_MAX)]
     waits = [decode(pair, text(20, name), name)[1] for name in names]
     wait_until(lambda: parked(pair) == len(names), 10, "all wait")

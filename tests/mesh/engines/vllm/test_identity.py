@@ -40,7 +40,7 @@ def test_equal_weights_in_other_folders_are_one_revision(weights: Callable[[str,
     assert identity.model_revision(config_of(here)) == identity.model_revision(config_of(there))
 
 
-def test_whatever_changes_the_numbers_changes_the_revision(weights: Callable[[str, bytes], Path]) -> None:
+def test_weights_dtype_and_model_settings_change_revision(weights: Callable[[str, bytes], Path]) -> None:
     folder = weights("one", b"123")
     rope = Fields(to_dict=lambda: {"rope_theta": 500_000.0})
     drafts = Fields(method="eagle3", model="draft")
@@ -63,7 +63,7 @@ def test_whatever_changes_the_numbers_changes_the_revision(weights: Callable[[st
     assert identity.model_revision(with_drafts) in revisions
 
 
-def test_what_changes_only_some_layers_changes_the_revision(weights: Callable[[str, bytes], Path]) -> None:
+def test_per_layer_settings_change_revision(weights: Callable[[str, bytes], Path]) -> None:
     folder, scales = weights("one", b"123"), [weights(name, b"") / "scales.json" for name in ("a", "b")]
     for number, file in enumerate(scales):
         file.write_text(f'{{"layer": {number}}}')
@@ -109,7 +109,7 @@ def test_a_draft_model_is_known_by_its_content(weights: Callable[[str, bytes], P
     assert revision(one) == revision(same) != revision(other)
 
 
-def test_how_images_are_prepared_is_in_the_revision(weights: Callable[[str, bytes], Path]) -> None:
+def test_image_preprocessing_changes_revision(weights: Callable[[str, bytes], Path]) -> None:
     folder, same, other = weights("one", b"1"), weights("same", b"1"), weights("other", b"1")
     for path, size in ((folder, 224), (same, 224), (other, 448)):
         (path / "preprocessor_config.json").write_text(json.dumps({"size": size}))
@@ -122,7 +122,7 @@ def test_how_images_are_prepared_is_in_the_revision(weights: Callable[[str, byte
     assert len({revision(folder), revision(other), revision(folder, max_pixels=9)}) == 3
 
 
-def test_which_parts_of_a_video_are_left_out_is_in_the_revision(weights: Callable[[str, bytes], Path]) -> None:
+def test_video_pruning_and_encoder_dtype_change_revision(weights: Callable[[str, bytes], Path]) -> None:
     folder = weights("one", b"1")
 
     def revision(**more: Any) -> str:

@@ -130,7 +130,7 @@ def wait_known(lookups: OutputLookups, media: list[Medium]) -> None:
     wait_until(lambda: lookups.are_known(media, 0, ""), 10, "the media were looked for")
 
 
-def test_what_is_promised_is_given(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_promised_encoder_output_is_delivered(mesh: Mesh, lookups: OutputLookups) -> None:
     mesh.outputs["a"] = torch.ones(100, WIDTH)
     media = [medium("a"), medium("b")]
     assert not lookups.promise("a")
@@ -183,7 +183,7 @@ def test_repeats_are_bounded_and_only_the_first_delays_the_request(mesh: Mesh, l
     assert (len(mesh.asked), mesh.decisions) == (1 + outputs.LOOKUP_REPEATS_MAX, 1)
 
 
-def test_what_the_prompt_has_as_keys_and_values_is_not_looked_for(mesh: Mesh, lookups: OutputLookups) -> None:
+def test_lookup_skips_kv_cached_and_client_named_media(mesh: Mesh, lookups: OutputLookups) -> None:
     assert lookups.are_known([medium("a", end=120)], 120, "")
     assert lookups.are_known([medium(f"{NAMED_BY_CLIENT}logo")], 0, ""), "anybody may choose this name"
     assert mesh.asked == []

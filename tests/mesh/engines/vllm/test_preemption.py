@@ -58,7 +58,7 @@ def preempt_when_saved(engine: Engine, shelf: Shelf) -> list[bytes]:
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
 @pytest.mark.parametrize("shares", [False, True], ids=["computed again", "from the prefix cache"])
 @pytest.mark.parametrize("left", [0, 3, CHUNKS - 1])
-def test_what_the_mesh_has_lost_meanwhile_is_saved_again(
+def test_chunks_lost_during_preemption_are_saved_again(
     start: Start, shelf: Shelf, kinds: tuple[Kind, ...], left: int, *, shares: bool
 ) -> None:
     """Without them, nobody can use the chunks that the request saves next."""
@@ -72,7 +72,7 @@ def test_what_the_mesh_has_lost_meanwhile_is_saved_again(
 
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
 @pytest.mark.parametrize("left", [0, 2, 3])
-def test_what_is_lost_during_its_load_is_saved_again(
+def test_chunks_lost_during_load_are_saved_again(
     start: Start, shelf: Shelf, kinds: tuple[Kind, ...], left: int
 ) -> None:
     """The load brings 3 chunks. With windows they are looked up and loaded once more, and may be gone by then."""
@@ -107,7 +107,7 @@ def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
 
 
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
-def test_what_the_mesh_still_has_is_not_saved_again(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+def test_chunks_still_in_mesh_are_not_saved_again(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
     a = start(kinds=kinds, blocks=200, shares=False)
     a.planner._clock = lambda: 0.0  # no lookup gets stale, however slow the machine is
     a.planner._wait_for = lambda lookup: lookup.done.wait(10)  # and none is given up as late

@@ -142,7 +142,7 @@ def test_a_preempted_request_is_counted_once(start, shelf):
 
 
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
-def test_of_a_partial_load_only_what_arrived_counts(start, shelf, kinds):
+def test_partial_load_reports_only_loaded_tokens(start, shelf, kinds):
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     a.answer(text(50))
     shelf.troubles = ["short"]

@@ -282,7 +282,7 @@ def test_beside_another_connector_the_handover_is_left_to_that(start: Start) -> 
         b.run()
 
 
-def test_of_a_window_its_end_is_stored_and_loaded(start: Start) -> None:
+def test_sliding_window_end_is_stored_and_loaded(start: Start) -> None:
     """Its blocks go back to vLLM while the prompt is computed in pieces."""
     a, b = (start(windows=True, max_num_batched_tokens=32, enable_chunked_prefill=True) for _ in range(2))
     a.ask("first", TOKENS)
@@ -418,7 +418,7 @@ def test_the_agent_finds_the_chunks_of_its_engine_in_the_events(start: Start, ag
     assert cache.malformed == 0
 
 
-def test_its_configuration_names_the_model(start: Start, tmp_path: Path) -> None:
+def test_real_vllm_config_yields_model_identity(start: Start, tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(b"weights")
     drafts = {"method": "ngram", "num_speculative_tokens": 2, "prompt_lookup_max": 2, "prompt_lookup_min": 2}
     config = start(speculative_config=drafts).config

@@ -169,7 +169,7 @@ def test_saves_that_cannot_begin_keep_no_engine_awake(
     assert not a.planner.has_active_saves
 
 
-def test_nothing_is_loaded_unless_every_worker_finds_its_part(start: Start, shelf: Shelf) -> None:
+def test_load_requires_shards_of_all_workers(start: Start, shelf: Shelf) -> None:
     a, b = start(tp=2), start(tp=2)
     a.answer(text(50))
     lost = next(key for key in shelf.puts if shelf.chunks[key] is not None)
@@ -324,7 +324,7 @@ def test_blocks_are_saved_when_the_step_that_filled_them_is_over(start: Start) -
     a.run()
 
 
-def test_what_another_request_computes_in_the_same_step_is_not_saved(start: Start) -> None:
+def test_blocks_of_another_request_in_same_step_are_not_saved(start: Start) -> None:
     """The second one finds the blocks of the first in vLLM's prefix cache before anything is in them."""
     a = start()
     first, second = a.ask(text(50)), a.ask(text(50))
@@ -357,7 +357,7 @@ def test_after_a_reset_nothing_old_is_used(start: Start, shelf: Shelf) -> None:
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_of_layers_that_forget_only_the_end_is_loaded(start: Start, shelf: Shelf, *, asynchronous: bool) -> None:
+def test_window_and_state_layers_load_only_their_end(start: Start, shelf: Shelf, *, asynchronous: bool) -> None:
     a, b = (start(kinds=HYBRID, blocks=200, budget=16, asynchronous=asynchronous) for _ in range(2))
     right = a.answer(text(50)).all_token_ids
     request = b.answer(text(50))
@@ -377,7 +377,7 @@ def test_a_window_that_was_evicted_makes_a_hit_shorter(start: Start, shelf: Shel
 
 
 @pytest.mark.parametrize("kinds", [PLAIN, ONE_WINDOW, WINDOWS])
-def test_what_this_node_had_is_told_apart(start: Start, kinds: tuple[Kind, ...]) -> None:
+def test_locally_cached_tokens_are_counted_separately(start: Start, kinds: tuple[Kind, ...]) -> None:
     a, b = (start(kinds=kinds, blocks=200) for _ in range(2))
     a.answer(text(50))
     request = b.ask(text(50))
@@ -388,7 +388,7 @@ def test_what_this_node_had_is_told_apart(start: Start, kinds: tuple[Kind, ...])
 
 
 @pytest.mark.parametrize("kinds", [WINDOWS, HYBRID])
-def test_what_has_landed_of_a_failed_load_is_used(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
+def test_landed_prefix_of_failed_load_is_reused(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
     """vLLM gives up such a load as a whole."""
     a, b = (start(kinds=kinds, blocks=200, budget=8) for _ in range(2))
     right = a.answer(text(50)).all_token_ids

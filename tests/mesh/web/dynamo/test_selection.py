@@ -102,7 +102,7 @@ def test_the_worker_beside_the_chunks_is_chosen_until_it_is_busy(router: Client)
     wait_until(lambda: router.worker("/select") == 1, 10, "the load is seen")
 
 
-def test_what_is_reserved_counts_until_it_is_computed(router: Client) -> None:
+def test_reservation_counts_as_load_until_prefill_completes(router: Client) -> None:
     first = router.worker("/select_and_reserve", selection_id="x")
     second = router.worker("/select_and_reserve", selection_id="y")
     assert {first, second} == {1, 2}
@@ -205,7 +205,7 @@ def test_mistakes_are_sentences(router: Client) -> None:
     assert [worker["worker_id"] for worker in router("GET", "/workers")[1]] == [1]
 
 
-def test_what_dynamos_own_clients_ask(router: Client) -> None:
+def test_selection_api_answers_like_dynamos_service(router: Client) -> None:
     """Answers as those of Dynamo's own service."""
     assert router("GET", "/health") == (200, {"status": "ok"})
     status, ready = router("GET", "/ready")
