@@ -256,9 +256,17 @@ class Discovery:
         """All members, this process first, failed and left ones included."""
         own = self.identity
         member = Member(
-            own.name, own.role, MemberState.ALIVE, own.address, own.epoch, own.protocol_version,
-            self._clock(), 0.0, self.local_head, own.meta,
-        )  # fmt: skip
+            name=own.name,
+            role=own.role,
+            state=MemberState.ALIVE,
+            address=own.address,
+            epoch=own.epoch,
+            protocol_version=own.protocol_version,
+            last_seen=self._clock(),
+            rtt_s=0.0,
+            head=self.local_head,
+            meta=own.meta,
+        )
         if self._network is not None and self._gossip is not None:
             member = replace(
                 member,

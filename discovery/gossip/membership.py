@@ -339,15 +339,37 @@ class GossipMembership:
         meta, gossip_address, state = _read(node.meta), format_endpoint(node.endpoint), _STATES[node.state]
         if not isinstance(meta, NodeMeta):
             return Member(
-                node.name, meta.role, state, gossip_address, 0, 0, node.seen_at, node.rtt_s, None, meta.tags,
-                gossip_address=gossip_address, incarnation=node.incarnation,
-            )  # fmt: skip
+                name=node.name,
+                role=meta.role,
+                state=state,
+                address=gossip_address,
+                epoch=0,
+                protocol_version=0,
+                last_seen=node.seen_at,
+                rtt_s=node.rtt_s,
+                head=None,
+                meta=meta.tags,
+                gossip_address=gossip_address,
+                incarnation=node.incarnation,
+            )
         head, head_at = self._heads.of(node.name, meta.epoch) if meta.role == "agent" else (None, None)
         address = _mesh_address(node.endpoint.ip, meta.mesh_port)
         return Member(
-            node.name, meta.role, state, address, meta.epoch, meta.versions[1], node.seen_at, node.rtt_s, head,
-            meta.facts, head_at, gossip_address, node.incarnation, meta.public_key,
-        )  # fmt: skip
+            name=node.name,
+            role=meta.role,
+            state=state,
+            address=address,
+            epoch=meta.epoch,
+            protocol_version=meta.versions[1],
+            last_seen=node.seen_at,
+            rtt_s=node.rtt_s,
+            head=head,
+            meta=meta.facts,
+            head_at=head_at,
+            gossip_address=gossip_address,
+            incarnation=node.incarnation,
+            public_key=meta.public_key,
+        )
 
 
 def head_interval_s(nodes: int) -> float:

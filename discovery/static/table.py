@@ -46,9 +46,17 @@ class StaticPeer:
         """The peer as a `Member`."""
         identity = self.identity
         return Member(
-            identity.name, identity.role, self.state, self.address, identity.epoch, identity.protocol_version,
-            self.heard_at, self.rtt_s, self.head, identity.meta,
-        )  # fmt: skip
+            name=identity.name,
+            role=identity.role,
+            state=self.state,
+            address=self.address,
+            epoch=identity.epoch,
+            protocol_version=identity.protocol_version,
+            last_seen=self.heard_at,
+            rtt_s=self.rtt_s,
+            head=self.head,
+            meta=identity.meta,
+        )
 
 
 class PeerTable:

@@ -78,9 +78,8 @@ def _measure(mesh: Mesh, peer: str, chunks: int, wait_s: float) -> dict[str, Any
     own, theirs = _space(mesh.node, "wire"), _space(peer, "wire")
     done, their_done = _space(mesh.node, "done", 4096), _space(peer, "done", 4096)
     tokens = range(chunks * own.chunk_tokens)
-    chain, wanted, (end,), (their_end,) = (one.chain(tokens[: n * 16]) for one, n in (
-        (own, chunks), (theirs, chunks), (done, 1), (their_done, 1)
-    ))  # fmt: skip
+    chain, wanted = (one.chain(tokens[: chunks * 16]) for one in (own, theirs))
+    (end,), (their_end,) = (one.chain(tokens[:16]) for one in (done, their_done))
     (spec,) = own.tensors.values()
     content = torch.rand(spec.shape)
     try:
@@ -163,6 +162,7 @@ def _print(found: dict[str, Any]) -> None:
     gbit = 8 * found["gb_per_s"]
     print_line(f"{found['node']} reads {found['gb_per_s']:.2f} GB/s ({gbit:.0f} Gbit/s) from {found['peer']}")
     print_line(f"on {counted(found['lanes'], 'thread')}, full duplex. Slowest round: {found['gb_per_s_min']:.2f} GB/s.")
-    print_line(f"Per GB each way: {found['processor_s_per_gb']:.2f} s of CPU time, "
-               f"{found['lock_s_per_gb']:.2f} s of GIL time.")  # fmt: skip
+    print_line(
+        f"Per GB each way: {found['processor_s_per_gb']:.2f} s of CPU time, {found['lock_s_per_gb']:.2f} s of GIL time."
+    )
     print_line(f"The bottleneck was {LIMIT_LABELS.get(found['limit'], found['limit'])}.")

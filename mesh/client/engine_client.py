@@ -101,11 +101,20 @@ class EngineClient(ClusterClient):
         """
         with self._connection(space) as connection:
             report = protocol.RequestReport(
-                connection.next_id(), space.id_bytes if space else b"", [pack_keys(one) for one in chains],
-                None if part is None else slice_numbers(part.slice), prompt_tokens, engine_tokens, loaded_tokens,
-                min(load_s, DEADLINE_MAX_S), cast("Reason | None", reason or None), is_warm_up, prefill_tokens_per_s,
-                is_handover, checked_label(connection, label),
-            )  # fmt: skip
+                connection.next_id(),
+                space_id=space.id_bytes if space else b"",
+                chains=[pack_keys(one) for one in chains],
+                part=None if part is None else slice_numbers(part.slice),
+                prompt_tokens=prompt_tokens,
+                engine_tokens=engine_tokens,
+                loaded_tokens=loaded_tokens,
+                load_s=min(load_s, DEADLINE_MAX_S),
+                reason=cast("Reason | None", reason or None),
+                is_warm_up=is_warm_up,
+                prefill_tokens_per_s=prefill_tokens_per_s,
+                is_handover=is_handover,
+                label=checked_label(connection, label),
+            )
             self._call(connection, report, protocol.CountReply)
 
     def peers_prefill_rate(self, space: Namespace) -> float | None:

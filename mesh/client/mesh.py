@@ -262,9 +262,16 @@ class Mesh(EngineClient):
             blob = pack_keys(chain)
             numbers = None if part is None else slice_numbers(part.slice)
             request = protocol.LookupRequest(
-                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, numbers, decides, each,
-                node,
-            )  # fmt: skip
+                connection.next_id(),
+                space_id=space.id_bytes,
+                keys=blob,
+                deadline_s=deadline_s,
+                prefill_tokens_per_s=prefill_tokens_per_s,
+                part=numbers,
+                decides=decides,
+                each=each,
+                node=node,
+            )
             found = self._call(connection, request, protocol.LookupReply)
         return Lookup(found.local, found.chunks, tuple(one < math.inf for one in found.fetch_s), tuple(found.fetch_s))
 
@@ -343,10 +350,16 @@ class Mesh(EngineClient):
         _check_label(label)
         api = Engine(engine, api_key)
         warmer = Warmer(
-            self, api, self._ask(queries.EngineQuery(api.url, api.is_loopback))["serves"],
-            lambda chain, name: self.keep(chain, None, label=name),
-            model=model, system=system, keep_s=keep_s, label=label, closed=self._closed,
-        )  # fmt: skip
+            self,
+            engine=api,
+            serves=self._ask(queries.EngineQuery(api.url, api.is_loopback))["serves"],
+            set_label=lambda chain, name: self.keep(chain, None, label=name),
+            model=model,
+            system=system,
+            keep_s=keep_s,
+            label=label,
+            closed=self._closed,
+        )
         return warmer.run(documents.items(), on_change)
 
     def delete(self, chain: Sequence[bytes]) -> int:

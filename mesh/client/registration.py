@@ -104,7 +104,8 @@ def _register_steps(base: int, offsets: range, flags: int, addresses: list[int])
             _unregister(added)
             return f"cudaHostRegister: {cudart.cudaGetErrorString(code)} ({int(code)})"
         added.append(base + offset)
-        if offset != offsets[-1] and _exiting.wait(time.monotonic() - start):  # half of the time
+        # Pause as long as the step took, so that other CUDA calls get their turn.
+        if offset != offsets[-1] and _exiting.wait(time.monotonic() - start):
             return "the process is exiting"
     addresses += added
     return ""

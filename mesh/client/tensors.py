@@ -34,10 +34,11 @@ def views(arena: Arena, offset: int, space: Namespace, on_end: Callable[[], None
     end = weakref.finalize(keeper, _ended, arena, on_end)
     end.atexit = False
     found = {
-        name: torch.frombuffer(keeper, dtype=dtype_of(spec), count=spec.bytes // dtype_of(spec).itemsize, offset=start)
-        .view(spec.shape)
+        name: torch.frombuffer(
+            keeper, dtype=dtype_of(spec), count=spec.bytes // dtype_of(spec).itemsize, offset=start
+        ).view(spec.shape)
         for name, (start, spec) in space.placements.items()
-    }  # fmt: skip
+    }
     return next(iter(found.values())) if len(found) == 1 else found
 
 

@@ -1,10 +1,10 @@
-"""Which chunks were asked for more than once: those are worth a place on disk.
+"""The disk's admission filter: only chunks that were requested more than once are worth offloading.
 
-A chunk that only one prompt has needed is most often never needed again. To write everything brings half as much again
-of hits on a busy node, and wears a drive out in months.
+A chunk that only one prompt has needed is rarely needed again. Writing everything brings 50 % more hits on a busy node,
+but wears a drive out in months.
 
-Remembers keys without their bytes, in a table of fixed size: a key has one place there, and pushes out what was there
-before. One key in 127 is taken for another one, which costs a needless write.
+Keys are remembered as one-byte fingerprints in a fixed-size table: a key has one slot, and overwrites its previous
+content. One key in 127 is mistaken for another, which costs a needless write.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from collections.abc import Iterable
 from typing import Final
 
 PLACES: Final = 1 << 24
-"""As many bytes. Most of 1 M keys are still known when the last of them comes."""
+"""Slots of one byte each. Most of 1 M keys are still remembered when the last of them is added."""
 
 
 class AskedKeys:
-    """Counts to two."""
+    """Counts the requests for each key, up to two."""
 
     def __init__(self) -> None:
         self._table = bytearray(PLACES)
 
     def add(self, keys: Iterable[bytes]) -> list[bytes]:
-        """A request asks for `keys`. Returns those that another one has asked for before."""
+        """Count one request for `keys`. Returns the keys that an earlier request has also needed."""
         again = []
         for key in keys:
             place, mark = _place(key)
@@ -35,11 +35,11 @@ class AskedKeys:
         return again
 
     def is_wanted(self, key: bytes) -> bool:
-        """Whether two requests have asked for `key`."""
+        """Whether two requests have needed `key`."""
         place, mark = _place(key)
         return self._table[place] == mark | 1
 
 
 def _place(key: bytes) -> tuple[int, int]:
-    """The place of a key, and the even number that it leaves there."""
+    """The slot of a key, and its fingerprint. That is even: the lowest bit marks the second request."""
     return int.from_bytes(key[:3], "little"), 2 * (1 + key[3] % 127)

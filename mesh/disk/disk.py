@@ -3,12 +3,12 @@
 The index is a `Store` whose extents lie in the disk's file instead of the arena, so it evicts as memory does. A chunk
 that is being read has a lease there. Its records are the saved copy of the node's `RetentionTable`.
 
-The index belongs to the loop. One thread writes, in the order of the calls: a record is cleared before the place of its
-chunk is used again. The record of a deleted chunk first becomes an expired one, and is cleared when the bytes are
-erased; so after a crash the next start erases them. No chunk is written while ranges wait to be erased.
+The index belongs to the loop. One thread writes, in call order: a record is cleared before its chunk's extent is
+reused. The record of a deleted chunk is first marked expired, and cleared once the bytes are erased; so after a crash
+the next start erases them. No chunk is written while ranges wait to be erased.
 
-Some threads read. If the disk fails, it takes nothing for a while, and what it has can still be
-read. While it does not answer, it is not used. Chunks that come back wrong too often put it out of use.
+Several threads read. After an I/O error the disk is read-only for a while. While it hangs, it is not used. Repeated
+checksum errors put it out of use.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ DISK_READ_THREADS: Final = 4
 DISK_REST_S: Final = 60.0
 """How long a disk takes no chunks after an error."""
 DISK_HANG_S: Final = 30.0
-"""After so long without an answer a disk is not used, until it gives one."""
+"""A disk with a call pending for this long counts as hung, and is not used until the call returns."""
 RECORDS_AT_ONCE: Final = 2000
-"""Records that are written again in a second, because their chunks were used."""
+"""How many records are rewritten per second to save their chunks' last use."""
 DISK_WAIT_S: Final = 0.5
-"""How often it is tried again to open a disk that another process has."""
+"""The retry interval for opening a disk that another process has locked."""
 DISK_END_S: Final = 5.0
-"""How long an agent that ends waits for calls that a disk has not answered."""
+"""How long a stopping agent waits for a disk's pending calls."""
 DISK_CORRUPT_MAX: Final = 3
 """After so many wrong checksums within `DISK_REST_S` a disk is not used until the next start."""
 CLOCK_STEP_S: Final = 1.0
@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 
 
 class Disk:
-    """One disk. It can be used when it is loaded, and has nothing before that."""
+    """One disk. Until it is loaded, it holds no chunks and takes none."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Disk:
         self.path = path
         self.loaded_bytes = 0
         self.reason = ""
-        """Why it is out of use, and what to do."""
+        """Why the disk is out of use, and what to do; empty otherwise."""
         self.writer = DiskThreads(1, "kvmesh-disk-writes")
         self._retention, self._keep_share, self._shares = retention, keep_share, shares
         self.size_bytes = size_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
@@ -86,7 +86,7 @@ class Disk:
         self.index = self._new_index()
         self.counts: Counter[str] = Counter()
         self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
-        """Called for each chunk that the disk has from now on, or no longer has."""
+        """Called with chunks that were added to the disk (True) or removed from it (False)."""
         self.spaces = SpaceDescriptions(
             lambda spaces: self.writer.submit(self._try, self.volume.save_spaces, spaces),
             lambda: {chunk.space_id.hex() for chunk in self.index.hottest()},
@@ -94,11 +94,11 @@ class Disk:
         self._is_loaded = self._is_closed = self._waits = False
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()
-        """What was done before it was loaded."""
+        """Deletes and unpins that came before the disk was loaded, and are applied then."""
         self._used: list[bytes] = []
-        """Chunks that were read or written. All of them are touched at once: that walks the chain of each."""
+        """Chunks read or written since the last `touch`. Touching walks each chunk's chain, so it is batched."""
         self._unsaved: dict[bytes, None] = {}
-        """Chunks whose records are older than what is known of them."""
+        """Chunks whose records on disk are out of date."""
         self._hangs = False
         self._readers = DiskThreads(DISK_READ_THREADS, "kvmesh-disk-reads")
         self._records: dict[bytes, int] = {}
@@ -116,7 +116,7 @@ class Disk:
         self._corrupt_s: deque[float] = deque(maxlen=DISK_CORRUPT_MAX)
 
     async def load(self) -> None:
-        """Open the disk, and read what it has from before. An agent that is about to end may still have it."""
+        """Open the disk and load its chunks. Waits for the lock, which an exiting agent may still hold."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -135,7 +135,7 @@ class Disk:
 
     @property
     def volume(self) -> Volume:
-        """Its files, when it is loaded."""
+        """The disk's files; available once it is loaded."""
         assert self._opened is not None
         return self._opened
 
@@ -152,17 +152,17 @@ class Disk:
 
     @property
     def is_out(self) -> bool:
-        """It could not be loaded, was removed, or gave back wrong bytes too often."""
+        """The disk could not be loaded, was removed, or returned corrupt chunks too often."""
         return bool(self.reason)
 
     @property
     def is_loading(self) -> bool:
-        """It will soon be known what it has."""
+        """The disk is loading and not hung, so its chunks will soon be known."""
         return self.state == "loading" and self.writer.busy_s() < DISK_HANG_S
 
     @property
     def is_away(self) -> bool:
-        """Whether it may have chunks that a delete does not reach."""
+        """Whether the disk may have chunks that a delete does not reach."""
         return self.state not in ("used", "read only") or self._has_failed_delete or self.eraser.has_failed
 
     def has(self, key: bytes) -> bool:
@@ -194,7 +194,7 @@ class Disk:
         }
 
     def _writes_a_day(self) -> float:
-        """How often the disk is written full in a day: drives are rated by that. On the first day, so far."""
+        """Drive writes per day (DWPD), the unit of endurance ratings. On the first day, the writes so far."""
         days = max(1.0, (time.monotonic() - self._began_s) / 86_400)
         return round(self.counts["written_bytes"] / days / self.size_bytes, 3)
 
@@ -206,7 +206,7 @@ class Disk:
         if chunk.doomed:
             return False
         key, table = chunk.key, self._retention
-        is_retained = key in table.pinned or key in table.kept  # nobody waits for another one, so it ends no retention
+        is_retained = key in table.pinned or key in table.kept  # only such a chunk may displace retained ones
         offset = self.index.reserve(
             self, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, ends_keeps=is_retained
         )
@@ -230,7 +230,7 @@ class Disk:
         if chunk.key in self._retention.finished:
             self.index.order.demote([chunk.key])
         else:
-            self._used.append(chunk.key)  # the front of a prompt is written first, and is to be evicted last
+            self._used.append(chunk.key)  # a prompt's prefix is written first, but must be evicted last
         await self._do(self.volume.write_record, number, pack(record_of(held_chunk, self._retention)))
         self.counts["written"] += 1
         self.counts["written_bytes"] += chunk.size_bytes
@@ -284,25 +284,25 @@ class Disk:
             self._unsaved.update(dict.fromkeys(keys))
 
     def unpin_later(self, keys: Collection[bytes]) -> None:
-        """If it is not loaded yet, these chunks lose their pins and retention then."""
+        """If the disk is not loaded yet, remove the pins and retention of these chunks once it is."""
         if not (self._is_loaded or self.is_out):
             self._unpinned.update(keys)
 
     def touch(self, keys: Sequence[bytes]) -> None:
-        """As `Store.touch`. The records learn of it soon."""
+        """As `Store.touch`. The next sweeps save the new times in the records."""
         used, self._used = self._used, []
         keys = [*keys, *(key for key in reversed(used) if key not in self._retention.finished)]
         self.index.touch(keys)
         self._unsaved.update(dict.fromkeys(key for key in keys if self.index.get(key) is not None))
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
-        """See `Tier.delete`. If it is not loaded yet, they are deleted then."""
+        """See `Tier.delete`. If the disk is not loaded yet, the chunks are deleted once it is."""
         if not (self._is_loaded or self.is_out):
             self._deleted.update(keys)
         return self.index.delete(keys)
 
     def flush(self, *, syncs: bool) -> Future[Any]:
-        """Done when all records are written that were changed so far. `syncs`: and when the device has them."""
+        """A future that is done when all record changes so far are written. `syncs`: and synced to the device."""
         return self.writer.submit(self._record_delete, self.volume.sync if syncs else int)
 
     def erase_free(self) -> None:
@@ -312,7 +312,7 @@ class Disk:
             self.eraser.add_free(self.index.extents.holes())
 
     def sweep(self) -> None:
-        """See whether the disk still answers, has its files, and has the right times in its records."""
+        """Check that the disk responds, still has its files, and has the right times in its records."""
         if self._is_loaded and not self.is_out and (self._checking is None or self._checking.done()):
             if self._checking is not None and self._checking.exception() is None and self._checking.result():
                 self._put_out(f"--disk {self.path}: its files were removed; restart the agent to create them again")
@@ -337,12 +337,12 @@ class Disk:
             self._save_records(list(itertools.islice(self._unsaved, RECORDS_AT_ONCE)))
 
     async def close(self) -> bool:
-        """Wait for the writes and reads that have begun, but not for ever: False if the disk does not answer."""
+        """Wait a limited time for pending reads and writes, and close. False if the disk does not respond."""
         await self.eraser.close(DISK_END_S)
         if self._is_loaded:
             self.touch(())
             unsaved = [chunk.key for chunk in reversed(self.index.hottest()) if chunk.key in self._unsaved]
-            self._save_records(unsaved)  # a record has the time at which it is made
+            self._save_records(unsaved)  # coldest first, since a record's last use is the time of its creation
             self.spaces.flush()
             self.writer.submit(self._try, self.volume.sync)
         self._is_closed = True
@@ -374,7 +374,7 @@ class Disk:
         return index, contents, self.volume.load_spaces()
 
     def _adopt(self, index: Store, contents: loading.Contents) -> None:
-        """Use what was loaded. The records' terms enter the retention table, beside what was said meanwhile."""
+        """Use the loaded index. The records' pins, hints and TTLs are merged with those set during loading."""
         table, records = self._retention, (one for one in contents.live.values() if one.key not in self._deleted)
         changed = restore_terms(records, table, self._unpinned)
         self.index, self._next, self._is_loaded = index, contents.table_length, True
@@ -396,10 +396,10 @@ class Disk:
         self.on_change(self.index.hottest(), False)
 
     def _read(self, chunk: Chunk, want: Want) -> int | None:
-        """In a reader's thread: the checksum of what was read; None if the disk has other bytes than were written."""
+        """In a reader's thread: the checksum of the bytes read; None if the chunk is corrupt on disk."""
         part = want.part
         whole = want.into if part is None else memoryview(mmap.mmap(-1, chunk.size_bytes))
-        for _ in range(2):  # the second time shows whether the disk has it wrong, or the way from there
+        for _ in range(2):  # a second read tells corruption on disk from a transient read error
             self.volume.read(chunk.offset, whole)
             if checksum(whole) != chunk.checksum:
                 continue
@@ -437,7 +437,7 @@ class Disk:
         return error is None
 
     def _save_records(self, keys: Sequence[bytes]) -> None:
-        """Write the records of these chunks once more, with what has changed. While the disk hangs, that waits."""
+        """Rewrite the records of these chunks. While the disk hangs, they are only marked as out of date."""
         chunks = [chunk for chunk in map(self.index.get, keys) if chunk is not None]
         if self._hangs:
             self._unsaved.update(dict.fromkeys(chunk.key for chunk in chunks))
@@ -459,7 +459,7 @@ class Disk:
             write(*arguments)
         except OSError as error:
             log.debug("--disk %s: %s", self.path, error.strerror)
-            return error.with_traceback(None)  # that would keep a view of the arena
+            return error.with_traceback(None)  # the traceback would keep a view of the arena alive
         return None
 
     def _end_read(self, chunk: Chunk, found: int | OSError | None) -> None:

@@ -22,7 +22,7 @@ class Eraser:
         on_error: Callable[[OSError], None],
     ) -> None:
         self.task: asyncio.Task[None] | None = None
-        """While there is something to erase."""
+        """The erasing task; None if there is nothing to erase."""
         self.has_failed = False
         self._writer, self._erase, self._on_erased, self._on_error = writer, erase, on_erased, on_error
         self._ranges: deque[tuple[int, int, int | None]] = deque()
@@ -33,12 +33,12 @@ class Eraser:
         self.task = self.task or asyncio.create_task(self._run())
 
     def add_free(self, ranges: Iterable[tuple[int, int]]) -> None:
-        """The same for whole pages that have no record: (offset, size) each."""
+        """As `add`, for page-aligned ranges without a record: (offset, size) each."""
         self._ranges.extend((offset, size_bytes, None) for offset, size_bytes in ranges)
         self.task = self.task or asyncio.create_task(self._run())
 
     async def close(self, within_s: float) -> None:
-        """Finish if that is quick. The next start erases the rest."""
+        """Wait up to `within_s` for the erasing to finish. The next start erases the rest."""
         if (task := self.task) is not None:
             await asyncio.wait([task], timeout=within_s)
             task.cancel()

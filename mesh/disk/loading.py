@@ -1,4 +1,4 @@
-"""What a disk has from before: its records, checked, and fitted into its present size. Runs in the disk's writer
+"""Loads a disk at startup: validates its records, and fits them into its configured size. Runs in the disk's writer
 thread."""
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def load(volume: Volume) -> Contents:
             live[number], end = one, _end(one)
             keys.add(one.key)
     with volume.explained():
-        for number in found.keys() - live.keys() - dead.keys():  # else it would be believed with other bytes there
+        # Clear invalid records: a stale record would point at another chunk's bytes.
+        for number in found.keys() - live.keys() - dead.keys():
             volume.clear_record(number)
         if end > volume.size_bytes:
             live = _shrink(volume, live, wall)
@@ -73,7 +74,7 @@ def to_erase(contents: Contents, extents: ExtentAllocator) -> Iterator[tuple[int
 
 
 def _shrink(volume: Volume, records: dict[int, Record], wall: float) -> dict[int, Record]:
-    """Move pinned chunks, then kept ones, and their prefixes from beyond the new size to the place of others."""
+    """Move pinned, then retained chunks, with their prefixes, from beyond the new size, evicting others as needed."""
     numbers = {one.key: number for number, one in records.items()}
     pinned = [number for number, one in records.items() if one.is_pinned]
     wanted: dict[int, None] = {}
@@ -107,9 +108,12 @@ def _shrink(volume: Volume, records: dict[int, Record], wall: float) -> dict[int
         volume.clear_record(number)
     log.warning(
         "--disk %s is smaller than before: %d of %d chunks were dropped, of which %d were pinned and %d retained",
-        volume.path, len(dropped), len(records), sum(one.is_pinned for one in dropped),
+        volume.path,
+        len(dropped),
+        len(records),
+        sum(one.is_pinned for one in dropped),
         sum(one.kept_until_s > wall for one in dropped),
-    )  # fmt: skip
+    )
     return dict(sorted(left.items(), key=lambda each: each[1].offset))
 
 

@@ -1,7 +1,7 @@
 """Writes chunks from memory to the disks: which disk gets a chunk, and when.
 
-An eviction from memory cannot wait for a disk. So chunks are written ahead of it: the coldest prompt first, and of one
-prompt the front first. What is evicted before it is written is lost, and counted.
+An eviction from memory cannot wait for a disk. So chunks are written ahead of it: the coldest prompt first, and each
+prompt from its start. A chunk that is evicted before it is written is lost, and counted.
 
 A chunk goes to the disk of its parent, so a conversation stays on one disk and survives the loss of any other. Where a
 chain begins or branches, it goes to the disk that has been given least, counting the prefix that it would need there.
@@ -26,7 +26,7 @@ from kvmesh.store.store import Store
 
 COLDEST_LOOKED_AT: Final = 64
 RETRY_S: Final = 0.1
-"""How often chunks that wait look for a disk that takes them."""
+"""How often waiting chunks are retried on the writable disks."""
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class Offloader:
         self._workers: dict[Disk, asyncio.Task[None]] = {}
         self._timer: asyncio.Handle | None = None
         self._ends_s: float | None = None
-        """When the agent stops: until then the rest of memory is written."""
+        """Set at shutdown: the deadline for writing the rest of memory."""
 
     @property
     def unwritten(self) -> int:
@@ -62,7 +62,7 @@ class Offloader:
         return key in self._unplaced or any(self._is_due(key, disk) for disk in self._disks)
 
     def add(self, key: bytes) -> None:
-        """Write a chunk of memory, unless a disk has it."""
+        """Queue a chunk in memory for writing, unless a disk has it."""
         if key not in self and not self._is_written(key) and self._store.get(key) is not None:
             self._unplaced[key] = None
             if self._timer is None:
@@ -80,7 +80,7 @@ class Offloader:
             self.discard(key)
         for key in keys:
             for disk in self._disks:
-                disk.index.begin_copy(key)  # the chunks after it are colder, and are not to evict it
+                disk.index.begin_copy(key)  # protect it from eviction by the colder chunks written later
             self.add(key)
         while time.monotonic() < self._ends_s + DISK_END_S:  # a write is never cancelled: its thread uses the arena
             self._place_all()
@@ -91,7 +91,7 @@ class Offloader:
         return not is_late
 
     def _place_all(self) -> None:
-        """Give the waiting chunks to the disks, and have these write."""
+        """Assign the waiting chunks to disks, and start the disks' writers."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
@@ -99,7 +99,8 @@ class Offloader:
         for disk in self._queues.keys() - usable:
             self._unplaced |= self._queues[disk]
             self._queues[disk].clear()
-        is_loading = self._ends_s is None and any(disk.is_loading for disk in self._disks)  # it may have them
+        # A loading disk may already hold these chunks, so wait for it, except at shutdown.
+        is_loading = self._ends_s is None and any(disk.is_loading for disk in self._disks)
         for key in list(self._unplaced) if usable and not is_loading else ():
             for chunk in self._front_first(key, self._unplaced):
                 del self._unplaced[chunk.key]
@@ -126,7 +127,7 @@ class Offloader:
         self._queues[disk].update(dict.fromkeys(one.key for one in reversed(lines[disk])))
 
     def _line(self, chunk: Chunk, disk: Disk) -> list[Chunk]:
-        """`chunk`, and those before it that other disks have and this one would need. Empty if memory lacks some."""
+        """`chunk`, and the part of its prefix that other disks have and `disk` lacks. Empty if memory lacks some."""
         line = [chunk]
         for before in lineage(self._store.order.chunks, chunk.parent, {chunk.key}):
             if self._has(before.key, disk) or not any(self._has(before.key, other) for other in self._disks):
@@ -144,7 +145,7 @@ class Offloader:
                 for chunk in self._front_first(key, queue):
                     if chunk.key in queue and self._may_write(disk):
                         await self._write(chunk.key, disk)
-                if key in self._store.retention.kept:  # beyond the share, the end is to give way before the front
+                if key in self._store.retention.kept:  # over --keep-share, last chunks lose retention first
                     line = [chunk.key for chunk in lineage(disk.index.order.chunks, key, set())]
                     disk.index.retain(line[::-1])
         except Exception:
@@ -167,12 +168,12 @@ class Offloader:
             if self._ends_s is not None:
                 disk.index.begin_copy(key)
             return
-        if disk.takes_chunks:  # it has no room for this one; after an error it may have later
+        if disk.takes_chunks:  # the disk is full, so skip it; one that had an I/O error is tried again later
             self._refused_by.setdefault(key, set()).add(disk)
         self.add(key)
 
     def _front_first(self, key: bytes, among: dict[bytes, None]) -> list[Chunk]:
-        """The chunk `key` of memory and those before it, as far as they are `among` these."""
+        """The chunk `key` in memory and its prefix, as far as they are in `among`, in prompt order."""
         line = itertools.takewhile(lambda chunk: chunk.key in among, lineage(self._store.order.chunks, key, set()))
         return list(line)[::-1]
 

@@ -1,5 +1,5 @@
-"""The records of the chunks on a disk, and its head: version 1 of the format. docs/disk-format.md describes it. Later
-versions must open it.
+"""The records of the chunks on a disk, and its header: version 1 of the format. docs/disk-format.md describes it. Later
+releases must be able to open it.
 
 Pure functions.
 """
@@ -58,7 +58,7 @@ def unpack_all(table: bytes) -> Iterator[tuple[int, Record]]:
 
 
 def check_head(head: bytes) -> None:
-    """Raises `SettingsError` if the disk has another format. Nobody has written to a disk without a head."""
+    """Raises `SettingsError` if the disk has another format. An empty header means an unused disk."""
     if not head:
         return
     try:

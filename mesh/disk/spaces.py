@@ -1,7 +1,7 @@
-"""The descriptions of the namespaces on one disk, which peers are told after a restart, too.
+"""The descriptions of the namespaces on one disk, saved so that they can be published again after a restart.
 
-Their file is replaced as a whole, and there may be a namespace for each user. So it is written only when it has grown
-by a share, which makes the cost of a new one constant. A crash loses only names for people: a purge uses `provenance`.
+The file is replaced as a whole, and there may be a namespace for each user. So it is written only after growing by a
+fraction, which keeps the amortized cost constant. A crash loses only display names: a purge uses `provenance`.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ class SpaceDescriptions:
         self._is_loaded = False
 
     def loaded(self, found: dict[str, Any]) -> None:
-        """The file had these."""
+        """Merge the descriptions that were read from the file."""
         self.by_id, self._is_loaded = found | self.by_id, True
         self.flush()
 
     def add(self, space_id: str, description: Any) -> None:
-        """Remember what peers are told of a namespace."""
+        """Remember the published description of a namespace."""
         if self.by_id.get(space_id) == description:
             return
         if len(self.by_id) >= 2 * SPACES_MAX:

@@ -36,12 +36,12 @@ def record_of(chunk: Chunk, table: RetentionTable) -> Record:
 
 
 def restore_terms(records: Iterable[Record], table: RetentionTable, unpinned: Collection[bytes]) -> list[bytes]:
-    """Enter what a disk's records say, beside what was said while it was loading. Call it before the disk counts as
-    holding them. Returns the keys whose records this puts out of date."""
+    """Merge a disk's records into `table`, which may have changed while the disk was loading. Call it before the disk
+    counts as holding the chunks. Returns the keys whose records are then out of date."""
     now, wall, labels, changed = time.monotonic(), time.time(), table.labels.sets, []
     for one in records:
         key = one.key
-        # No more time is left than when the record was written, whatever the clock has done since.
+        # Even if the clock was set back, no more time remains than when the record was written.
         shift_s = now - max(wall, one.used_s)
         is_kept = one.kept_until_s > wall and key not in unpinned
         is_stale = key in table.pinned or key in table.kept or key in table.expiring or key in labels or key in unpinned

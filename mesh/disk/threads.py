@@ -1,5 +1,5 @@
-"""Threads for the calls of one disk. A disk that fails badly may never answer one, so nobody has to wait for them: not
-the loop, and not the process at its end, which waits for those of `ThreadPoolExecutor`."""
+"""Daemon threads for the I/O of one disk. On a failing disk a call may never return, so neither the loop nor the
+exiting process may wait for these threads. The process would wait for those of `ThreadPoolExecutor`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class DiskThreads(Executor):
     def __init__(self, count: int, name: str) -> None:
         self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any] | None]] = queue.SimpleQueue()
         self._began_s: dict[int, float] = {}
-        """By thread: when the call began that it makes."""
+        """By thread: when its current call began."""
         self._threads = [
             threading.Thread(target=self._work, args=(number,), name=name, daemon=True) for number in range(count)
         ]
@@ -32,12 +32,12 @@ class DiskThreads(Executor):
         return future
 
     def busy_s(self) -> float:
-        """For how long the oldest call has not been answered."""
+        """How long the oldest running call has taken so far."""
         began_s = list(self._began_s.values())
         return time.monotonic() - min(began_s) if began_s else 0.0
 
     async def end(self, within_s: float) -> bool:
-        """End the threads, after what they were given. False if a call is not answered within `within_s` seconds."""
+        """End the threads after their queued calls. False if that takes longer than `within_s` seconds."""
         ended = [Future[None]() for _ in self._threads]
         for future in ended:
             self._calls.put((future, None))
@@ -49,7 +49,7 @@ class DiskThreads(Executor):
             pass
 
     def _do(self, number: int, future: Future[Any], call: Callable[[], Any] | None) -> bool:
-        """Make a call. What it holds is free when this returns."""
+        """Run one call, in its own frame so that its buffers are released on return. False: end the thread."""
         if not future.set_running_or_notify_cancel():
             return True
         self._began_s[number] = time.monotonic()

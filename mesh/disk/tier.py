@@ -1,12 +1,11 @@
-"""The disks of a node as one more holder of chunks, and what is written to them.
+"""The disk tier: a node's disks as one more source for fetches, and the policy for offloading to them.
 
-A get takes from the arena what is there, and fetches the rest. To a fetch, the disks are a holder like a peer: with a
-measured rate, a price and a deadline, and beside the peers that have the same chunks. `DiskTier` is to it what a
-transport is to a peer (`start`, `backend`). A chunk that is read goes into the arena, and stays on disk.
+A get takes the chunks that are in the arena, and fetches the rest. A fetch treats the disks like a peer: with a
+measured bandwidth, a cost and a deadline, alongside the peers that have the same chunks. So `DiskTier` has the methods
+of a transport (`start`, `backend`). A chunk that is read goes into the arena, and stays on disk.
 
-With ``--disk-write asked`` only chunks that two requests have asked for are written, on whichever nodes, and those that
-are pinned or kept for a time; with ``all`` all of them. `offloader` writes them. A node without a disk has a tier
-without any.
+``--disk-write asked`` writes only chunks that two requests have needed, on whichever nodes, and those that are pinned
+or retained; ``all`` writes every chunk. `offloader` does the writing. A node without a disk has an empty tier.
 
 Runs on the agent's loop.
 """
@@ -37,18 +36,18 @@ SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "error
 """The counters of a disk that are also summed up."""
 STATES: Final = ("used", "read only", "loading", "waits", "hangs", "out of use")
 TOLD_AT_ONCE: Final = 2000
-"""Chunks that peers are told in one turn of the loop, after a start."""
+"""Loaded chunks that are published to peers in one turn of the loop, at startup."""
 ROOM_WAIT_S: Final = 0.01
-"""How long a read for a peer pauses if memory is full of chunks in use. The transport then asks again."""
+"""How long a read for a peer pauses if memory is full of chunks in use. The transport then retries."""
 
 log = logging.getLogger(__name__)
 
 
 class _Read:
-    """One read of a fetch. `ended` is called once, when nothing of it can write any more."""
+    """One disk read of a fetch. `ended` is called once, when no thread can write to its buffers any more."""
 
     def __init__(self, landed: OnLandings, ended: OnReadEnded, on_chunk: Callable[[Want], None]) -> None:
-        """`on_chunk` is called after each chunk that has landed."""
+        """`on_chunk` is called after the read of each chunk."""
         self._on_chunk = on_chunk
         self._landed = landed
         self._ended = ended
@@ -60,7 +59,7 @@ class _Read:
         self._pending[index] = disk.read(want, functools.partial(self._land, index, want))
 
     def cancel(self) -> None:
-        """Nobody wants the rest. What a thread has begun goes on to its end."""
+        """Cancel the chunks that no thread has begun to read. Running reads finish."""
         self._is_cancelled = True
         for index in [index for index, future in self._pending.items() if future.cancel()]:
             del self._pending[index]
@@ -88,8 +87,8 @@ class DiskTier:
         writes_all: bool,
         on_change: Callable[[Sequence[Chunk], bool], None],
     ) -> None:
-        """`store`: what is in memory, in `arena`. `on_change` is called for chunks that are on disk from now on, or no
-        longer."""
+        """`store`: the chunks in memory, in `arena`. `on_change` is called with chunks that were added to a disk or
+        removed from it."""
         self.disks = disks
         self.offloader = Offloader(disks, arena, store)
         self._on_change = on_change
@@ -110,7 +109,7 @@ class DiskTier:
         return [disk for disk in self.disks if disk.takes_chunks]
 
     def stats(self) -> dict[str, Any]:
-        """What is not written yet, the sums over all disks, and the state of each."""
+        """The offloading backlog, the sums over all disks, and the state of each."""
         disks = [disk.stats() for disk in self.disks]
         return {
             "unwritten_chunks": self.offloader.unwritten,
@@ -148,49 +147,49 @@ class DiskTier:
         tasks = [task for key in keys if (task := self._bring_soon(key)) is not None] if self.disks else []
         if not tasks:
             return None
-        self._store.touch(keys)  # the others are not to make room for these
+        self._store.touch(keys)  # so that loading the missing chunks does not evict the others
         return asyncio.gather(*tasks, return_exceptions=True)
 
     def describe(self, space_id: str, description: Any) -> None:
-        """A namespace whose chunks may come: nodes are told its fields, after a restart, too."""
+        """Save a namespace's description on each disk, so that it can be published after a restart."""
         for disk in self.disks:
             disk.spaces.add(space_id, description)
 
     # --- what happens in memory ------------------------------------------------------------------------------------
     def admitted(self, chunk: Chunk) -> None:
-        """A chunk is in memory."""
+        """Queue a chunk that has entered memory for offloading, if it is worth writing."""
         if self.disks and not chunk.whole and self._is_wanted(chunk.key):
             self.offloader.add(chunk.key)
 
     def evicted(self, chunk: Chunk) -> None:
-        """A chunk is not in memory any more."""
+        """Cancel the write of a chunk that has left memory, and count it if it is lost."""
         if self.disks and self.offloader.discard(chunk.key) and not (chunk.doomed or chunk.is_duplicate):
             self.offloader.lost += self._disk_of(chunk.key) is None
 
     def asked(self, keys: Iterable[bytes]) -> None:
-        """An engine has asked for these chunks, for one request."""
+        """Count one request for these chunks, and offload those that were requested before."""
         for key in self._asked.add(keys) if self._asked is not None else ():
             self.offloader.add(key)
 
     def handed_over(self, keys: Iterable[bytes]) -> None:
-        """A decode engine will read these chunks, for the request that has made them."""
+        """Note that a decode engine will read these chunks. That is no reuse: it serves the request that saved them."""
         self._handed.update(dict.fromkeys(keys if self._asked is not None else ()))
         while len(self._handed) > CHAIN_CHUNKS_MAX:
             self._handed.popitem(last=False)
 
     def lent(self, key: bytes) -> None:
-        """A peer reads a chunk. One request has stored it here, so that is a second one."""
+        """Count a peer's read as a second request (the first saved the chunk), except in a handover or drain."""
         if self._handed.pop(key, True) and not self._store.is_draining:
             self.asked((key, key))
 
     def touch(self, chain: Sequence[bytes]) -> None:
-        """An engine has got these chunks, perhaps from memory: they are in use on disk, too."""
+        """Mark chunks as recently used on the disks, even if an engine got them from memory."""
         for disk in self.disks:
             disk.touch(chain)
 
     # --- as a tier of the retention table ----------------------------------------------------------------------------
     def holds(self, key: bytes) -> bool:
-        """See `Tier.holds`. A disk that does not answer counts."""
+        """See `Tier.holds`. A hung disk counts, too."""
         return any(disk.index.holds(key) for disk in self.disks)
 
     def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
@@ -211,7 +210,7 @@ class DiskTier:
 
     # --- its life --------------------------------------------------------------------------------------------------
     async def load(self, on_loaded: Callable[[Disk], Awaitable[None]]) -> None:
-        """Load what the disks have, and tell peers."""
+        """Load the disks, and publish their chunks to peers."""
 
         async def load(disk: Disk) -> None:
             try:
@@ -225,7 +224,7 @@ class DiskTier:
         await asyncio.gather(*map(load, self.disks))
 
     async def _tell(self, disk: Disk) -> None:
-        """Tell peers what a disk has from before."""
+        """Publish the chunks that were loaded from a disk."""
         chunks = disk.index.hottest()
         for start in range(0, len(chunks), TOLD_AT_ONCE):
             here = [one for one in chunks[start : start + TOLD_AT_ONCE] if disk.index.get(one.key) is one]
@@ -233,16 +232,16 @@ class DiskTier:
             await asyncio.sleep(0)
 
     async def save_memory(self, within_s: float) -> None:
-        """Write what was used last and is in memory alone, for at most `within_s` seconds."""
+        """At shutdown, offload the chunks that are only in memory, hottest first, for at most `within_s` seconds."""
         chunks = self._store.hottest() if self.disks else []
         keys = [chunk.key for chunk in chunks if not chunk.whole and chunk.key not in self._retention.finished]
-        self.touch(keys)  # what was used last in memory was used last on disk
+        self.touch(keys)  # carry the LRU order of memory over to the disks
         if not await self.offloader.finish(keys, within_s):
             log.warning("some chunks are lost: writing them to disk takes longer than --shutdown-s %g", within_s)
         self.touch(keys)  # the hottest were written first, and are to be evicted last after the next start
 
     async def close(self) -> None:
-        """Nobody waits for a disk that does not answer."""
+        """Close all disks, without waiting for a hung one."""
         if all(await asyncio.gather(*(disk.close() for disk in self.disks))):
             await asyncio.gather(*self._bringing.values(), return_exceptions=True)
 
@@ -255,7 +254,7 @@ class DiskTier:
         return key not in table.finished and (self._asked is None or self._asked.is_wanted(key))
 
     def _bring_soon(self, key: bytes) -> asyncio.Task[None] | None:
-        """Read a chunk into memory for a peer. None if it is there, or on no disk."""
+        """Read a chunk into memory for a peer. None if it is in memory already, or on no disk."""
         disk = self._disk_of(key) if self._store.get(key) is None else None
         if disk is None:
             return None
@@ -271,7 +270,7 @@ class DiskTier:
             return
         self._store.add_owner(owner)
         try:
-            # The peer needs each chunk only while it is sent, so the front of a long prompt may make room for its end.
+            # The peer needs each chunk only while it is sent, so a long prompt's later chunks may evict its prefix.
             offset = self._store.reserve(
                 owner, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, spares_front=False
             )
@@ -289,7 +288,7 @@ class DiskTier:
             self._store.drop_owner(owner)
 
     def _take_over(self, want: Want) -> None:
-        """In memory, a chunk that was read is as old as on disk."""
+        """Copy a chunk's creation time and creator from its disk copy to the one just read into memory."""
         held = self.get(want.key)
         chunk = self._store.get(want.key if want.part is None else part_key(want.key, want.part))
         if held is not None and chunk is not None:

@@ -1,8 +1,8 @@
 """One disk: its files, and the reads and writes of chunks there. `record` has the format.
 
-Chunks go past the page cache (direct I/O), straight from the arena and into it: through the cache it takes six to
-twenty times as much of the processor, and pushes out what other programs have there. Where the file system cannot do
-that, they go through the cache, and are dropped from it at once.
+Chunks bypass the page cache (direct I/O), straight from and into the arena: buffered I/O takes six to twenty times as
+much CPU, and evicts other programs' pages. Where the file system has no direct I/O, chunks go through the page cache,
+and are dropped from it at once.
 
 Every file is opened relative to the folder, and never through a link. Each call blocks, so threads make them.
 """
@@ -29,33 +29,33 @@ from kvmesh.transport.limits import GIB, KIB, MIB
 
 FOLDER: Final = "kvmesh"
 BYTES_PER_RECORD: Final = 64 * KIB
-"""Space for a record is reserved for each of these, which adds 0.4 %. With smaller chunks the table grows on demand."""
+"""Space for one record is reserved per this many bytes, which adds 0.4 %. With smaller chunks the table grows."""
 SPARE_BYTES: Final = 256 * KIB
 """A disk is refused unless it leaves this much beside its records, for its other files."""
 ERASED_AT_ONCE_BYTES: Final = 4 * MIB
 
 
 class DiskInUseError(SettingsError):
-    """Another process has the disk. It may be about to end."""
+    """Another process has locked the disk. That process may be about to exit."""
 
 
 class Volume:
     """The folder ``kvmesh`` in `path`, with room for `size_bytes` of chunks."""
 
     def __init__(self, path: Path, size_bytes: int) -> None:
-        """Open its files, and lock them. Raises `SettingsError` if this disk cannot be used. What is there stays as it
-        is."""
+        """Open and lock the files, without changing their content. Raises `SettingsError` if this disk cannot be
+        used."""
         self.path = path
         self.size_bytes = size_bytes // PAGE * PAGE
         self.is_direct = False
-        """Chunks go past the page cache."""
+        """Chunks bypass the page cache (``O_DIRECT``)."""
         self._files: list[int] = []
         with self.explained():
             self._open()
 
     def load(self) -> tuple[bytes, int]:
-        """Take its room, which some file systems need minutes for. Returns all records, and the size that the data had.
-        Raises `SettingsError`."""
+        """Preallocate the space, which takes minutes on some file systems. Returns all records, and the previous size
+        of the data file. Raises `SettingsError`."""
         with self.explained():
             old_bytes = os.fstat(self._data).st_size
             self._take_room(old_bytes)
@@ -66,7 +66,7 @@ class Volume:
             return bytes(found), old_bytes
 
     def cut(self) -> None:
-        """Give back what lies beyond its size. Raises `OSError`."""
+        """Truncate the data file to the configured size. Raises `OSError`."""
         if os.fstat(self._data).st_size > self.size_bytes:
             os.ftruncate(self._data, self.size_bytes)
 
@@ -75,7 +75,7 @@ class Volume:
         return not all(os.fstat(file).st_nlink for file in self._files)
 
     def read(self, offset: int, into: memoryview) -> None:
-        """Fill `into`, which begins at a page, with what is at `offset`. Raises `OSError`."""
+        """Read from `offset` into `into`, which must be page-aligned. Raises `OSError`."""
         end = len(into) // PAGE * PAGE if self.is_direct else 0
         _read(self._direct, offset, into[:end])
         _read(self._data, offset + end, into[end:])
@@ -83,10 +83,10 @@ class Volume:
             os.posix_fadvise(self._data, offset, len(into), os.POSIX_FADV_DONTNEED)
 
     def write(self, offset: int, chunk: memoryview) -> None:
-        """Write `chunk`, which begins at a page, to `offset`. Raises `OSError`."""
+        """Write `chunk`, which must be page-aligned, to `offset`. Raises `OSError`."""
         end = len(chunk) // PAGE * PAGE if self.is_direct else 0
         _write(self._direct, offset, chunk[:end])
-        if end < len(chunk):  # to the end of the page, which may have bytes of an earlier chunk
+        if end < len(chunk):  # zero the rest of the last page, which may have bytes of an earlier chunk
             _write(self._data, offset + end, chunk[end:])
             _write(self._data, offset + len(chunk), memoryview(bytes(-len(chunk) % PAGE)))
         if not self.is_direct:
@@ -113,11 +113,11 @@ class Volume:
         _write(self._records, number * record.RECORD_BYTES, memoryview(packed))
 
     def clear_record(self, number: int) -> None:
-        """The chunk of this record is not there any more. Raises `OSError`."""
+        """Zero the record `number`, whose chunk is gone. Raises `OSError`."""
         self.write_record(number, bytes(record.RECORD_BYTES))
 
     def load_spaces(self) -> dict[str, Any]:
-        """The descriptions of namespaces, by id; none if they cannot be read: they are for people."""
+        """The descriptions of namespaces, by id. Empty if unreadable, since they are only for display."""
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError, SettingsError):
             file = os.open("spaces", os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._folder)
             with open(file, "rb") as found:
@@ -126,14 +126,14 @@ class Volume:
         return {}
 
     def save_spaces(self, spaces: dict[str, Any]) -> None:
-        """Replace them. Raises `OSError`."""
+        """Replace the file of namespace descriptions. Raises `OSError`."""
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         with open(os.open("spaces.new", flags, 0o600, dir_fd=self._folder), "w") as file:
             json.dump(spaces, file)
         os.replace("spaces.new", "spaces", src_dir_fd=self._folder, dst_dir_fd=self._folder)
 
     def sync(self) -> None:
-        """Have the device keep all that was written. Raises `OSError`."""
+        """Flush all writes to the device. Raises `OSError`."""
         for file in (self._data, self._records):
             os.fdatasync(file)
 
@@ -144,7 +144,7 @@ class Volume:
                 os.close(self._files.pop())
 
     def __del__(self) -> None:
-        """A thread whose call the disk has not answered may be the last to have it."""
+        """Close when a thread that was stuck on a hung disk drops the last reference."""
         self.close()
 
     @contextlib.contextmanager
@@ -179,7 +179,7 @@ class Volume:
             _write(head, 0, memoryview(record.HEAD))
 
     def _take_room(self, old_bytes: int) -> None:
-        """All of it at once, so that a full disk is known now and not in the middle of the night."""
+        """Preallocate all space, so that a full file system is noticed at startup and not under load."""
         records_bytes = self.size_bytes // BYTES_PER_RECORD * record.RECORD_BYTES + PAGE
         if old_bytes < self.size_bytes:
             try:
@@ -189,7 +189,7 @@ class Volume:
                 if system.f_blocks and system.f_bavail * system.f_frsize < needed_bytes:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             except OSError:
-                os.ftruncate(self._data, old_bytes)  # it may have taken a part of the room
+                os.ftruncate(self._data, old_bytes)  # free a partial allocation
                 raise
         with contextlib.suppress(OSError):  # a folder that fills its file system to the last byte must still open
             syscalls.reserve_space(self._records, records_bytes)
@@ -208,7 +208,7 @@ class Volume:
         return file
 
     def _try_direct(self) -> None:
-        """Some file systems take the flag and refuse the write. So write back what the first page has."""
+        """Some file systems accept ``O_DIRECT`` but refuse the I/O. So test it by rewriting the first page."""
         with mmap.mmap(-1, PAGE) as page, memoryview(page) as view:
             _read(self._direct, 0, view)
             _write(self._direct, 0, view)

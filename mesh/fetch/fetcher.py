@@ -125,9 +125,15 @@ class Fetcher:
                 flight.is_prefetch = True
         if begun:
             fetch = FetchDriver(
-                self.reads, self.flights, begun, survey.holders, request, self._fetches.discard, self._referrals,
-                self._named,
-            )  # fmt: skip
+                reads=self.reads,
+                table=self.flights,
+                flights=begun,
+                holders=survey.holders,
+                request=request,
+                on_end=self._fetches.discard,
+                referrals=self._referrals,
+                named=self._named,
+            )
             self._fetches.add(fetch)
             fetch.begin()
         return joined

@@ -1,9 +1,9 @@
-"""The address on which a node listens, and the address that it tells others.
+"""The address on which a node listens, and the address that it advertises to peers.
 
-`--bind` takes an IP address, ``localhost``, a wildcard, or the name of a network interface. Others cannot use a
-wildcard. They are told the address from which this host reaches the first peer to join. A node that joins nobody has to
-guess, until the first peer comes: by the address that this peer used, others reach the node, too. If the host loses the
-address, they are told the next one.
+`--bind` takes an IP address, ``localhost``, a wildcard, or the name of a network interface. With a wildcard, the node
+advertises the address from which this host reaches the first peer to join. A node that joins nobody has to guess until
+its first peer connects, and then advertises the address that this peer used. If the host loses the advertised address,
+the node advertises the next one.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from kvmesh.settings import is_loopback, parse_address
 from kvmesh.transport.errors import SettingsError
 
 _OUTSIDE: Final = ((socket.AF_INET6, ("2001:db8::1", 9)), (socket.AF_INET, ("192.0.2.1", 9)))
-"""Addresses for examples in documents, which nobody has. The default route leads there."""
+"""Addresses reserved for documentation. No host has them, so they select the default route."""
 ADDRESS_CHECK_INTERVAL_S: Final = 1.0
-"""How often a node checks whether its host still has the address that others know. It takes some 0.1 ms."""
+"""How often a node checks whether its host still has the advertised address. A check takes some 0.1 ms."""
 
 
 def bind_address(text: str) -> str:
@@ -59,10 +59,10 @@ async def watch_address(
     is_v6: bool,
     reached_at: Callable[[], str | None] = lambda: None,
 ) -> None:
-    """When this host has lost the address `told`, which others know, call `move` with the address from which it reaches
-    the first of `peers`, as soon as there is one. Does not end.
+    """When this host loses the advertised address `told`, call `move` with the address from which it reaches the first
+    of `peers`, as soon as there is one. Never returns.
 
-    If `told` is a guess, `reached_at` returns the address by which the first peer came, and that is told instead."""
+    If `told` is a guess, `reached_at` returns the address that the first peer used, which then replaces it."""
     must_learn = True
     while True:
         await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)

@@ -1,12 +1,12 @@
 """Takes over the chunks of a peer that drains (`kvmesh.node.drain`), with their retention and labels.
 
-A chunk is taken only into free memory, or in place of chunks that were used less recently. It keeps its age, so it is
-evicted here when it would have been there. A retention is taken only within the share, so it ends none of this node's
-own. Pins are taken up to `PINNED_SHARE_MAX`, and end when another node's client pins the chunk, as the drained node's
-does after a restart.
+A chunk is adopted only into free memory, or in place of less recently used chunks. It keeps its age, so it is evicted
+here when it would have been there. Retention is adopted only within ``--keep-share``, so it displaces none of this
+node's own. Pins are adopted up to `PINNED_SHARE_MAX`, and end when another node's client pins the chunk, as the drained
+node's client does after a restart.
 
-A cache node also takes spills (`kvmesh.node.spill`). For these it always makes room, and serves all peers at once. Runs
-on the agent's loop.
+A cache node also takes spills (`kvmesh.node.spill`). It always evicts to make room for a spill, and serves all peers
+concurrently. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
 
 SORT_DELAY_S: Final = 0.5
-"""Adopted chunks get their places in the eviction order together, since that walks all chunks."""
+"""Adopted chunks are sorted into the eviction order together after this delay, since sorting walks all chunks."""
 PINNED_SHARE_MAX: Final = 0.5
-"""Of memory, with this node's own pins."""
+"""The fraction of memory up to which pins are adopted, including this node's own pins."""
 RELEASE_INTERVAL_S: Final = 2.0
 RELEASED_AT_ONCE: Final = 1024
 WRITE_POLL_S: Final = 0.01
 
 
 class Adopter:
-    """One offer at a time, so that two do not count on the same room. `describe(id, description)` tells peers and
-    disks of a namespace."""
+    """Takes one drain offer at a time, so that two do not count on the same free space. `describe(id, description)`
+    publishes a namespace to peers and disks."""
 
     def __init__(
         self,
@@ -70,13 +70,13 @@ class Adopter:
         self._will_sort = False
 
     async def stop(self) -> None:
-        """Decline from here on, and wait for the offer that is being taken."""
+        """Decline further offers, and wait for the one in progress."""
         self.is_stopping = True
         async with self._turn:
             pass
 
     async def adopt(self, query: AdoptQuery) -> AdoptAnswer:
-        """Take what there is room for, from the front."""
+        """Fetch the longest prefix of the offered chunks that fits."""
         now = time.monotonic()  # the offer's durations count from here
         if isinstance(query, SpillQuery):
             return AdoptAnswer(is_stopping=True) if self.is_stopping else await self._take_spill(query, now)
@@ -92,7 +92,7 @@ class Adopter:
                 self._store.drop_owner(self)
 
     async def release_pins(self, discovery: Discovery, call: Call) -> None:
-        """End the adopted pins that another node has as its own. Does not end."""
+        """Periodically release adopted pins once another node's own client has pinned the chunk. Never returns."""
         table = self._held.retention
         while True:
             await asyncio.sleep(RELEASE_INTERVAL_S)
@@ -113,15 +113,15 @@ class Adopter:
         fitting = self._fitting(query, set(before), now)
         offered = list(self._within_shares(query.chunks[:fitting], page_aligned(query.chunk_bytes)))
         keys = with_parents([query.parent, *(one.key for one in offered)])[1:]
-        # Eviction counts the chunks that it passes over as used. Their true ages are put back below.
+        # Eviction marks the chunks that it skips as used. Their true ages are restored below.
         ages = {key: chunk.used_s for key in (*before, *keys) if (chunk := self._store.lease(self, key, now))}
         new = [key for key in keys if held.get(key) is None]
-        if offered:  # first, so that no purge misses a chunk
+        if offered:  # provenance before chunks, so that no purge misses a chunk
             held.provenance.learn(query.facts, labels_are_names=True)
             self._describe(query.space_id, query.description)
         await pull(self._fetcher, self._directory, self, new, query, now + query.within_s)
         count = held.prefix_length(keys)
-        for one in reversed(offered):  # of kept chunks, the end is the first to give way
+        for one in reversed(offered):  # so a prompt's last chunks lose retention first
             if held.get(one.key) is not None:
                 self._retain(one, now, is_new=one.key in new)
         used_s = -math.inf
@@ -129,15 +129,16 @@ class Adopter:
             *((one.key, one.idle_s) for one in reversed(offered)),
             *((key, math.inf) for key in before),
         ]:
-            used_s = max(used_s + 1e-6, now - idle_s, ages.get(key, -math.inf))  # a chain's end goes first
+            used_s = max(used_s + 1e-6, now - idle_s, ages.get(key, -math.inf))  # a chain is evicted from its end
             if (chunk := self._store.get(key)) is not None:
                 chunk.used_s, chunk.fetched_from = used_s, ""
         if not self._will_sort:
             self._will_sort = True
             asyncio.get_running_loop().call_later(SORT_DELAY_S, self._sort)
-        await held.peers.settle()  # the labels are here before their holder leaves
+        await held.peers.settle()  # get the labels before the draining peer exits
         retained = [one.key for one in offered if one.keep is not None]
-        while time.monotonic() < now + query.within_s:  # the next offer may evict them, and counts on the disks' share
+        # Wait until retained chunks are on disk: the next offer may evict them, and counts on the disks' share.
+        while time.monotonic() < now + query.within_s:
             if not any(map(held.is_unwritten, retained)):
                 break
             await asyncio.sleep(WRITE_POLL_S)
@@ -149,7 +150,7 @@ class Adopter:
         needed.update(one.key for one in query.chunks)
 
         def evictable() -> Iterator[Chunk]:
-            for chunk in self._order.chunks.values():  # a chain's end comes before its front
+            for chunk in self._order.chunks.values():  # a chunk comes before its prefix in this order
                 if chunk.leases or chunk.pinned or chunk.is_kept or chunk.key in needed:
                     needed.add(chunk.parent)
                 else:
@@ -167,7 +168,7 @@ class Adopter:
         return len(query.chunks)
 
     def _within_shares(self, chunks: Sequence[OfferedChunk], size_bytes: int) -> Iterator[OfferedChunk]:
-        """The front of an offer whose pins and retention this node can honour."""
+        """The prefix of an offer whose pins and retention this node can honour."""
         if not any(one.pinned or one.keep for one in chunks):
             yield from chunks
             return
@@ -184,7 +185,7 @@ class Adopter:
     async def _take_spill(self, query: SpillQuery, now: float) -> AdoptAnswer:
         held, store = self._held, self._store
         keys = with_parents([query.parent, *(one.key for one in query.chunks)])[1:]
-        held.provenance.learn(query.facts, labels_are_names=True)  # first, so that no purge misses a chunk
+        held.provenance.learn(query.facts, labels_are_names=True)  # before the fetch, so no purge misses a chunk
         self._describe(query.space_id, query.description)
         store.touch([query.parent, *keys])
         new = [key for key in keys if held.get(key) is None]
@@ -199,7 +200,7 @@ class Adopter:
         for chunk in filter(None, map(store.get, new)):
             chunk.used_s, chunk.fetched_from = now - idle_s[chunk.key], ""
             self.spills_taken += 1
-        await held.peers.settle()  # the labels are here before their holder evicts the chunks
+        await held.peers.settle()  # get the labels before the spilling peer evicts the chunks
         return AdoptAnswer(chunks=held.prefix_length(keys), free_bytes=store.extents.free_bytes)
 
     def _retain(self, one: OfferedChunk, now: float, *, is_new: bool) -> None:

@@ -127,7 +127,7 @@ class Agent:
         disks = [
             Disk(*parse_disk(one), self.store.retention, settings.keep_share, self._shares) for one in settings.disks
         ]
-        writes_all = settings.disk_write == "all" or settings.is_cache_node  # no engine asks for its chunks
+        writes_all = settings.disk_write == "all" or settings.is_cache_node  # no engine requests a cache node's chunks
         self.disk = DiskTier(disks, arena, self.store, writes_all=writes_all, on_change=self._on_disk)
         self._provenance = Provenance(
             DiskUser(settings.name, self.epoch, len(disks)),
@@ -224,14 +224,14 @@ class Agent:
         self.node.fault = lambda: self.listener.fault
 
     async def sweep(self) -> None:
-        """Remove expired chunks and leases. Does not end."""
+        """Remove expired chunks and leases. Never returns."""
         while True:
             await asyncio.sleep(EXPIRY_SWEEP_S)
             self.leases.expire(time.monotonic())
             self.held.sweep(time.monotonic())
 
     async def leave(self) -> None:
-        """A signal has come. The cache goes to the disks when the agent closes; if none takes it, to the peers now."""
+        """Handle a stop signal: drain to peers, unless a disk is usable, which gets the cache when the agent closes."""
         self.node.begin_to_stop()
         within_s, has_disk = self.settings.shutdown_s, bool(self.disk.usable)
         if within_s and self.store.order.chunks:
@@ -240,7 +240,7 @@ class Agent:
         await self.leaving.stop(0.0 if has_disk else within_s)
 
     async def load_disks(self) -> None:
-        """Learn what the disks have from before."""
+        """Load the chunks, provenance and namespaces that earlier runs left on the disks."""
 
         async def on_loaded(disk: Disk) -> None:
             log.info("--disk %s is open, with %d chunks", disk.path, len(disk.index.order.chunks))
@@ -249,7 +249,7 @@ class Agent:
             for space_id, description in list(disk.spaces.by_id.items()):
                 self._tell_space(bytes.fromhex(space_id), description)
                 self._provenance.described(bytes.fromhex(space_id), description)
-            if self._shares is not None and isinstance(disk.index.order, QuotaOrder):  # their owners are known by now
+            if self._shares is not None and isinstance(disk.index.order, QuotaOrder):  # tenants are known by now
                 disk.index.order.limit(self._shares, disk.size_bytes)
 
         await self.disk.load(on_loaded)
@@ -323,13 +323,13 @@ class Agent:
         self.disk.lent(key)
 
     def _bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
-        """A peer reads chunks that may be on a disk, or still on their way here."""
+        """A future for the chunks that a peer reads but that are on disk or still being fetched; None if none are."""
         coming: list[asyncio.Future[Any]] = [*self.fetcher.flights.offers(keys)] if hasattr(self, "fetcher") else []
         from_disk = self.disk.bring(keys)
         return asyncio.gather(*coming, *filter(None, [from_disk])) if coming else from_disk
 
     def _adopt_space(self, space_id: bytes, text: bytes) -> None:
-        """A node that drains has described a namespace."""
+        """Publish a namespace whose description came with a drain or spill offer."""
         if self.journal.descriptions.get(space_id) is None:
             with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, KeyError):
                 description = msgspec.json.decode(text, type=dict[str, Any])
@@ -345,8 +345,8 @@ class Agent:
         )
 
     def _paths(self) -> list[dict[str, Any]]:
-        """The measured rates to peers and of this node's disks, with the backend that the bytes really took. A read is
-        measured under the backend that was expected."""
+        """The measured bandwidth of peers and of this node's disks, with the transport backend that really carried the
+        bytes. A read itself is recorded under the backend that was expected."""
         found = []
         for path in self.fetcher.reads.rates.document(time.monotonic()):
             reached = self.node.discovery.reach(path["peer"])
@@ -354,7 +354,7 @@ class Agent:
         return found
 
     def _add_change(self, chunk: Chunk, *, admitted: bool) -> None:
-        """Write the change to the journal soon. The waiters for the chunk come first."""
+        """Queue an admission or eviction for the journal. The write is deferred, so that waiting gets run first."""
         (self.held.admitted if admitted else self.disk.evicted)(chunk)
         if admitted:
             self.spiller.admitted(chunk)
@@ -374,7 +374,7 @@ class Agent:
                     self.node.discovery.map.damaged(self.settings.name, chunk.key)
 
     def _on_disk(self, chunks: Sequence[Chunk], admitted: bool) -> None:
-        """Chunks are on disk, or no longer."""
+        """Journal that chunks were added to a disk or removed from it."""
         if admitted:
             for (space_id, size_bytes), alike in itertools.groupby(chunks, lambda one: (one.space_id, one.size_bytes)):
                 self.journal.admit_all([chunk.key for chunk in alike], space_id, size_bytes, "disk")
@@ -393,13 +393,13 @@ class Agent:
             self.journal.evict(key, "gpu")
 
     def _tell_space(self, space_id: bytes, description: dict[str, Any]) -> None:
-        """Tell peers what a namespace is. There may be one for each user: these leave room for models."""
+        """Publish a namespace's description. Per-tenant ones may fill only half the table, to leave room for models."""
         if not description["tenant"] or len(self.journal.descriptions) < SPACES_MAX // 2:
             self.journal.describe(space_id, msgspec.json.encode(description))
 
     def _describe(self, space: Namespace) -> list[str]:
-        """Tell peers the fields of a namespace. Returns why its chunks will not be found, if peers have other
-        values."""
+        """Publish the fields of a namespace. Returns notes on fields in which peers differ, and which therefore prevent
+        cache hits."""
         self._provenance.opened(space)
         if space.digest in self._described:
             return []
@@ -432,10 +432,10 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
     for card, fault in rdma_cards().items():
         if fault:
             log.info("the RDMA NIC %s is not usable: %s", card, fault)
-    check_free(settings.socket)  # before the ports, which a second agent on this host finds in use, too
+    check_free(settings.socket)  # before binding the ports, which a second agent on this host also finds in use
     total_bytes = memory_now().total_bytes
-    if settings.memory_bytes > total_bytes and not settings.huge_pages:  # these have a limit of their own
-        # The kernel would agree, and kill the agent later, when it needs the memory.
+    if settings.memory_bytes > total_bytes and not settings.huge_pages:  # huge pages have a limit of their own
+        # The kernel would overcommit, and OOM-kill the agent once it uses the memory.
         raise SettingsError(
             f"--memory {settings.memory_bytes / GIB:.1f}GiB: this host or the agent's cgroup (container, service, job) "
             f"has only {total_bytes / GIB:.1f} GiB in total; use a smaller --memory"
@@ -458,7 +458,7 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
 
 
 def _process() -> dict[str, Any]:
-    """What this process has used of the processor, and may use."""
+    """The CPU time that this process has used, and the cores and transport lanes that it may use."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     cores = len(os.sched_getaffinity(0))
     return {"user_s": used.ru_utime, "system_s": used.ru_stime, "cores": cores, "lanes": lane_count()}

@@ -49,10 +49,17 @@ async def _preallocate(arena: Arena) -> None:
     warning = "the host memory cache is not preallocated, so it may be charged to the engines' cgroups: %s"
     try:
         child = await asyncio.create_subprocess_exec(
-            sys.executable, "-P", "-m", prefault.__name__, *arguments,
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-            pass_fds=[arena.fileno()], start_new_session=True,  # Ctrl-C goes to the agent, which ends this process
-        )  # fmt: skip
+            sys.executable,
+            "-P",
+            "-m",
+            prefault.__name__,
+            *arguments,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=[arena.fileno()],
+            start_new_session=True,  # Ctrl-C goes to the agent, which ends this process
+        )
     except OSError as error:
         log.warning(warning, error.strerror)
         return

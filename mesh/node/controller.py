@@ -1,8 +1,7 @@
-"""The controller: a process with a map of all nodes and no store. It answers *locate*, and shows the nodes and the map.
+"""The controller: a node with a full cluster index and no cache. It serves *locate*, *nodes* and *map* queries.
 
-It is a node like the others, without chunks. It follows every journal, and has nothing that the nodes do not have. Run
-none, one or several. Any of them may die at any moment: a new one has the whole map as soon as it has read the
-journals.
+A controller follows every node's journal, and has no state of its own. Run none, one or several. Any of them may die at
+any moment: a new one has the whole index as soon as it has read the journals.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Drains an agent: its peers fetch what only it has, before it leaves.
+"""Drains an agent: before it leaves, its peers fetch the chunks that only it has.
 
-Chunks go in *batches*, each a piece of one chain: pinned and kept chunks and those before them first, then the most
+Chunks go in *batches*, each a piece of one chain: first pinned and retained chunks with their prefixes, then the most
 recently used. A batch goes to a peer that has it already, which moves no bytes but carries retention, labels and
-recency. Otherwise it goes to the peer of the chunk before it, or to the one with the most free memory. Peers that
-decline (`kvmesh.node.adoption`) pass it on to the next. What a peer has taken before it fails goes
-to others. Chunks whose pin or retention no peer can honour are offered once more without. In the end the peers are
-asked what they have, since later batches may have evicted earlier ones. Runs on the agent's loop.
+recency. Otherwise it goes to the peer with its parent chunk, or to the one with the most free memory. If a peer
+declines (`kvmesh.node.adoption`), the next one is tried. If a peer fails, its chunks are offered to others. Chunks
+whose pin or retention no peer can honour are offered once more without it. Finally the peers are queried for the chunks
+they hold, since later batches may have evicted earlier ones. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ PROBE_S: Final = 1.0
 BATCH_S: Final = 30.0
 BATCHES_AT_ONCE: Final = 4
 KEYS_AT_ONCE: Final = 2048
-"""Of late labels, and of the last question to a peer."""
+"""Keys in one message, both for late labels and for the final verification."""
 VERIFY_SHARE, VERIFY_S_MAX = 0.1, 5.0
-"""The part of the time that is left for that question."""
+"""The fraction of the time limit, and the most seconds, reserved for the final verification."""
 
 
 @dataclass(slots=True)
@@ -55,14 +55,14 @@ class _Peer:
     free_bytes: int
     stores_labels: bool
     full_from_s: float = math.inf
-    """It has no room for chunks that were idle for so long."""
+    """The peer has no room for chunks that have been idle this long or longer."""
 
 
 @dataclass(slots=True)
 class _Batch:
     chunks: list[Chunk]
     holder: str
-    """A peer that has them, by the map; empty: none."""
+    """A peer that already has these chunks, according to the cluster index; empty if none has."""
     is_urgent: bool
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -78,7 +78,7 @@ class Drain:
         self._descriptions = descriptions
         self._peers: dict[str, _Peer] = {}
         self._old_peers: set[str] = set()
-        """Agents of a release that cannot adopt. What they hold is not lost."""
+        """Agents of a release that cannot adopt. Chunks that they already hold do not count as lost."""
         self._failed: set[str] = set()
         self._chunks: dict[bytes, Chunk] = {}
         self._batch_of: dict[bytes, _Batch] = {}
@@ -86,7 +86,7 @@ class Drain:
         self._pinned: set[bytes] = set()
         self._kept: set[bytes] = set()
         self._lost_terms: dict[str, set[bytes]] = {"pinned": set(), "kept": set()}
-        """Chunks that are placed, but without these."""
+        """Chunks that a peer has taken, but without their pin or their retention."""
         self._offers_terms = True
         self._total_bytes = self._settled_bytes = 0
         self._is_late = False
@@ -152,7 +152,7 @@ class Drain:
         return progress | {"nodes": nodes, "lost": row(""), "timed_out": self._is_late}
 
     async def _hand_over_late_labels(self) -> None:
-        """They are about other nodes' copies, so any peer will do: the next one if it fails or leaves too."""
+        """Late labels describe other nodes' copies, so any peer may keep them. If one fails or leaves, try the next."""
         pages: list[list[bytes]] = []
         room = 0
         for label, keys in [(label, list(keys)) for label, keys in self._held.provenance.late_labels.items()]:
@@ -186,7 +186,7 @@ class Drain:
                 return
 
     async def _verify(self, name: str, address: str, deadline: float) -> None:
-        """Correct the report by what a peer has now, as far as it says so in time."""
+        """Correct the report by the chunks that a peer still holds, as far as it responds before the deadline."""
         keys = [key for key, holder in self._placed.items() if holder == name]
         for start in range(0, len(keys), KEYS_AT_ONCE):
             within_s = min(deadline - time.monotonic(), VERIFY_S_MAX)
@@ -200,7 +200,7 @@ class Drain:
                     (self._lost_terms[term].discard if holds else self._lost_terms[term].add)(key)
 
     async def _batches(self) -> list[_Batch]:
-        """Of what is not placed, in the order of their first chunks. A chunk comes after its parent."""
+        """Batch the chunks that no peer has taken yet, in the order of handover. A chunk comes after its parent."""
         batches: list[_Batch] = []
         self._placed = {key: name for key, name in self._placed.items() if name not in self._failed}
         self._settled_bytes = sum(self._chunks[key].size_bytes for key in self._placed)
@@ -246,7 +246,8 @@ class Drain:
             peer.free_bytes -= 0 if name == batch.holder else len(chunks) * first.size_bytes
             query = self._offer(peer, chunks, max(0.0, within_s - ANSWER_S), now, is_urgent=batch.is_urgent)
             answer = await ask_peer(self._call, peer.address, query, AdoptAnswer, within_s)
-            if answer is None and time.monotonic() < deadline - ANSWER_S:  # later, the time was too short
+            # A timeout near the deadline is not the peer's fault.
+            if answer is None and time.monotonic() < deadline - ANSWER_S:
                 self._failed.add(name)
             if answer is None or answer.is_stopping:
                 self._peers.pop(name, None)
@@ -261,7 +262,7 @@ class Drain:
                 tried.add(name)
 
     def _preference(self, name: str, batch: _Batch, first: Chunk) -> tuple[bool, bool, int]:
-        """A conversation stays on one node. Where a chain branches, its branches spread."""
+        """Rank a peer for a batch: a conversation stays on one node, and the branches of a shared prefix spread out."""
         before, free_bytes = self._batch_of.get(first.parent), self._peers[name].free_bytes
         goes_on = before is not None and before.chunks[-1].key == first.parent and not before.holder
         is_home = goes_on and self._placed.get(first.parent) == name and free_bytes >= first.size_bytes

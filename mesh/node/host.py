@@ -1,4 +1,4 @@
-"""The facts of this host: its name, processors, memory and GPUs. A node tells its peers a short form of them.
+"""The facts of this host: its name, CPUs, memory and GPUs. A node advertises a short form of them to its peers.
 
 They are read at each call, in the caller's thread, which takes some milliseconds. A host without an NVIDIA driver has
 no GPUs: nothing here fails because a machine lacks something. Knows nothing of agents or of the mesh.
@@ -49,7 +49,7 @@ class HostFacts:
     boot_id: str
     """The same for all processes until the next boot, so peers on one host recognize each other. Empty: unknown."""
     cpus: int
-    """The processors that this process may use."""
+    """The CPUs that this process may use."""
     memory_total_bytes: int
     """The host's, or the limit of a control group if that is lower."""
     memory_available_bytes: int
@@ -116,5 +116,5 @@ def _gpu(nvml: Any, index: int) -> Gpu | None:
 
 
 def _cut(text: str) -> str:
-    """The front of the text, at most `META_TEXT_BYTES_MAX` bytes."""
+    """The text, truncated to `META_TEXT_BYTES_MAX` bytes."""
     return text.encode(errors="replace")[:META_TEXT_BYTES_MAX].decode(errors="ignore")  # a host's name may be any bytes

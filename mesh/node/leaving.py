@@ -46,7 +46,7 @@ class Leaving:
         self._running: tuple[Drain, asyncio.Task[None]] | None = None
 
     async def drain(self, timeout_s: float) -> dict[str, Any]:
-        """Begin, unless it has begun, and return the progress. It goes on if the client goes away."""
+        """Start the drain unless it runs, and return its progress. The drain continues if the client disconnects."""
         running = await asyncio.shield(self._begin(timeout_s))
         if running is None:
             raise CallerError(
@@ -59,7 +59,7 @@ class Leaving:
         return drain.document()
 
     async def stop(self, within_s: float) -> None:
-        """A signal has come. Drain for at most so long."""
+        """Handle a stop signal: drain for at most `within_s` seconds."""
         self._adopter.is_stopping = True
         if within_s > 0 and (self._running or self._store.order.chunks):
             deadline = time.monotonic() + within_s
@@ -78,7 +78,7 @@ class Leaving:
         async with self._beginning:
             if self._running is None:
                 drain, was_stopping = self._new_drain(), self._adopter.is_stopping
-                self._adopter.is_stopping = True  # two that begin together do not count on each other
+                self._adopter.is_stopping = True  # so two draining nodes do not pick each other
                 if await drain.find_peers(within_s):
                     self._running = drain, asyncio.create_task(self._run(drain, deadline))
                 else:
@@ -100,6 +100,10 @@ class Leaving:
         log.log(
             logging.WARNING if any(lost.values()) or late else logging.INFO,
             "drained%s: %d chunks are on %d peers; %d were lost, and %d pins and %d retentions",
-            late, sum(node["chunks"] for node in document["nodes"]), len(document["nodes"]), lost["chunks"],
-            lost["pinned"], lost["kept"],
-        )  # fmt: skip
+            late,
+            sum(node["chunks"] for node in document["nodes"]),
+            len(document["nodes"]),
+            lost["chunks"],
+            lost["pinned"],
+            lost["kept"],
+        )

@@ -20,7 +20,7 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 MEMINFO = Path("/proc/meminfo")
 HUGE_PAGES_ON_DEMAND = Path("/proc/sys/vm/nr_overcommit_hugepages")
 NO_LIMIT_BYTES = 1 << 60
-"""Version 1 writes a number near 2^63 if there is no limit."""
+"""cgroup v1 reports a number near 2^63 if there is no limit."""
 CACHE_FIELDS = ("active_file", "inactive_file")
 
 
@@ -32,11 +32,11 @@ class Memory:
     """The host's, or the lowest limit of a control group if that is lower."""
     available_bytes: int
     host: Memory | None = field(default=None, compare=False)
-    """The same without the limits of control groups."""
+    """The host's total and available bytes, ignoring the limits of control groups."""
 
 
 def memory_now(cgroups: Path = CGROUPS, own_groups: Path = OWN_GROUPS) -> Memory:
-    """Read how much there is."""
+    """Read the total and available memory of this process."""
     host = psutil.virtual_memory()
     total, available = int(host.total), int(host.available)
     for folder in _groups(cgroups, read_text(own_groups)):
@@ -55,11 +55,11 @@ class HugePages:
     pool: int
     """The sysctl ``vm.nr_hugepages``."""
     available: int
-    """Those that are neither used nor reserved, and those that the kernel may add on demand."""
+    """Pages that are neither used nor reserved, plus those that the kernel may add on demand."""
 
 
 def huge_pages_now() -> HugePages:
-    """Read how many there are."""
+    """Read the host's huge page counts."""
     found = {words[0]: int(words[1]) for words in map(str.split, read_text(MEMINFO).splitlines())}
     total, free, reserved, added = (found.get(f"HugePages_{name}:", 0) for name in ("Total", "Free", "Rsvd", "Surp"))
     on_demand = max(0, int(read_text(HUGE_PAGES_ON_DEMAND) or 0) - added)
@@ -94,8 +94,8 @@ def _groups(cgroups: Path, own: str) -> Iterator[Path]:
 
 
 def _limits(folder: Path) -> Iterator[tuple[int, int]]:
-    """(limit, used) for each limit of one group. Beyond ``memory.high`` the kernel takes memory back, which it cannot
-    do with an arena, and slows the group down until it nearly stops."""
+    """(limit, used) for each limit of one group. ``memory.high`` counts: beyond it the kernel tries to reclaim memory,
+    cannot reclaim the arena, and throttles the group until it nearly stops."""
     for limit_names, used_name, prefix in (
         (("memory.max", "memory.high"), "memory.current", ""),
         (("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_"),

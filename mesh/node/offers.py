@@ -21,9 +21,9 @@ from kvmesh.tiers.provenance import Labelled, Named
 from kvmesh.transport.limits import MIB
 
 BATCH_BYTES: Final = 64 * MIB
-"""Of one offer, which has at least one chunk."""
+"""The size limit of one offer, unless a single chunk is larger."""
 ANSWER_S: Final = 0.25
-"""The part of an offer's time that is left for its answer."""
+"""The part of an offer's time limit that is reserved for its response."""
 
 
 def continues(batch: Sequence[Chunk], chunk: Chunk, bytes_max: float = BATCH_BYTES) -> bool:
@@ -34,11 +34,11 @@ def continues(batch: Sequence[Chunk], chunk: Chunk, bytes_max: float = BATCH_BYT
 
 
 def facts_of(held: HeldChunks, chunks: Sequence[Chunk], *, stores_labels: bool = True) -> list[bytes]:
-    """What a purge on the taker must know of these chunks. `stores_labels`: it has `LABELS_FEATURE`."""
+    """The provenance that the receiver needs to purge these chunks. `stores_labels`: it has `LABELS_FEATURE`."""
     keys = [bytes(chunk.key) for chunk in chunks]
     names = held.provenance.shown.by_label(keys)
     facts: list[object] = [(Named if stores_labels else Labelled)(*one) for one in names.items()]
-    if not stores_labels:  # it takes a display name for a label, and must know of any other one
+    if not stores_labels:  # an older peer takes display names as labels, so mark chunks with more labels as unknown
         told = {key: label_set(name) for name, named in names.items() for key in named}
         facts.append(Labelled("", [key for key in keys if held.retention.labels.sets.get(key, 0) & ~told.get(key, 0)]))
     with contextlib.suppress(KeyError):
@@ -49,7 +49,7 @@ def facts_of(held: HeldChunks, chunks: Sequence[Chunk], *, stores_labels: bool =
 async def pull(
     fetcher: Fetcher, directory: Directory, owner: Hashable, keys: Sequence[bytes], offer: AdoptQuery, deadline: float
 ) -> None:
-    """Fetch `keys` from the node that has offered them. The store knows `owner`."""
+    """Fetch `keys` from the node that offered them. `owner` must be registered with the store."""
     with directory.told(keys, [Run(offer.node, len(keys), "ram", 0)]):
         flights = fetcher.fetch(owner, keys, FetchRequest(offer.space_id, offer.chunk_bytes, 1, deadline))
     landed = asyncio.Event()

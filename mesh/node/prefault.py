@@ -4,8 +4,8 @@ The kernel allocates shared memory page by page. It charges each page to the con
 it first. That would be an engine, whose container may be killed for it. So the agent allocates the whole arena itself,
 soon after its start. Existing content stays, and engines put and get meanwhile.
 
-This is a process, not a thread: a thread of idle priority could be stopped for long while it holds a lock that the
-event loop needs, such as Python's. It ends with the agent, when all is allocated, or when memory runs short (`SHORT`).
+This is a process, not a thread: a thread of idle priority could be descheduled for long while it holds a lock that the
+event loop needs, such as the GIL. It exits with the agent, when all is allocated, or when memory runs short (`SHORT`).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from kvmesh.transport.syscalls import MADV_POPULATE_READ
 PREFAULT_STEP_BYTES: Final = 16 * MIB
 """Some milliseconds of work."""
 PREFAULT_SPARED_SHARE: Final = 32
-"""One part in so many of the memory is left to other processes: the kernel kills processes when there is none."""
+"""This fraction (1/n) of memory is left to other processes, to keep the OOM killer away."""
 CGROUP_SPARED_BYTES_MAX: Final = 1024 * MIB
-"""The most that is left of a cgroup's limit, which the host's other processes do not count against."""
+"""The most headroom left within a cgroup's limit, since the host's other processes do not count against that limit."""
 SHORT: Final = 3
 """The exit code if the memory ran short."""
 

@@ -91,11 +91,11 @@ class MeshProcess:
         """Why the process should be restarted; empty: it need not be."""
         self.is_stopping = False
         self.is_whole = False
-        """Discovery and queries are ready. The transport listens before that, and peers call it at once if they know
-        the address from an earlier start."""
+        """Discovery and queries are ready. The transport listens earlier, and peers that know the address from a
+        previous run call it at once."""
 
     def begin_to_stop(self) -> None:
-        """From now on ``/readyz`` says that the process takes no new work."""
+        """Make ``/readyz`` report that the process takes no new work."""
         if not self.is_stopping:
             self.is_stopping = True
             log.info("%s %s is stopping", self.role, self.name)
@@ -112,7 +112,7 @@ class MeshProcess:
         raise ProtocolError("unknown request type: the peer runs a different version of kvmesh")
 
     async def handle_reader(self, request: bytes) -> bytes:
-        """Answer a caller that has a reader's key."""
+        """Handle a call that was authenticated with a read-only key."""
         query = decode(request[1:]) if request.startswith(CALL_PREFIX) else None
         if isinstance(query, RouteQuery):  # a reader must not influence the routes of others
             return await self.handle(CALL_PREFIX + encode(msgspec.structs.replace(query, will_send=False)))
@@ -210,7 +210,7 @@ async def open_node(
 async def _open_http(
     stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, bind: str, host: str, keyring: Keyring | None
 ) -> None:
-    """Serve HTTP at `bind`. Others are told the address `host`."""
+    """Serve HTTP at `bind`, and advertise it at the address `host`."""
     listening = None if settings.http_port == "off" else listen(bind, settings.http_port)
     if listening is None:
         return
@@ -233,7 +233,7 @@ async def _open_http(
 
 
 async def _tell_moves(node: MeshProcess, told: str, join: Sequence[str], *, is_v6: bool) -> None:
-    """Tell all nodes when this host gets another address."""
+    """Advertise the new address whenever this host's address changes."""
 
     def peers() -> list[str]:
         return [*join, *(member.gossip_address for member in node.discovery.members()[1:])]
@@ -262,7 +262,7 @@ async def _warn_of_other_machines(join: Sequence[str]) -> None:
 
 
 def _advertised_address(bind: str, settings: NodeSettings) -> str:
-    """The address that others are told instead of `bind`; empty if they can use `bind`."""
+    """The address to advertise instead of `bind`; empty if peers can use `bind`."""
     if ":" in settings.advertise and ":" not in bind:
         log.warning("--advertise is an IPv6 address, but this node listens on IPv4 only: use --bind ::")
     if settings.advertise or not ip_address(bind).is_unspecified:
@@ -274,14 +274,14 @@ def _advertised_address(bind: str, settings: NodeSettings) -> str:
 
 
 def _way_in(bind: str, settings: NodeSettings) -> dict[str, str]:
-    """How the node is protected, for all to see."""
+    """Member metadata that shows weakened security: an unencrypted data plane, or ``--insecure``."""
     if settings.key_file is not None:
         return {"bulk": "clear"} if settings.bulk == "clear" else {}
     return {} if is_loopback(bind) else {"insecure": "yes"}
 
 
 async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyring: Keyring | None) -> Gossip:
-    """The network of a membership by gossip, which listens. Raises `SettingsError` if its port is in use."""
+    """Open the gossip listener. Raises `SettingsError` if its port is in use."""
     key_file = settings.key_file
     network = await open_network(
         bind,
@@ -296,7 +296,7 @@ async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyrin
         network=network,
         profile=PROFILES[settings.profile],
         known=known_members(settings.members_file, settings.join),
-        # Members tell each other a public key. Nothing is sealed with it, so its private half is not kept.
+        # Members exchange a public key. Nothing is encrypted with it, so its private half is not kept.
         public_key=X25519PrivateKey.generate().public_key().public_bytes_raw(),
         keyring=keyring,
         save_keys=lambda: keyring.save(key_file) if keyring is not None and key_file is not None else None,

@@ -1,7 +1,7 @@
 """Moves chunks that are about to be evicted to cache nodes (``--cache-node``): this node offers, and they pull.
 
-`kvmesh.store.spill` chooses the chunks. The pull is an ordinary read, so this node then evicts its copy first. What is
-evicted before it is taken is lost, and counted. Cache nodes never spill, so no chunk circles. Runs on the agent's loop.
+`kvmesh.store.spill` chooses the chunks. The pull is an ordinary read, so this node then evicts its copy first. A chunk
+evicted before the pull is lost, and counted. Cache nodes never spill, so no chunk circles. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ OFFER_S: Final = 5.0
 SKIP_S: Final = 10.0
 """How long a cache node gets no offer after a failed one."""
 INDEX_DELAY_S: Final = 2.0
-"""For so long, this node remembers what a cache node has taken. The cluster index shows it sooner."""
+"""How long this node remembers that a cache node has taken a chunk. By then the cluster index shows it."""
 
 log = logging.getLogger(__name__)
 
@@ -49,11 +49,11 @@ class Spiller:
         self._call, self._descriptions = call, descriptions
         self._planner = SpillPlanner(store, self._is_safe, self._has)
         self._sizes: dict[str, int] = {}
-        """Of the live cache nodes."""
+        """The capacity in bytes of each live cache node."""
         self._skipped_until: dict[str, float] = {}
         self._taken: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         self._knows_served: dict[str, tuple[int, int]] = {}
-        """By cache node: its epoch, and a hash of the model names that it was last told."""
+        """By cache node: its epoch, and a hash of the served model names that were last sent to it."""
         self._has_admitted = asyncio.Event()
 
     def admitted(self, chunk: Chunk) -> None:
@@ -63,12 +63,12 @@ class Spiller:
             self._has_admitted.set()
 
     def evicting(self, chunk: Chunk) -> None:
-        """A chunk makes room for another."""
+        """Count an eviction as unspilled if it drops the chunk's last copy."""
         if self._sizes and not chunk.is_duplicate and self._planner.is_last_copy(chunk):
             self.counts["unspilled"] += 1
 
     async def run(self) -> None:
-        """Ends only when the node drains."""
+        """Offer chunks to cache nodes until this node drains."""
         look_at = 0.0
         while not self._store.is_draining:
             if (now := time.monotonic()) >= look_at:
@@ -85,7 +85,7 @@ class Spiller:
                     await self._has_admitted.wait()
 
     async def _spill_window(self, until: float) -> bool:
-        """Returns whether it has made an offer."""
+        """Offer the chunks that are next to be evicted. Returns whether a cache node took any."""
         while self._taken and next(iter(self._taken.values()))[1] <= time.monotonic():
             self._taken.popitem(last=False)
         looked_at, has_offered = self._planner.scan(time.monotonic()) if self._willing() else 0, False
@@ -96,7 +96,7 @@ class Spiller:
         return has_offered
 
     async def _spill(self, spill: Spill) -> bool:
-        """A hung cache node holds up one batch, so that is a small part of memory. Returns whether any was taken."""
+        """Offer a chain in small batches, since a hung cache node blocks one from eviction. True if any was taken."""
         bytes_max, start = min(BATCH_BYTES, WINDOW_SHARE * self._store.capacity_bytes), 0
         while start < len(spill.chunks) and not self._store.is_draining:
             batch: list[Chunk] = []
@@ -110,7 +110,7 @@ class Spiller:
         return start > 0
 
     async def _offer(self, node: str, chunks: Sequence[Chunk]) -> bool:
-        """Returns whether all were taken. They stay here until then, so that the cache node can read their labels."""
+        """Returns whether all chunks were taken. They cannot be evicted meanwhile, so their labels stay readable."""
         if (member := self._discovery.member(node)) is None:
             return False
         now, first, served = time.monotonic(), chunks[0], tuple(self._held.provenance.served)

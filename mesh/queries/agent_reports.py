@@ -23,8 +23,8 @@ class AgentReports:
         self._discovery, self._stats = discovery, stats
 
     def load(self) -> NodeLoad:
-        """How busy the engines of this node are, and how fast it reads from peers."""
-        paths = self.paths(with_peer_disks=False)  # the rate of a peer's disk is not that of its memory
+        """The load of this node's engines, and its read bandwidth from each peer."""
+        paths = self.paths(with_peer_disks=False)  # a peer's disk bandwidth is not that of its memory
         rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
         is_draining = self.local.held.handovers.is_draining
         return self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
@@ -71,8 +71,8 @@ class AgentReports:
         return {"node": self._discovery.identity.name, "chunks": chunks}
 
     def changes(self, keys: Sequence[bytes], epoch: int, seq: int) -> dict[str, Any]:
-        """Which of `keys` this agent holds, by their indexes, and what it has evicted since; None if that is unknown.
-        It does not hold a chunk that is only in a GPU."""
+        """The indexes of the `keys` that this agent holds, and its evictions since `seq` (None if they are unknown). A
+        chunk that is only in a GPU does not count as held."""
         journal = self.local.journal
         evicted = journal.evicted_since(seq) if epoch == journal.epoch else None
         return {

@@ -46,7 +46,7 @@ class ClusterViews:
         self._explainer = Explainer(discovery, misses, self._local)
 
     async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
-        """The answer, with the help of a controller if this agent's map is full and lacks the chain."""
+        """The response to a chain query, with a controller's help if this agent's index is full and lacks the chain."""
         keys, controllers = unpack_keys(query.keys), self.controllers_for(query)
         if isinstance(query, queries.ExplainQuery):
             if not controllers or (local := self._local) is None:
@@ -142,7 +142,7 @@ class ClusterViews:
         }
 
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
-        """The holders of the chain's front, best first. `shared_chunks`, if it is less than `run_chunks`: the other
+        """The holders of the chain's prefix, best first. `shared_chunks`, if it is less than `run_chunks`: the other
         chunks are in the GPU of an engine, where no other node can read them. `fast_chunks`: see `Run`."""
         shared = {run.node: run.run_chunks for run in self._discovery.map.runs(chain)}
         holders = []
@@ -179,12 +179,12 @@ class ClusterViews:
         return {"order": order, "held_chunks": held}
 
     async def all_models(self) -> bytes:
-        """The load of a process without engines: the models of all agents."""
+        """The load report of a process without engines, which lists the models of all agents."""
         agents = (await self.route.agents()).values()
         return NodeLoad(serves={name: one for agent in agents for name, one in agent.models.items()}).encode()
 
     async def peers_rate(self, space_id: bytes) -> dict[str, Any]:
-        """The median prefill rate of the nodes that hold most of a namespace."""
+        """The median prefill throughput of the peers that hold the most chunks of a namespace."""
         spaces = self._discovery.map.summary().namespaces
         held = next((Counter(space.held) for space in spaces if space.namespace_id == space_id), Counter())
         del held[self._discovery.identity.name]
@@ -194,7 +194,7 @@ class ClusterViews:
 
 
 def head_age_s(member: Member, now: float) -> float | None:
-    """How old the known head of a member is, in seconds; None if it has none."""
+    """The age in seconds of a member's last known journal digest (its head); None if it has none."""
     if member.head is None:
         return None
     # A static membership does not store the time of a head: each ping brings a new one.

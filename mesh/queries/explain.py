@@ -1,7 +1,7 @@
-"""The answer to *explain*: which nodes hold each chunk of a prompt, and what a get at this node would do with it now.
+"""The *explain* query: which nodes hold each chunk of a prompt, and what a get at this node would do with it.
 
-It reads the same map, rates and store as a get, and moves nothing. A controller has no store and fetches no chunks. It
-answers which nodes hold them, or why none does. Runs on the loop.
+It reads the same cluster index, bandwidths and store as a get, but moves no data. A controller has no store and fetches
+no chunks, so it only reports which nodes hold them, or why none does. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Explainer:
         self._local = local
 
     def explain(self, query: queries.ExplainQuery, prefill_tokens_per_s: float | None) -> dict[str, Any]:
-        """The document. `prefill_tokens_per_s`: the rate of the engines here, if the query has none."""
+        """The JSON response. `prefill_tokens_per_s`: the local engines' throughput, used if the query has none."""
         keys = unpack_keys(query.keys)
         if len(keys) > EXPLAINED_CHUNKS_MAX:
             raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
@@ -109,7 +109,7 @@ class Explainer:
 
 
 def _fetches(estimate: Estimate, size_bytes: int) -> dict[int, tuple[float, bool]]:
-    """For each chunk to fetch: how long after the chunk before it it would land, and whether that was measured."""
+    """For each chunk to fetch: how long after the previous chunk it would arrive, and whether that was measured."""
     found = {}
     indexes, begin_s = iter(estimate.to_fetch), estimate.rtt_s
     for count, rate in estimate.stretches:

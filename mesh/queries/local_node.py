@@ -49,8 +49,8 @@ class LocalNode(NamedTuple):
     def inspect(
         self, cluster: ClusterMap, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None
     ) -> list[dict[str, Any]]:
-        """A row for each chunk of `chain`, or of those with the label. `prefill_tokens_per_s`: how fast engines
-        compute, for what reading a chunk has saved."""
+        """A row for each chunk of `chain`, or of those with the label. `prefill_tokens_per_s`: the engines' prefill
+        throughput, to estimate the time that a chunk's reads have saved."""
         spaces = {
             space.namespace_id: descriptions.description_fields(space.description)
             for space in cluster.summary().namespaces

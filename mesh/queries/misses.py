@@ -1,9 +1,9 @@
 """Why chunks are missing: the reason of each chunk that a get did not deliver, grouped if consecutive ones are equal.
 
-The reason of the first missing chunk is how its fetch ended. If no node could be asked for it, the map says what became
-of its last copy. Later chunks that some node holds have the same reason, because they are useless without the first.
-Chunks that nobody holds have a reason of their own. If a chunk was never stored, none behind it was, and the search
-ends.
+The first missing chunk's reason is how its fetch ended. If there was no node to fetch it from, the cluster index says
+how its last copy was lost. Later chunks that some node holds get the same reason, because they are useless without the
+first. Chunks that nobody holds have a reason of their own. If a chunk was never stored, no later one was, and the
+search ends.
 
 Runs on the loop, once for a get that ended early.
 """
@@ -22,9 +22,9 @@ from kvmesh.keys.descriptions import description_fields, differing_fields
 from kvmesh.protocol.reasons import Reason
 
 SPACES_FRESH_S: Final = 1.0
-"""How long the table of the held namespaces is used before it is made anew: each new prompt needs it."""
+"""How long the table of held namespaces is cached, since each new prompt needs it."""
 FORGOTTEN_MAX: Final = 4
-"""Consecutive chunks whose eviction the map may have forgotten. It remembers only so many (`DEPARTURES_MAX`)."""
+"""Consecutive chunks whose eviction the cluster index may have forgotten: it remembers only `DEPARTURES_MAX`."""
 
 _REASONS = {
     DepartureCause.EVICTED: Reason.EVICTED,
@@ -41,7 +41,7 @@ class Miss(msgspec.Struct):
     node: str | None = None
     """The last node that had them, if it is known."""
     at: float | None = None
-    """When it lost them."""
+    """When that node lost the chunks."""
     differs: dict[str, Any] = {}
     """The fields of the namespace that have other values on peers, with these values."""
 
@@ -60,7 +60,7 @@ class MissReasons:
     """Finds the reasons, from the discovery of one process."""
 
     def __init__(self, discovery: Discovery, named: Callable[[bytes], str | None] | None = None) -> None:
-        """`named`: the node that has handed a chunk over, which the map may not show yet (`Directory.named`)."""
+        """`named`: the source node of a handed-over chunk, which the index may not show yet (`Directory.named`)."""
         self._named = named or (lambda _key: None)
         self._discovery = discovery
         self._map = discovery.map
@@ -106,18 +106,18 @@ class MissReasons:
         if not holders:
             return departed
         if any(self._discovery.reach(name) for name in holders):
-            return Miss(Reason.NO_ROOM)  # this node fetches too much to ask them
+            return Miss(Reason.NO_ROOM)  # a holder is reachable, but this node has too many fetches running
         return Miss(Reason.HOLDER_GONE, node=holders[0])
 
     def _departed(self, keys: Sequence[bytes], index: int) -> Miss | None:
-        """How the last copy of a chunk was lost. If that is forgotten: of the next chunk, which was stored after it."""
+        """How a chunk's last copy was lost. If that is forgotten, use a following chunk, which was stored later."""
         for key in keys[index : index + FORGOTTEN_MAX + 1]:
             if (last := self._map.departure(key)) is not None:
                 return Miss(_REASONS[last.how], node=last.node, at=last.at)
         return None
 
     def _differing(self, space_id: bytes, description: bytes) -> dict[str, Any]:
-        """The fields that keep the namespace from the chunks of peers, if no peer holds any chunk of it."""
+        """The fields that differ from the most similar known namespace, if no peer holds a chunk of this one."""
         now = time.monotonic()
         if now >= self._spaces_until_s:
             self._spaces_until_s = now + SPACES_FRESH_S

@@ -31,7 +31,7 @@ Command = (
     | queries.EndHandoverQuery
     | queries.SignalsQuery
 )
-"""Those that may have to wait."""
+"""The commands that may have to wait, and so run asynchronously."""
 ImmediateCommand = queries.PrefetchQuery | queries.LabelsQuery | queries.RelayQuery
 
 
@@ -53,7 +53,7 @@ class NodeCommands:
                 return local.relays.refer(query.node, unpack_keys(query.keys), time.monotonic())
 
     async def run(self, query: Command, *, is_local: bool) -> object:
-        """The response to any other. `is_local`: it came over the agent's socket."""
+        """The response to a command that may have to wait. `is_local`: it came over the agent's socket."""
         match query:
             case queries.KeysQuery():
                 return keys_document(await self._discovery.keys(query.operation, query.key))
@@ -88,7 +88,7 @@ class NodeCommands:
         return queries.Signals("up")
 
     async def _purge(self, query: queries.PurgeQuery) -> dict[str, Any]:
-        """The answer of the node that the query names; empty if there is none."""
+        """The response of the node that the query names; empty if there is none."""
         member = next((one for one in self._discovery.members() if one.name == query.node), None)
         answer = None
         if query.node == self._discovery.identity.name:

@@ -8,7 +8,7 @@ from kvmesh.protocol.queries import SIGNALS_FEATURE, Call, EndHandoverQuery, Sig
 
 
 async def ask_prefill_node(discovery: Discovery, call: Call, query: EndHandoverQuery | SignalsQuery) -> Signals:
-    """The answer of the agent that the query names, or why there is none."""
+    """The response of the agent that the query names, or why there is none."""
     member, reached = discovery.member(query.node), discovery.reach(query.node)
     if member is None or reached is None:
         return Signals("lost")

@@ -22,28 +22,28 @@ UNKNOWN_TENANT: Final = "unknown"
 OTHERS: Final = "other"
 ROWS_MAX: Final = 50
 LABELLED_MAX: Final = 32
-"""Tenants that have metrics of their own beside those with a quota: the first that this node sees."""
+"""Tenants with their own metric labels, besides those with a quota: the first ones that this node sees."""
 COUNTED_MAX: Final = 4096
 """Beyond so many, the counters of the tenants that hold least are added to `OTHERS`."""
 
 
 class TenantUsage(msgspec.Struct):
-    """One row. The counters begin with the agent."""
+    """One tenant's usage. The counters start when the agent does."""
 
     tag: Annotated[str, msgspec.Meta(max_length=16)]
     name: str = ""
     quota: float | None = None
-    """Its share of each tier."""
+    """The tenant's share of each tier."""
     held_bytes: int = 0
     """In memory."""
     disk_bytes: int = 0
     evicted_chunks: int = 0
-    """From memory."""
+    """Evicted from memory."""
     prompt_tokens: dict[str, int] = {}
-    """Of its requests, by source."""
+    """The prompt tokens of the tenant's requests, by source."""
 
     def add(self, other: TenantUsage) -> None:
-        """Count the figures of `other` in this row, too."""
+        """Add the counters of `other` to this row."""
         self.held_bytes += other.held_bytes
         self.disk_bytes += other.disk_bytes
         self.evicted_chunks += other.evicted_chunks
@@ -77,7 +77,7 @@ class Tenants:
         self._counters(self.of(space_id)).evicted_chunks += 1
 
     def count_request(self, space_id: bytes, tokens: Mapping[str, int]) -> None:
-        """`tokens`: those of its prompt, by source."""
+        """Count a request for its namespace's tenant. `tokens`: its prompt tokens, by source."""
         own = self._counters(self.of(space_id)).prompt_tokens
         for source, count in tokens.items():
             own[source] = own.get(source, 0) + count

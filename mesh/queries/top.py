@@ -1,7 +1,7 @@
-"""The answer to *top*: the counters of all agents, and the prefixes that save most in the whole cluster.
+"""The *top* query: the counters of all agents, and the prefixes that save the most prefill time in the cluster.
 
-Each agent counts for itself (`kvmesh.queries.usage`). This module asks them all, at most once in `TOP_FRESH_S`. An
-agent that has failed or does not answer in time is listed without figures. Runs on the loop.
+Each agent counts for itself (`kvmesh.queries.usage`). This module queries them all, at most once in `TOP_FRESH_S`. An
+agent that has failed or does not respond in time is listed without counters. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ class _Stats(msgspec.Struct):
 
 
 class Top:
-    """Asks the agents of the cluster."""
+    """Collects the usage of all agents."""
 
     def __init__(self, discovery: Discovery, own: Callable[[], NodeUsage] | None, call: Call) -> None:
-        """`own` gives this node's part, if it is an agent; `call` asks other nodes."""
+        """`own` gives this node's part, if it is an agent; `call` queries other nodes."""
         self._discovery = discovery
         self._own = own
         self._call = call
@@ -60,7 +60,7 @@ class Top:
 
     async def document(self) -> dict[str, Any]:
         """All agents by name, and the best prefixes."""
-        async with self._asking:  # callers that wait here find a fresh answer
+        async with self._asking:  # concurrent callers share one round of queries
             until, document = self._known
             if time.monotonic() >= until:
                 document = await self._ask_all()
@@ -68,7 +68,7 @@ class Top:
             return document
 
     async def routers(self) -> dict[str, RouterUsage]:
-        """What the routers that answer report, by name."""
+        """The statistics of the routers that respond, by name."""
         members = [one for one in self._discovery.members() if one.role == "router" and one.state is MemberState.ALIVE]
         asked = (ask_peer(self._call, one.address, StatsQuery(), _Stats, TOP_TIMEOUT_S) for one in members)
         answers = zip(members, await asyncio.gather(*asked), strict=True)

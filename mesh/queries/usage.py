@@ -7,7 +7,7 @@ For other engines each get is listed and counted. Most first make a *lookup*, an
 the chunks that such a lookup did not find count as missed, too. A tensor-parallel engine gets each chunk once for each
 of its shards, so each shard saves its share.
 
-The saved time is the time of computing, less the time that the engine waited. Runs on the agent's loop.
+The saved time is the estimated prefill time, less the time that the engine waited. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvmesh.transport.limits import KEY_BYTES
 
 GETS_REMEMBERED_MAX: Final = 1000
 PREFIXES_REMEMBERED_MAX: Final = 1024
-"""When there are twice as many prefixes, these many are kept: those that saved most."""
+"""At twice this many prefixes, the table is cut back to those that saved the most prefill time."""
 PREFIXES_TOLD_MAX: Final = 50
 """Prefixes that one node reports for *top*."""
 PREFIX_MARKS: Final = 4
@@ -41,21 +41,21 @@ class GetRecord(msgspec.Struct):
 
     kind: str
     engine: int
-    """The process that made it."""
+    """The process id of the engine."""
     model: str
     at: float
     took_s: float
     chunks: int
-    """How many were wanted."""
+    """How many chunks were requested."""
     found: int
     fetched: int
     bytes_moved: int
     misses: Sequence[Miss]
     chunk_tokens: int
     prompt_tokens: dict[str, int] | None = None
-    """Of a request, by source."""
+    """For a request: its prompt tokens, by source."""
     label: str = ""
-    """Of the longest labelled front of its prompt."""
+    """The label of the prompt's longest labelled prefix."""
 
     def document(self, now: float) -> dict[str, Any]:
         """The record as JSON."""
@@ -77,17 +77,17 @@ class GetRecord(msgspec.Struct):
 
 
 class Prefix(msgspec.Struct):
-    """The common front of several prompts, as far as gets found it."""
+    """A prefix that several prompts share, as far as gets found it."""
 
     marks: Annotated[list[Key], msgspec.Meta(min_length=PREFIX_MARKS, max_length=PREFIX_MARKS)]
-    """The last chunks of its quarters. For example, a node that holds the first two has half of the prefix."""
+    """The last chunk key of each quarter. For example, a node that holds the first two has half of the prefix."""
     model: str
     namespace_id: str
     chunks: int
     gets: int = 0
     saved_prefill_s: float = 0.0
     label: str = ""
-    """What people call it."""
+    """The display name of the prefix."""
 
 
 class NodeUsage(msgspec.Struct):
@@ -101,16 +101,16 @@ class NodeUsage(msgspec.Struct):
     saved_prefill_s: float
     bytes_in: int
     bytes_out: int
-    """Of chunks, from and to other nodes."""
+    """Bytes of chunks, received from and sent to other nodes."""
     received: dict[str, int]
     """Bytes of chunks, by the node that sent them."""
     held_bytes: int
     memory_bytes: int
     prefixes: list[Prefix]
     disk: dict[str, Any] | None = None
-    """What is not written yet, and the state of each disk, as in *stats*."""
+    """The offloading backlog and the state of each disk, as in *stats*."""
     kept_for: dict[str, int] = {}
-    """Bytes that are kept for a time, by label."""
+    """Bytes that retention hints protect, by label."""
     requests: int = 0
     prompt_tokens: dict[str, int] = {}
     """Of these requests, by source. Empty: the node does not count them."""
@@ -145,7 +145,7 @@ class Usage:
             self._save(get, keys, wanted, share * _saved_s(get.found * wanted.chunk_tokens, get.took_s, rate))
 
     def count_chunks(self, found: int, fetched: int) -> None:
-        """What a get gave."""
+        """Count one get, with its local and its fetched chunks."""
         counts = self._counts
         counts["gets"] += 1
         counts["local_chunks"] += found - fetched
@@ -154,8 +154,8 @@ class Usage:
     def count_request(
         self, request: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, rate: float | None, served_as: str = ""
     ) -> None:
-        """The prefill of a request begins. Two kinds are only listed: nobody waits for one of ``kvmesh warm``, and the
-        prefill engine has counted a handover, which is no cache hit. `served_as`: the model's name in requests."""
+        """Count a request whose prefill begins. Two kinds are only listed: ``kvmesh warm``, which nobody waits for, and
+        a handover, which is no cache hit and counts at the prefill engine. `served_as`: the served model name."""
         self._last.append(request)
         if request.kind != "request":
             return

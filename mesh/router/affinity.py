@@ -19,7 +19,7 @@ from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
 
 REMEMBERED_CHUNKS_MAX: Final = 262_144
-"""Of all engines, the newest. The GPUs of 64 engines hold about as many."""
+"""Across all engines; the oldest are forgotten. The GPUs of 64 engines hold about this many chunks."""
 BUSIER_TOKENS: Final = 8 * DECODE_TOKENS
 RELOAD_SHARE: Final = 0.25
 """An engine is much busier if its backlog exceeds another's by `BUSIER_TOKENS`, and by this share of the prefix.
@@ -34,7 +34,7 @@ class _Option(NamedTuple):
 
 
 class EngineAffinity:
-    """The prefixes that the engines of `pool` have had."""
+    """The prefixes that were sent to each engine of `pool`."""
 
     def __init__(self, pool: EnginePool) -> None:
         self._pool = pool
@@ -53,7 +53,7 @@ class EngineAffinity:
         }
 
     def sent(self, engine: Engine, keys: Sequence[bytes]) -> None:
-        """A prompt with these chunks goes to `engine`."""
+        """Record that a prompt with these chunks was sent to `engine`."""
         if engine.node not in self._pool.shared_nodes:
             return
         for key in reversed(keys):  # the end of a prompt is forgotten first

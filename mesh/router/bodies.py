@@ -19,7 +19,7 @@ BODY_BYTES_MAX: Final = 256 * MIB
 LARGE_BYTES_MIN: Final = 8 * MIB
 """Larger bodies may fill only half of the memory, so that they do not lock ordinary requests out."""
 SILENCE_S_MAX: Final = 60.0
-"""Between two pieces of a body."""
+"""The longest pause between two pieces of a body."""
 
 
 class BodyMemory:
@@ -31,13 +31,13 @@ class BodyMemory:
         self.body_bytes_max = min(BODY_BYTES_MAX, max(bytes_max // 2, min(bytes_max, LARGE_BYTES_MIN)))
 
     def too_large(self, size_bytes: int | None) -> web.Response | None:
-        """The refusal of a body of this size, if it can never be taken."""
+        """The 413 response if a body of this size could never be accepted, else None."""
         if (size_bytes or 0) <= self.body_bytes_max:
             return None
         return _closing(refusal(413, f"the request body exceeds {self.body_bytes_max} bytes"))
 
     async def expect(self, request: web.Request) -> web.Response | None:
-        """Answer a client that asks before it sends its body."""
+        """Handle ``Expect: 100-continue``, so that an oversized body is refused before it is sent."""
         if (refused := self.too_large(request.content_length)) is not None:
             return refused
         if request.version == HttpVersion11 and request.headers[hdrs.EXPECT].lower() == "100-continue":
@@ -72,7 +72,7 @@ class Body:
         self._size_bytes = 0
 
     async def read(self, request: web.Request) -> bytes | web.Response:
-        """The body, or the refusal. aiohttp's own `read` keeps it until the client sends another request."""
+        """The body, or an error response. aiohttp's `read` would keep the body until the client's next request."""
         if (refused := self._memory.too_large(request.content_length)) is not None:
             return refused
         data, content = bytearray(), request.content

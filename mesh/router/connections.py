@@ -13,15 +13,15 @@ from kvmesh.router.headers import LINE_BYTES_MAX, VIA
 
 IDLE_S: Final = 4.0
 """How long a connection to an engine is kept for the next request. uvicorn, which vLLM and SGLang use, closes it after
-5 s, and a request that is sent at that moment gets no answer."""
+5 s, and a request that is sent at that moment gets no response."""
 HOST_GONE_S: Final = 18
-"""A host that has not answered for this time is gone."""
+"""TCP gives up on a host that has been unresponsive for this long."""
 
 
 def open_session(*, keep: bool = True) -> aiohttp.ClientSession:
     """A session for engines. It adds nothing to requests but this process's name, and has no cookies.
 
-    `keep`: connections are used again. That is faster, but an engine may just close one as the next request comes."""
+    `keep`: reuse connections. That is faster, but an engine may close one just as the next request is sent."""
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(
             limit=0, socket_factory=_open_socket, **({"keepalive_timeout": IDLE_S} if keep else {"force_close": True})

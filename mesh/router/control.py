@@ -1,4 +1,4 @@
-"""Requests that change an engine, or ask about one. By chance they would reach any.
+"""Control requests, which change or query one engine's state. Load balancing would send them to an arbitrary engine.
 
 | request | goes to |
 |---|---|
@@ -42,7 +42,7 @@ CHANGES: Final = frozenset((
 QUESTIONS: Final = ("/metrics", "/is_sleeping", "/is_paused")
 CONTROL_PATHS: Final = frozenset((*LOADS_ADAPTER, *UNLOADS_ADAPTER, *CHANGES, *QUESTIONS))
 _RELEASES: Final = {"/release_memory_occupation": True, "/resume_memory_occupation": False}
-"""SGLang does not say when it is without its memory."""
+"""SGLang does not report that it has released its memory, so the router tracks these calls."""
 NAMES_SHOWN_MAX: Final = 8
 
 
@@ -64,7 +64,7 @@ class Call(NamedTuple):
 class _Adapter(msgspec.Struct):
     lora_name: str = ""
     model: str = ""
-    """Ours: the base model, where engines serve several."""
+    """kvmesh's own field: the base model, needed if the engines serve several."""
 
 
 def control_path(target: str) -> str:
@@ -73,13 +73,13 @@ def control_path(target: str) -> str:
 
 
 class Control:
-    """Passes calls to the engines that they are for. `session` uses no connection twice."""
+    """Forwards control calls to their target engines. `session` must not reuse connections."""
 
     def __init__(self, engines: EnginePool, session: aiohttp.ClientSession, *, reaches_all: bool) -> None:
         self._engines, self._session, self._reaches_all = engines, session, reaches_all
 
     async def call(self, call: Call, engines: Sequence[Engine]) -> web.Response:
-        """The response for the client. `engines`: those that it may reach; at least one."""
+        """The response for the client. `engines`: those that the call may reach; at least one."""
         targets = self._targets(call, engines)
         if isinstance(targets, web.Response):
             return targets
@@ -124,7 +124,7 @@ class Control:
         if answer.ok and call.path not in QUESTIONS and call.method != hdrs.METH_OPTIONS:
             engine.is_released = _RELEASES.get(call.path, engine.is_released)
             key = {name: value for name, value in call.headers.items() if name.lower() in KEY_HEADERS}
-            await self._engines.check_now(engine, key)  # the next request must know of the change
+            await self._engines.check_now(engine, key)  # the next request must see the change
         return response
 
 
@@ -132,7 +132,7 @@ def _for_adapter(call: Call, engines: Sequence[Engine], hint: str) -> Sequence[E
     try:
         adapter = msgspec.json.decode(call.body, type=_Adapter)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return engines[:1]  # it gives the error
+        return engines[:1]  # let one engine report the invalid body
     if call.path in UNLOADS_ADAPTER:
         return [one for one in engines if adapter.lora_name in one.models or not one.models] or engines[:1]
     if adapter.model:

@@ -1,6 +1,6 @@
 """Decides which engine gets a request, for the proxy and the endpoint picker.
 
-No I/O but the log: it needs only the map and what agents last reported.
+No I/O but the log: a decision needs only the cluster index and the agents' last load reports.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class Decision(NamedTuple):
     engine: Engine
     reason: str
     expected_s: float | None = None
-    """Until its first token. None: no engine has reported its load."""
+    """The expected TTFT. None: no engine has reported its load."""
     prefill: Prefill | None = None
-    """Another engine prefills it."""
+    """Set if the request is disaggregated: another engine prefills it."""
 
 
 class EngineSelector:
@@ -89,7 +89,7 @@ class EngineSelector:
     def _weigh(
         self, request: InferenceRequest, engines: list[Engine], excluded: Collection[Engine], *, disaggregates: bool
     ) -> tuple[Decision | web.Response, str, str]:
-        """The decision, its kind, and why the cache did not count, if so."""
+        """The decision, its kind for the statistics, and the fallback reason if cache hits could not be considered."""
         length = max(len(request.tokens or ()) + request.more_tokens, 1)
         prompt_for = prompt_maker(request, length)
         candidates = self._affinity.by_node(engines, prompt_for, self._max_wait_s)

@@ -1,10 +1,10 @@
 """Has one engine prefill a prompt while another one waits to decode it.
 
 A request goes through a prefill engine only if it has many tokens that no node has cached. Both engines get it at once,
-so chunks travel while later ones are computed. The decode engine is told which node to expect them from
+so chunks travel while later ones are prefilled. The decode engine's request names the node to expect them from
 (`kvmesh.engines.vllm.handover`). If the prefill engine fails, or its response names other nodes, the router signals
-that to the node, which ends the wait. If the decode engine's response has not begun, its request is also cancelled and
-sent again with what is known by then, for engines and agents of older releases. Runs on the loop.
+that node, which ends the wait. For engines and agents of older releases, a decode request whose response has not begun
+is also cancelled and sent again with the corrected parameters. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvmesh.router.throttled_log import ThrottledLog
 
 PARAMS: Final = "kv_transfer_params"
 USAGE_WAIT_S: Final = 1.0
-"""How long the usage of a short response waits for that of the prefill engine, which takes one more step."""
+"""How long a short response's ``usage`` waits for the prefill engine's response, which takes one more step."""
 _PREFILL_CACHED: Final = "remote_prefill_cached_tokens"
 """vLLM adds it to the parameters in a prefill engine's response (``vllm/v1/core/sched/scheduler.py``)."""
 _ONE_TOKEN: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
@@ -40,7 +40,7 @@ Begun = tuple[aiohttp.ClientResponse, bytes]
 """A response that has begun, and its first bytes."""
 Send = Callable[[bytes], Awaitable[Begun]]
 SignalFailure = Callable[[str, str], None]
-"""Tells a node that the prefill of a handover, by its id, has failed."""
+"""Signals to a node that the prefill of a handover, given by its id, has failed."""
 Fields = dict[str, Any]
 """A request. Its values stay undecoded JSON, so that they reach the engine as they came."""
 
@@ -76,7 +76,7 @@ class DisaggregatedRequest:
         self._is_decoding = False
         """The decode engine has begun a successful response."""
         self._refusal = 0
-        """The status of the prefill engine, if it is 4xx."""
+        """The status of the prefill engine's response, if it is 4xx."""
         self._cached_tokens, self._has_waited = prefill.cached_tokens, False
 
     async def begin(self, path: str, body: bytes, to_prefiller: Send, to_decoder: Send) -> Begun:
@@ -118,7 +118,7 @@ class DisaggregatedRequest:
                 fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
                 handover = self._read_response(data) if answer.ok else None
             except asyncio.CancelledError:
-                # A short response may end before that of the prefill engine. A client that leaves proves nothing.
+                # A short decode may finish before the prefill engine responds. A client disconnect is no failure.
                 if self._is_decoding and not attempt.status:
                     attempt.is_broken = time.monotonic() >= self._late_at
                     if not attempt.is_broken:
@@ -146,7 +146,7 @@ class DisaggregatedRequest:
         return handover_in(params)
 
     def _log_refusal(self) -> None:
-        """A request that both engines refuse is the client's fault."""
+        """Warn if only the prefill engine refused the request. If both refuse it, the client is at fault."""
         if self._refusal and self._is_decoding:
             engine = self._prefill.engine
             self._warnings.warn(
@@ -167,7 +167,7 @@ def _abandon(decoding: asyncio.Future[Begun]) -> None:
 
 
 def _prefill_body(fields: Fields, path: str, handover_id: str) -> bytes:
-    """The same prompt, for one token."""
+    """The request for the prefill engine: the same prompt, with one output token."""
     own = {name: value for name, value in fields.items() if name not in _DECODING_ONLY} | {"stream": False}
     own |= {"max_output_tokens": 1, "store": False} if path == "/v1/responses" else {"max_tokens": 1}
     return _with_params(own, {"do_remote_decode": True, "do_remote_prefill": False, ID_FIELD: handover_id})

@@ -1,13 +1,13 @@
-"""Puts the documents of a request in the order in which engines have computed most of its beginning before.
+"""Reorders the documents of a request so that it shares the longest prefix with earlier requests.
 
     {"role": "user", "content": [
         {"type": "text", "text": "…", "order": "any"},      these may change places with each other
         {"type": "text", "text": "…", "order": "any"},
         {"type": "text", "text": "Which of them …?"}]}
 
-The router remembers the beginnings that it has sent, as hashes of their texts, so this needs no tokens. Of all orders
-of a request it takes one that follows a remembered beginning for the longest. The rest stays as it came. So the next
-turn of a conversation finds its documents in the order of the turn before. No I/O."""
+The router remembers the prefixes that it has sent as hashes of their texts, so this needs no tokens. Of all orders of a
+request it takes one that matches the longest remembered prefix. The other documents stay in their order. So the next
+turn of a conversation gets its documents in the order of the turn before. No I/O."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ import msgspec
 MARK: Final = "order"
 ANY: Final = "any"
 BEGINNINGS_MAX: Final = 500_000
-"""Those that were sent last. Each takes some 100 bytes."""
+"""The most recently sent prefixes that are remembered. Each takes some 100 bytes."""
 MOVABLE_MAX: Final = 256
 """If more parts are marked, they stay in their order."""
 STEPS_MAX: Final = 2_000
-"""Beginnings that are looked up for one request."""
+"""Prefixes that are looked up for one request."""
 FRONT_FIELDS: Final = ("model", "cache_salt", "tools", "system", "instructions")
-"""Of a request, what stands before its messages."""
+"""The request fields that precede the messages in the prefix."""
 
 
 class _Piece(NamedTuple):
@@ -36,17 +36,17 @@ class _Piece(NamedTuple):
 
     digest: bytes
     group: int = -1
-    """Those with the same number may change places. -1: it stays."""
+    """Pieces with the same number may be reordered among themselves. -1: the piece is fixed."""
 
 
 class DocumentOrders:
-    """The beginnings of the requests of one router."""
+    """The prefixes of the requests that one router has sent."""
 
     def __init__(self) -> None:
         self._sent: OrderedDict[bytes, None] = OrderedDict()
         self._steps = 0
         self._groups: dict[int, list[int]] = {}
-        """Of the request that is being arranged: the pieces of each group."""
+        """For the request being arranged: the indexes of each group's pieces."""
 
     def arrange(self, body: bytes) -> tuple[bytes, list[int]] | None:
         """The request with its documents in the best order, and their indexes in that order. None if none is marked.
@@ -56,7 +56,7 @@ class DocumentOrders:
         try:
             return self._arrange(msgspec.json.decode(body))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return None  # the engine gives the error
+            return None  # let the engine report the invalid body
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _arrange(self, request: Any) -> tuple[bytes, list[int]] | None:
@@ -95,7 +95,7 @@ class DocumentOrders:
     def _longest(
         self, path: bytes, pieces: Sequence[_Piece], place: int, used: frozenset[int]
     ) -> tuple[int, tuple[int, ...]]:
-        """How far a remembered beginning goes on from `place`, and which pieces of groups it has there."""
+        """By how many pieces a remembered prefix continues from `place`, and its movable pieces in order."""
         first = place
         while place < len(pieces) and pieces[place].group < 0:
             path = _digest_of(path, pieces[place].digest)
@@ -115,8 +115,8 @@ class DocumentOrders:
         return best
 
     def _remember(self, path: bytes, pieces: Sequence[_Piece], first: Sequence[int]) -> list[int]:
-        """Remember the beginnings of a request, whose movable pieces begin with those of `first`. Returns the indexes
-        of all movable pieces, in their order."""
+        """Remember the prefixes of a request, whose movable pieces begin with those of `first`. Returns the indexes of
+        all movable pieces, in their order."""
         order: list[int] = []
         chosen = set(first)
         rest = (index for index in chain.from_iterable(self._groups.values()) if index not in chosen)
@@ -135,7 +135,7 @@ class DocumentOrders:
 
 
 def _messages(request: Any) -> list[Any]:
-    """Those of a chat. In requests for responses they are called input."""
+    """The messages of a chat request. The Responses API calls them ``input``."""
     found = [request.get(name) for name in ("messages", "input")] if isinstance(request, dict) else []
     return next((messages for messages in found if isinstance(messages, list)), [])
 
@@ -155,5 +155,5 @@ def _digest(value: Any) -> bytes:
 
 
 def _digest_of(path: bytes, piece: bytes) -> bytes:
-    """The beginning that `piece` makes of the beginning `path`."""
+    """The hash of the prefix `path` extended by `piece`."""
     return blake2b(path + piece, digest_size=16).digest()

@@ -1,8 +1,8 @@
 """The engines that a router knows, each with its node, its models, and the requests that it has.
 
-Some come from a flag, the others from agents (`kvmesh agent --engine`). The router asks each for its models every few
-seconds, so it notices an engine that has ended or hangs before a request goes there. When there is a new engine, or one
-has failed, it asks all of them at once. Engines that can sleep are asked each second whether they do. Runs on the loop.
+Engines come from ``--backend`` or from agents (`kvmesh agent --engine`). The router polls each engine's models every
+few seconds, so it notices a dead or hung engine before a request goes there. A new or failed engine triggers an
+immediate check of all. Engines that support sleep mode are polled for it each second. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class ModelCard(msgspec.Struct):
 
     id: str
     parent: str | None = None
-    """The base model of an adapter."""
+    """The base model of a LoRA adapter."""
 
 
 class ModelList(msgspec.Struct):
-    """The answer of ``/v1/models``. Its other fields are not needed."""
+    """The response of ``/v1/models``. Its other fields are not needed."""
 
     data: list[ModelCard]
 
@@ -61,27 +61,27 @@ class Engine:
     node: str
     url: str
     running_requests: int = 0
-    """Requests that were sent to it and are not answered in full."""
+    """Requests sent to this engine whose response is not complete."""
     is_up: bool = True
-    """It has answered the last check."""
+    """The engine passed its last health check."""
     models: Collection[str] = ()
-    """Empty: unknown."""
+    """The served model names; empty if unknown."""
     base_models: Collection[str] = ()
-    """Without adapters."""
+    """`models` without the LoRA adapters."""
     is_asleep: bool = False
-    """It says that it sleeps or is paused."""
+    """The engine reports that it is asleep or paused."""
     is_released: bool = False
-    """A request through this router has made it release its memory."""
+    """A request through this router made the engine release its GPU memory."""
     statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
-    """Of its responses to clients."""
+    """The HTTP statuses of the engine's responses to clients."""
     address: str = ""
     """``IP:PORT``, as gateways name it. Empty until the first check."""
     wants_key: bool = False
-    """It tells its models only to those who have an API key."""
+    """The engine lists its models only with an API key."""
     read_at: float = -CHECK_INTERVAL_S
     """When its models were last read with a client's key."""
     role: str = "both"
-    """As it last told its agent: see `disaggregation`."""
+    """"prefill", "decode" or "both", as the engine last reported to its agent: see `disaggregation`."""
     health: dict[str, Health] = field(default_factory=dict)
 
     @property
@@ -94,18 +94,18 @@ class Engine:
         return not model or not self.models or model in self.models
 
     def health_for(self, model: str) -> Health:
-        """How its requests for `model` go. All names that it does not have count as one: clients may invent any."""
+        """The engine's health for `model`. All names that it does not serve share one entry: clients may invent any."""
         name = model if model in self.models else ""
         return self.health.get(name) or self.health.setdefault(name, Health())
 
     def note(self, fault: str) -> None:
-        """Set `is_up` after a check or a failed connection, and log a change. `fault`: empty if the engine answers."""
+        """Set `is_up` after a check or a failed connection, and log a change. `fault`: empty if the engine is up."""
         if self.is_up == bool(fault):
             if fault:
                 log.warning("%s on %s is down, so other engines get its requests: %s", self.url, self.node, fault)
             else:
                 log.info("%s on %s is up again", self.url, self.node)
-                self.health.clear()  # it may have started again
+                self.health.clear()  # the engine may have restarted
                 self.is_released = False
         self.is_up = not fault
 
@@ -158,15 +158,15 @@ class EnginePool:
         return {node for node, engines in Counter(node for node, _ in self._known).items() if engines > 1}
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
-        """What its agent last reported of an engine; None if that agent does not respond."""
+        """The engine's load as its agent last reported it; None if that agent does not respond."""
         return None if (load := self.loads.get(engine.node)) is None else load.of(engine.url)
 
     def loads_of(self, engines: Mapping[str, Engine]) -> dict[str, NodeLoad]:
-        """The same by node, for one engine of each."""
+        """As `load_of`, by node, for one engine on each node."""
         return {node: load.of(one.url) for node, one in engines.items() if (load := self.loads.get(node)) is not None}
 
     def has_working_agent(self, engine: Engine) -> bool:
-        """Whether its agent stores and fetches chunks, as a handover needs at both ends."""
+        """Whether the engine's agent stores and fetches chunks, as a handover needs at both ends."""
         return engine.node in self.loads and not self.loads[engine.node].is_draining
 
     def all(self) -> list[Engine]:
@@ -180,9 +180,9 @@ class EnginePool:
     def eligible(self, model: str, excluded: Collection[Engine] = ()) -> list[Engine]:
         """The engines that could take a request for `model`.
 
-        Those that are known to have the model, else those of which it is not known. If there are none, all are
-        candidates, and the chosen one gives the error. Engines that do not answer, then those that sleep, and
-        then those that only prefill, are left out if others are there."""
+        Prefers engines known to serve the model, then those whose models are unknown. If there are none, all are
+        candidates, and the chosen one returns the error. Engines that are down, then sleeping, then unhealthy, then
+        prefill-only ones are left out as long as others remain."""
         found = self.all()
         if model:
             unknown = (engine for engine in found if not engine.models and engine.is_up)
@@ -216,11 +216,11 @@ class EnginePool:
         return min(self.candidates(model).values(), key=lambda engine: engine.running_requests, default=None)
 
     def check_soon(self) -> None:
-        """Check all engines soon: one may have ended."""
+        """Check all engines soon, because one may have died."""
         self._must_check.set()
 
     async def watch(self) -> None:
-        """Check all engines again and again."""
+        """Health-check all engines periodically. Never returns."""
         while True:
             self._must_check.clear()
             await asyncio.gather(*map(self._check, self.all()))
@@ -229,14 +229,14 @@ class EnginePool:
                 await asyncio.wait_for(self._must_check.wait(), CHECK_INTERVAL_S)
 
     async def watch_sleep(self) -> None:
-        """Ask again and again whether engines sleep."""
+        """Poll whether engines are asleep. Never returns."""
         while True:
             await asyncio.sleep(SLEEP_FRESH_S / 4)
             self._sleep.keep_only(engine.url for engine in self.all() if engine.is_up)
             await asyncio.gather(*(self._ask_sleep(one) for one in self.all() if one.is_up and one.address))
 
     async def check_now(self, engine: Engine, key: Mapping[str, str]) -> None:
-        """Check an engine whose adapters or state have changed. `key`: that of the client."""
+        """Check an engine whose LoRA adapters or state have changed. `key`: the client's API key headers."""
         self._sleep.expire(engine.url)
         await asyncio.gather(self._check(engine, key or None), self._ask_sleep(engine))
 
@@ -247,9 +247,9 @@ class EnginePool:
             log.info("%s on %s is %s", engine.url, engine.node, "asleep or paused" if is_asleep else "awake again")
 
     async def read_models(self, key: Mapping[str, str]) -> None:
-        """Ask the engines that want an API key for their models, with the `key` of a client."""
+        """Read the models of the engines that require an API key, using a client's `key` headers."""
         if key and any(map(_must_read, self.all())):
-            async with self._reading:  # requests that come at the same time wait for the answer
+            async with self._reading:  # concurrent requests wait for the same read
                 await asyncio.gather(*(self._check(engine, key) for engine in self.all() if _must_read(engine)))
 
     async def _check(self, engine: Engine, key: Mapping[str, str] | None = None) -> None:
@@ -272,7 +272,7 @@ class EnginePool:
 
 
 def is_own_fault(error: Exception) -> bool:
-    """Whether this process cannot open a connection to anybody."""
+    """Whether the router itself has run out of descriptors, ports or buffers, so that the engine is not at fault."""
     return getattr(error, "errno", None) in (errno.EMFILE, errno.ENFILE, errno.EADDRNOTAVAIL, errno.ENOBUFS)
 
 

@@ -1,15 +1,15 @@
-"""An endpoint picker: gateways ask it where the router would send a request, and send it there themselves.
+"""An endpoint picker: a gateway queries where the router would send a request, and sends it there itself.
 
 The protocol is that of Kubernetes' inference extension, version 1.0.0: Envoy's ``ext_proc``, over gRPC.
 https://github.com/kubernetes-sigs/gateway-api-inference-extension/tree/main/docs/proposals/004-endpoint-picker-protocol
 
-For each request a gateway opens a stream. It sends the parts of the request and later those of the engine's answer, and
-waits for our answer to each part. The gateway decides how it sends the request's body:
+For each request a gateway opens a stream. It sends the parts of the request and later those of the engine's response,
+and waits for the picker's reply to each part. The gateway decides how it sends the request's body:
 
-| body | an engine is chosen | its address is in our answer to |
+| body | an engine is chosen | its address is in the reply to |
 |---|---|---|
-| full duplex, as in the protocol | when the request is complete; we answer nothing before | the headers |
-| buffered | the same, but we answer the headers at once, because the body comes only then | the body |
+| full duplex, as in the protocol | when the request is complete; nothing is sent before | the headers |
+| buffered | the same, but the headers get their reply at once, because the body comes only then | the body |
 | anything else | with the headers, by load alone | the headers |
 
 To disaggregate a request, the picker names the prefill engine in a header. llm-d's sidecar, in front of the decode
@@ -57,7 +57,7 @@ SUBSET_SPACE: Final = "envoy.lb.subset_hint"
 SUBSET: Final = "x-gateway-destination-endpoint-subset"
 SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")
-"""These ask whether the process works. It also works without engines: a restart would not bring any."""
+"""The gRPC health services for liveness. They pass without engines, since a restart would not bring any."""
 READY: Final = (SERVICE, "readiness")
 NO_ANSWER: Final = "no engine that is eligible for this request is up"
 DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
@@ -71,23 +71,23 @@ class Exchange:
         self.headers: dict[str, str] = {}
         self.body = bytearray()
         self.subset: Collection[str] | None = None
-        """The engines that it may go to, ``IP:PORT``. None: any."""
+        """The engines that the request may go to, as ``IP:PORT``. None: any."""
         self.model, self.is_stream = "", False
         self.is_complete = False
-        """Whether an engine can be chosen: nothing more comes before that."""
+        """The gateway has sent all that it will send before an engine is chosen."""
         self.is_buffered = False
         self.has_body = True
-        """False if the gateway keeps the body to itself."""
+        """False if the gateway does not send the body to the picker."""
         self.has_begun = False
-        """The engine's answer has."""
+        """The first bytes of the engine's response have arrived."""
         self.record = Record()
         self.attempts: list[Attempt] = []
-        """At the chosen engine, and at the prefill engine."""
+        """The attempt at the chosen engine, and the one at the prefill engine if there is one."""
         self.prefilling = ExitStack()
         self._request_mode = self._response_mode = DUPLEX
 
     def add(self, message: Any) -> Any:
-        """Add the next part. Returns an answer that changes nothing."""
+        """Add the next part of the request or response. Returns a reply that passes it through."""
         # Gateways that can do more than the protocol send this in the first message.
         if message.HasField("protocol_config"):
             self._request_mode = message.protocol_config.request_body_mode
@@ -99,7 +99,7 @@ class Exchange:
         kind = message.WhichOneof("request")
         part = getattr(message, kind)
         answer = ext_proc.ProcessingResponse()
-        getattr(answer, kind).SetInParent()  # parts and their answers have the same names
+        getattr(answer, kind).SetInParent()  # a part and its reply have the same field name
         if kind == "request_headers":
             self.headers = _read(part.headers)
             answer.request_headers.response.header_mutation.remove_headers.extend(SIDECAR_TARGETS)
@@ -125,13 +125,13 @@ class Exchange:
 
 
 class EndpointPicker:
-    """Answers gateways: a request goes where `proxy` would send it."""
+    """Serves gateways: a request goes where `proxy` would send it."""
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
 
     async def process(self, messages: AsyncIterable[Any], context: Any) -> AsyncIterator[Any]:
-        """Answer a gateway's messages about one request. It counts as running until the gateway ends the stream."""
+        """Reply to a gateway's messages about one request, which counts as running until the stream ends."""
         exchange, delayed = Exchange(), list[Any]()
         decision: Decision | None = None
         with ExitStack() as running:
@@ -144,7 +144,7 @@ class EndpointPicker:
                     await context.abort(grpc.StatusCode.INVALID_ARGUMENT, MALFORMED)
                 had_bytes = len(exchange.body)
                 answer = exchange.add(message)
-                if decision is not None or kind.startswith("response"):  # a gateway may answer before a request ends
+                if decision is not None or kind.startswith("response"):  # a response may precede the request's end
                     if decision is not None and kind == "response_headers":
                         self._add_headers(
                             exchange, decision, message.response_headers, answer.response_headers.response
@@ -200,7 +200,7 @@ class EndpointPicker:
         return refusal(503, NO_ANSWER if excluded else NO_ENGINE) if selected is None else selected
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
-        """Note the first bytes of the engine's answer, if the gateway shows them."""
+        """Record the TTFT and a stored response's id from the response's first bytes, if the gateway sends them."""
         record = exchange.record
         if data and not exchange.has_begun:
             exchange.has_begun = True
@@ -214,8 +214,8 @@ class EndpointPicker:
             self._proxy.statistics.end(exchange.record, method, path, None, headers.get("x-request-id", ""))
 
     def _add_headers(self, exchange: Exchange, decision: Decision, part: Any, answer: Any) -> None:
-        """Say in the engine's answer where it came from. The gateway itself answers if the engine is unreachable. A
-        sidecar passes on a prefill engine's error as its own, so the status counts for both engines."""
+        """Add the routing headers to the response, and count its status, which is the gateway's if the engine is
+        unreachable. A sidecar passes on a prefill engine's error as its own, so it counts for both engines."""
         given = _read(part.headers).get(":status", "")
         status = exchange.record.status = int(given) if given.isdecimal() else 200
         for attempt in exchange.attempts:
@@ -266,7 +266,7 @@ def _respond(exchange: Exchange, response: web.Response) -> Any:
 
 async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: EndpointPicker) -> str:
     """Listen at the port for gateways until `stack` ends. Returns the address."""
-    # A message may be a whole body. Without the second option, two routers could use one port, and share the requests.
+    # A message may be a whole body. Without so_reuseport=0, two routers could bind one port and split the requests.
     message_bytes_max = BODY_BYTES_MAX + MIB
     server = grpc.aio.server(options=[("grpc.max_receive_message_length", message_bytes_max), ("grpc.so_reuseport", 0)])
     process = grpc.stream_stream_rpc_method_handler(

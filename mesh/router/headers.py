@@ -1,4 +1,4 @@
-"""What a proxy does with the headers of a request and of its answer (RFC 9110, 7.6)."""
+"""How the proxy forwards the headers of a request and of its response (RFC 9110, 7.6)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 LINE_BYTES_MAX: Final = 64 << 10
-"""The length of a header, and of the first line. vLLM takes as much; a token of a single sign-on may need 12 KiB."""
+"""The limit on a header and on the request line, as in vLLM. A single sign-on token may need 12 KiB."""
 VIA: Final = f"1.1 kvmesh-{secrets.token_hex(4)}"
 """This process, in the header ``Via``."""
 PREFILLER: Final = "x-prefiller-host-port"
@@ -22,7 +22,7 @@ _OF_CONNECTION: Final = frozenset(
     ("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
      "transfer-encoding", "upgrade", "host", "content-length", "expect")
 )  # fmt: skip
-"""Headers that belong to one connection, and those that a proxy makes itself."""
+"""Hop-by-hop headers, and those that a proxy sets itself."""
 
 
 def passed(headers: Mapping[str, str]) -> CIMultiDict[str]:
@@ -41,9 +41,9 @@ def to_engine(headers: Mapping[str, str]) -> CIMultiDict[str]:
 
 
 def from_engine(headers: Mapping[str, str], engine: str) -> CIMultiDict[str]:
-    """The headers of an answer, for the client. `engine`: its URL.
+    """The headers of an engine's response, for the client. `engine`: the engine's URL.
 
-    A redirect to the engine's own address becomes one to the address that the client asked.
+    A redirect to the engine's own address is made relative, so that the client stays with the router.
     """
     found = passed(headers)
     if hdrs.CONTENT_LENGTH in headers:

@@ -1,10 +1,10 @@
-"""Whether an engine answers requests, not only whether its port takes connections.
+"""A circuit breaker: tracks whether an engine serves requests, not only whether its port accepts connections.
 
-Each answer counts; a client that leaves does not. An engine that fails one request after the other rests for a while:
-it gets none as long as another engine can take them. Then it gets one more chance, and after each failure it rests for
-longer. An engine also rests while it begins no answer: its GPU may hang, while its server takes requests and its last
-load is reported again and again. Only streams show that, because other answers begin when they are complete. An engine
-may fail for one of its models alone, so models are counted separately. No I/O.
+Each response counts; a client disconnect does not. After consecutive failures an engine *rests*: it gets no request as
+long as another engine can take it. Then it gets one more chance, and each further failure makes it rest longer. An
+engine also rests while it begins no response: its GPU may hang while its server accepts requests and its last load is
+still reported. Only streams show that, because other responses begin when they are complete. An engine may fail for
+just one of its models, so models are counted separately. No I/O.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ FAILURES_MAX: Final = 3
 REST_S: Final = 5.0
 REST_MAX_S: Final = 60.0
 STALL_S: Final = 30.0
-"""An engine that has begun no answer for this time hangs, if there are streams to begin or clients that give up."""
+"""An engine counts as hung if it begins no response for this long, while streams wait or clients give up."""
 FAILED: Final = frozenset((500, 502, 503, 504))
-"""The statuses of an engine that fails. Others are answers to a wrong request."""
+"""The statuses that count as an engine's failure. Other errors are the client's fault."""
 
 
 class Health:
@@ -32,30 +32,30 @@ class Health:
         self.answered_at = 0.0
 
     def await_stream(self, now: float) -> None:
-        """The engine got a request for a stream."""
+        """Record that a streaming request was sent to the engine."""
         if not self._streams_to_begin:
             self._silent_since = now
         self._streams_to_begin += 1
 
     def end_waiting(self) -> None:
-        """Such a stream has begun, or its request has ended before that."""
+        """Record that a streaming request got its first bytes, or ended without any."""
         self._streams_to_begin -= 1
 
     def answers(self, now: float) -> None:
-        """The engine begins to answer a request of any kind."""
+        """Record that the engine has begun a response, streamed or not."""
         self._silent_since = self.answered_at = now
 
     def add(self, now: float, *, ok: bool) -> None:
         """Count a request."""
         if ok:
             self._failures, self._rests_until = 0, 0.0
-        elif now >= self._rests_until:  # those that were sent before it rested say nothing new
+        elif now >= self._rests_until:  # requests sent before the rest began do not prolong it
             self._failures += 1
             if (more := self._failures - FAILURES_MAX) >= 0:
                 self._rests_until = now + min(REST_S * 2 ** min(more, 16), REST_MAX_S)
 
     def rests(self, now: float) -> bool:
-        """Whether others should take the requests."""
+        """Whether the engine is backed off or hung, so that other engines should take its requests."""
         return now < self._rests_until or (self._streams_to_begin > 0 and now - self._silent_since >= STALL_S)
 
 
@@ -69,24 +69,24 @@ class Attempt:
         if is_stream:
             health.await_stream(now)
         self.status = 0
-        """Of the engine's answer. 0: it has not begun."""
+        """The HTTP status of the engine's response. 0: the response has not begun."""
         self.is_broken = False
-        """The engine gave no answer, or not all of it."""
+        """The engine's response was missing or incomplete."""
 
     def answer(self, status: int, now: float) -> None:
-        """The engine begins to answer."""
+        """Record that the engine's response has begun."""
         self.status = status
         self._health.answers(now)
         self._end_waiting()
 
     def end(self, now: float) -> None:
-        """The answer is complete, the engine has failed, or the client has left."""
+        """Count the outcome, once the response is complete, the engine has failed, or the client has disconnected."""
         self._end_waiting()
         if self.is_broken or self.status in FAILED:
             self._health.add(now, ok=False)
         elif self.status:
             self._health.add(now, ok=True)
-        elif now - max(self._began, self._health.answered_at) >= STALL_S:  # it has answered no other request either
+        elif now - max(self._began, self._health.answered_at) >= STALL_S:  # no other request got a response either
             self._health.add(now, ok=False)
 
     def _end_waiting(self) -> None:

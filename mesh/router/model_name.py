@@ -1,4 +1,4 @@
-"""Finds the model that a request names where that is not in a JSON document: in its path, its query, or a form."""
+"""Finds the model name of a request without a JSON body: in its path, its query, or a multipart form."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from kvmesh.routing.route import PromptRouter, prompts_of
 
 WAIT_S_MIN: Final = 10.0
 WAIT_FACTOR: Final = 3.0
-"""A decode engine waits for a chunk so many times the expected TTFT of the prefill engine, which is rough."""
+"""A decode engine waits for a chunk up to this multiple of the prefill engine's expected TTFT, a rough estimate."""
 QUEUE_S_MAX: Final = PREFILL_WAIT_S_MAX / 2
 """A prefill engine with a longer queue gets no request: the decode engine might give up before its turn."""
 
@@ -29,11 +29,11 @@ class Prefill(NamedTuple):
     prompt: ChunkedPrompt
     cost: Cost
     cached_tokens: int
-    """Before the request, by the cluster index."""
+    """The prompt tokens that were cached before the request, according to the cluster index."""
 
 
 class NoPrefill(NamedTuple):
-    """Why no engine prefills a request; empty if by their roles none may."""
+    """Why a request is not disaggregated; empty if the engines' roles do not call for it."""
 
     why: str
     queue_s: float = 0.0
@@ -41,7 +41,7 @@ class NoPrefill(NamedTuple):
 
 
 class PrefillChooser:
-    """An engine whose queue takes longer than `max_wait_s` is not chosen."""
+    """Chooses prefill engines, skipping those whose queue takes longer than `max_wait_s`."""
 
     def __init__(self, engines: EnginePool, routes: PromptRouter, affinity: EngineAffinity, max_wait_s: float) -> None:
         self._engines, self._routes, self._affinity = engines, routes, affinity
@@ -54,7 +54,7 @@ class PrefillChooser:
         decoder: Engine,
         excluded: Collection[Engine],
     ) -> Prefill | NoPrefill:
-        """Later decisions count on the prompt being sent to the chosen engine."""
+        """Choose the prefill engine for `decoder`. Later decisions assume that the prompt was sent there."""
         pool = self._engines
         if not (engines := pool.prefillers(model, decoder, excluded)):
             is_expected = decoder.role == "decode" or (decoder.role == "both" and pool.has_prefiller(model))

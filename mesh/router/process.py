@@ -1,8 +1,8 @@
 """The process of ``kvmesh router``: a member of the mesh without a store, like a controller. It has a proxy for the
 engines, and an endpoint picker for gateways.
 
-It follows the map, and asks agents for the load of their engines twice a second, independent of requests. So a decision
-needs no network. Routers share no state, so there may be several.
+The router keeps a cluster index, and polls agents for their engines' load twice a second, independent of requests. So a
+decision needs no network. Routers share no state, so there may be several.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from kvmesh.web.malformed import new_protocol
 
 PREFETCH_TIMEOUT_S: Final = 1.0
 PREFETCHES_MAX: Final = 1024
-"""Calls to agents at the same time. Beyond that there is no prefetch, and the engine itself asks for the chunks."""
+"""Concurrent prefetch calls to agents. Beyond this limit, chunks are fetched only when the engine requests them."""
 
 BACKLOG: Final = 4096
 """Clients that may connect at the same moment."""
@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 
 class RouterTasks:
-    """The tasks of a router beside its requests."""
+    """The background tasks of a router."""
 
     def __init__(self, node: MeshProcess, engines: EnginePool) -> None:
         self._node = node
@@ -64,7 +64,7 @@ class RouterTasks:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def prefetch(self, node: str, prompt: ChunkedPrompt) -> None:
-        """Let the chosen node fetch the chunks that its engine will ask for."""
+        """Have the chosen node prefetch the chunks that its engine will load."""
         if prompt.space is not None and len(self._tasks) < PREFETCHES_MAX:
             self._spawn(self._prefetch(node, descriptions.namespace_to_json(prompt.space), pack_keys(prompt.keys)))
 

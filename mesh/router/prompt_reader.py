@@ -2,8 +2,8 @@
 
 Only an engine knows its chat templates, so the tokens come from one. vLLM renders a whole request (``PATH/render``) if
 it runs with ``--enable-scale-out``, and always tokenizes texts and messages (``/tokenize``). If an engine does neither,
-the tokens stay unknown, and the log says so once a minute. A prompt that mostly repeats an earlier one is routed by
-that one's tokens (`token_cache`), and its own are asked for afterwards, for the next turn.
+the tokens stay unknown, and the log says so once a minute. A prompt that mostly repeats an earlier one is routed by the
+earlier tokens (`token_cache`), and is tokenized in the background for the next turn.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ INFERENCE: Final = frozenset(
 )  # fmt: skip
 """Requests to these wait in an engine's queue."""
 ANSWER_TIMEOUT_S: Final = 1.0
-"""For the tokens of a short prompt. An engine that takes longer is busy, and the request waits."""
+"""The timeout for tokenizing a short prompt. A slower engine is busy, and the client's request is waiting."""
 ASSUMED_TOKENS_MAX: Final = 8192
-"""If its tokens are unknown, a prompt counts by its bytes, which may be those of an image."""
+"""Caps the length estimated from the body's size when the tokens are unknown, since the bytes may be an image."""
 LEARN_TOKENS_MIN: Final = 256
-"""A known prefix is not extended by less than a chunk."""
+"""A prompt is tokenized in the background only if it extends the known prefix by at least a chunk."""
 LEARN_DELAY_S: Final = 0.1
-"""The engine tokenizes the request itself first."""
+"""Background tokenizing waits this long, so that the engine tokenizes the client's own request first."""
 LEARNING_BYTES_MAX: Final = 16 << 20
-"""Of requests that wait to be tokenized after they were routed."""
+"""The total size of routed requests that wait for background tokenizing."""
 WARNING_INTERVAL_S: Final = 60.0
 _ABSENT: Final = msgspec.Raw()
 _LISTED: Final = re.compile(rb'\[\s*["\[]')
@@ -69,20 +69,20 @@ class _Head(msgspec.Struct):
 
     @property
     def may_disaggregate(self) -> bool:
-        """Not with several prompts, with results for each prompt token, or if the response precedes the work."""
+        """False for several prompts, per-prompt-token results, beam search, and background responses."""
         is_special = self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background
         is_list = _LISTED.match(memoryview(self.prompt))
         return not is_special and not (is_list and len(msgspec.json.decode(self.prompt, type=list[msgspec.Raw])) > 1)
 
 
 class _Tokens(NamedTuple):
-    """The tokens of a prompt, or of its front."""
+    """The tokens of a prompt, or of its prefix."""
 
     front: Sequence[int] | None
     more: int = 0
-    """About how many follow."""
+    """The estimated number of tokens after `front`."""
     fallback: str = ""
-    """Why they are unknown."""
+    """Why the tokens are unknown, if they are."""
 
 
 class _Rendered(msgspec.Struct):
@@ -102,10 +102,10 @@ class PromptReader:
         self._warned_at: dict[str, float] = {}
         self._cache = TokenCache()
         self._learning: dict[asyncio.Task[None], int] = {}
-        """With the size of each one's request."""
+        """The background tokenizing tasks, each with the size of its request."""
 
     async def close(self) -> None:
-        """End the requests for tokens that no client waits for."""
+        """Cancel the background tokenizing."""
         for task in self._learning:
             task.cancel()
         await asyncio.gather(*self._learning, return_exceptions=True)
@@ -121,16 +121,19 @@ class PromptReader:
     ) -> InferenceRequest:
         """Read the request `body` to `target`, a path with its query. `find` returns an engine that has a model.
         `headers`: those that engines require, such as an API key. An invalid request raises nothing: the engine that
-        gets it gives the error. `is_exact`: a known prefix does not do."""
+        gets it returns the error. `is_exact`: always tokenize, instead of estimating from a known prefix."""
         path = target.partition("?")[0]
         is_inference, assumed = path in INFERENCE and bool(body), min(len(body) // CHARS_OF_TOKEN, ASSUMED_TOKENS_MAX)
         try:
             head = _head.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return InferenceRequest(
-                model_outside_json(target, body), more_tokens=assumed, is_inference=is_inference,
-                fallback="unreadable" if path in PATHS else "no_text", response_id=id_in_path(path),
-            )  # fmt: skip
+                model=model_outside_json(target, body),
+                more_tokens=assumed,
+                is_inference=is_inference,
+                fallback="unreadable" if path in PATHS else "no_text",
+                response_id=id_in_path(path),
+            )
         model, previous = head.model or "", head.previous_response_id
         response_id = previous[:ID_CHARS_MAX] if isinstance(previous, str) else id_in_path(path)
         found = _Tokens(None, 0, "stored_response" if response_id else "no_text")
@@ -138,15 +141,22 @@ class PromptReader:
             scope = None if is_exact else msgspec.json.encode([path, head.cache_salt, dict(headers or {})])
             found = await self._tokens(path, body, lambda: find(model), headers or {}, scope)
         return InferenceRequest(
-            model, head.cache_salt or "", found.front, head.stream is True,
-            assumed if found.front is None else found.more, len(head.kv_transfer_params) > 0,
-            found.front is not None and head.may_disaggregate, is_inference, found.fallback, response_id,
-        )  # fmt: skip
+            model=model,
+            salt=head.cache_salt or "",
+            tokens=found.front,
+            is_stream=head.stream is True,
+            more_tokens=assumed if found.front is None else found.more,
+            has_transfer_params=len(head.kv_transfer_params) > 0,
+            may_disaggregate=found.front is not None and head.may_disaggregate,
+            is_inference=is_inference,
+            fallback=found.fallback,
+            response_id=response_id,
+        )
 
     async def _tokens(
         self, path: str, body: bytes, find: Callable[[], Engine | None], headers: Mapping[str, str], scope: bytes | None
     ) -> _Tokens:
-        """`scope`: see `TokenCache`; None: it is not used."""
+        """The tokens of a request's prompt. `scope`: see `TokenCache`; None bypasses that cache."""
         try:
             request = _body.decode(body)
             text = b"" if scope is None or len(body) < TEXT_BYTES_MIN else _text_of(request)
@@ -178,12 +188,12 @@ class PromptReader:
                 return await self._count(path, body, request, engine.url, headers)
             except NO_TOKENS as error:
                 if isinstance(error, UNREACHABLE) and engine.is_up and not is_own_fault(error):
-                    engine.note(error_text(error))  # the next one also knows the tokens
+                    engine.note(error_text(error))  # mark it down, and let the next engine tokenize
                 elif isinstance(error, TimeoutError):
                     return self._fall_back("tokenizer_timeout", engine.url, "did not tokenize a prompt in time")
                 elif isinstance(error, aiohttp.ClientResponseError) and error.status >= 500:
                     return self._fall_back("tokenizer_error", engine.url, f"answered {error.status} for tokens")
-                else:  # mostly the client's mistake, which the engine will tell it
+                else:  # mostly an invalid request, which the engine will report to the client
                     log.debug("could not tokenize a prompt: %s", type(error).__name__)
                     break
         return _Tokens(None, 0, "tokenizer_error")
@@ -210,7 +220,7 @@ class PromptReader:
 
 
 def _text_of(request: Body) -> bytes:
-    """All that the tokens of a prompt depend on, with its growing part last. Empty for tokens, and with media."""
+    """The token cache's key: all that the tokens depend on, growing part last. Empty for token ids or media."""
     if isinstance(first_prompt(request.prompt), list):
         return b""
     question, has_media = to_tokenize(request)

@@ -1,11 +1,11 @@
-"""The proxy: takes requests over HTTP, passes each to an engine, and streams the answer back.
+"""The proxy: takes requests over HTTP, passes each to an engine, and streams the response back.
 
-It changes only the headers that belong to a connection, the order of documents where a request allows that
-(`documents`), the parameters of a handover (`disaggregation`) and its cached tokens (`usage`). An answer has two more
-headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its
-answer has begun, another one gets the request, unless the first may have changed something. If it fails later, the
-client's connection breaks too. If a client disconnects, its request is cancelled, as without a proxy. Requests that
-change an engine take another way (`control`). Runs on the loop.
+It changes only hop-by-hop headers, the order of documents where a request allows that (`documents`), the parameters of
+a handover (`disaggregation`) and its cached tokens (`usage`). A response has two more headers: the node that it came
+from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its response has begun, another one
+gets the request, unless it may have had side effects. If the engine fails later, the client's connection breaks too. If
+a client disconnects, its request is cancelled, as without a proxy. Requests that change an engine are handled by
+`control`. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ from kvmesh.routing.route import PromptRouter
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 TRIES_MAX: Final = 2
-"""A request that so many engines have failed at is given up: it may be what ends them."""
+"""A request is given up after failing at this many engines, since it may be what crashes them."""
 UNAVAILABLE: Final = (502, 503)
-"""An engine with these statuses has not done what it was asked for."""
+"""With these statuses the engine has not processed the request, so another engine may get it."""
 REPEATABLE: Final = INFERENCE | {
     "/v1/messages/count_tokens",
     "/tokenize",
@@ -56,16 +56,16 @@ REPEATABLE: Final = INFERENCE | {
     "/v1/tokenize",
     "/v1/detokenize",
 }
-"""The POST requests that change nothing."""
+"""The POST requests without side effects, which are safe to retry."""
 CORS: Final = "access-control-"
-"""The headers that begin so tell a browser which web pages may read an answer."""
+"""The name prefix of CORS headers, which tell a browser which web pages may read a response."""
 SAFE_METHODS: Final = (hdrs.METH_GET, hdrs.METH_HEAD, hdrs.METH_OPTIONS)
 
 log = logging.getLogger(__name__)
 
 
 class _Begun(NamedTuple):
-    """An engine's answer that has begun with `data`."""
+    """An engine's response that has begun, with its first bytes in `data`."""
 
     answer: aiohttp.ClientResponse
     data: bytes
@@ -90,7 +90,7 @@ class Proxy:
         logs_access: bool = False,
         signal_failure: SignalFailure = lambda _node, _handover_id: None,
     ) -> None:
-        """`prefetch`: see `EngineSelector`. `new_connections`: a session that uses none twice."""
+        """`prefetch`: see `EngineSelector`. `new_connections`: a session that never reuses a connection."""
         self.engines = engines
         self.statistics = Statistics(logs_access=logs_access)
         self.selector = EngineSelector(engines, routes, prefetch, self.statistics, max_wait_s, prefill_tokens_min)
@@ -112,7 +112,7 @@ class Proxy:
         return await self._prompts.read(target, plain, self.engines.least_busy, key, is_exact=self.engines.has_roles)
 
     async def close(self) -> None:
-        """End what runs beside the requests."""
+        """Cancel the background tokenizing."""
         await self._prompts.close()
 
     def stats(self) -> dict[str, Any]:
@@ -179,7 +179,7 @@ class Proxy:
                     answer.close()
                     continue
                 self._has_begun(request, record, decision, answer.status, data, is_stream=prompt.is_stream)
-                body, prompt = b"", InferenceRequest()  # the answer may take minutes, and they many MiB
+                body, prompt = b"", InferenceRequest()  # free the large body before a long response
                 share.release()
                 return await _pass_on(request, begun, attempt, order)
         return refusal(502 if tries.failed else 503, "; ".join(tries.failed.values()) or NO_ENGINE)
@@ -188,12 +188,12 @@ class Proxy:
         if tries.is_over:
             return None
         decision = self.select(prompt, tries.failed, disaggregates=disaggregates)
-        # The only engine gets a request again, over a new connection: it may have closed the kept one at that moment.
+        # With no other engine left, retry a failed one on a new connection: it may just have closed the pooled one.
         return self.select(prompt, tries.gone) if decision is None else decision
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: _Tries, engine: Engine, status: int) -> bool:
-        """Whether another engine gets the request after this answer. A stored response that this router has not seen
-        is searched at all of them."""
+        """Whether to retry at another engine after a response with `status`. A stored response that this router has not
+        seen is searched for at all engines."""
         is_search = status == 404 and bool(prompt.response_id) and self.selector.holder_of(prompt) is None
         if not (is_search or (tries.is_first and status in UNAVAILABLE)):
             return False
@@ -205,7 +205,7 @@ class Proxy:
     def _has_begun(
         self, request: web.Request, record: Record, decision: Decision, status: int, data: bytes, *, is_stream: bool
     ) -> None:
-        """The client gets the answer of this engine, which begins with `data`."""
+        """Record that the client gets this engine's response, which begins with `data`."""
         record.status, record.reason = status, decision.reason
         record.ttft_s = time.monotonic() - record.began_s if is_stream else None
         if status not in FAILED:
@@ -222,7 +222,7 @@ class Proxy:
         body: bytes,
         model: str,
     ) -> _Begun:
-        """As `_send`, with what has become of the decision."""
+        """Send the request to its engine, or to both if it is disaggregated. A failed prefill changes the decision."""
         if decision.prefill is None:
             return _Begun(*await _send(session, decision.engine, request, body), decision)
         both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
@@ -236,8 +236,8 @@ class Proxy:
         return _Begun(answer, data, decision, usage)
 
     async def _models(self, request: web.Request) -> web.Response | None:
-        """The models of all engines, each once, for the web pages that may ask an engine. None: an engine gives the
-        error."""
+        """The models of all engines, each once, with the engines' CORS headers. None: forward the request, so that an
+        engine returns the error."""
         headers = to_engine(request.headers)
         found: dict[str, Any] = {}
         cors: dict[str, str] = {}
@@ -257,17 +257,17 @@ class Proxy:
 
 
 class _Tries:
-    """The engines that have failed at one request. `may_repeat`: it changes nothing."""
+    """The engines at which one request has failed. `may_repeat`: the request has no side effects."""
 
     def __init__(self, may_repeat: bool) -> None:
         self.failed: dict[Engine, str] = {}
         self.gone: set[Engine] = set()
-        """Those of them that certainly have done nothing."""
+        """The failed engines that have certainly not processed the request."""
         self._may_repeat, self._count = may_repeat, 0
 
     @property
     def is_first(self) -> bool:
-        """Whether it can be repeated after the next failure."""
+        """Whether the request can still be retried after the next failure."""
         return self._may_repeat and not self._count
 
     @property
@@ -283,7 +283,7 @@ class _Tries:
             self.gone.add(engine)
 
     def broke(self, engine: Engine, attempt: Attempt, error: Exception) -> web.Response | None:
-        """There was no answer. Returns the refusal if no other engine would help."""
+        """Record a failure without a response. Returns an error for the client if no other engine would help."""
         if isinstance(error, aiohttp.WSServerHandshakeError):
             return refusal(max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}")
         fault = error_text(error)
@@ -299,7 +299,7 @@ class _Tries:
 async def _send(
     session: aiohttp.ClientSession, engine: Engine, request: web.Request, body: bytes, *, is_plain: bool = False
 ) -> tuple[aiohttp.ClientResponse, bytes]:
-    """The engine's answer as soon as it has begun, and its first bytes. `is_plain`: it must not be compressed."""
+    """The engine's response as soon as it has begun, and its first bytes. `is_plain`: request it uncompressed."""
     headers = to_engine(request.headers)
     if is_plain:
         headers.popall(hdrs.ACCEPT_ENCODING, None)
@@ -318,7 +318,7 @@ async def _send(
 
 
 async def _pass_on(request: web.Request, begun: _Begun, attempt: Attempt, order: Sequence[int]) -> web.StreamResponse:
-    """Stream the engine's answer to the client. `order`: that of the request's documents."""
+    """Stream the engine's response to the client. `order`: that of the request's documents."""
     answer, data, decision, usage = begun
     headers = from_engine(answer.headers, decision.engine.url)
     if usage is not None:

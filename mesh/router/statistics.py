@@ -1,7 +1,7 @@
-"""What a router counts of its own work, and its access log. `kvmesh.web.metrics` shows the counts to Prometheus.
+"""A router's metrics and access log. `kvmesh.web.metrics` exports the metrics to Prometheus.
 
-Nothing that a client invents becomes a label: a model counts by name only if an engine lists it. The counts of an
-engine leave with it. No I/O but the log.
+No client-chosen string becomes a label: a model counts by name only if an engine lists it. An engine's counters are
+dropped when it leaves the pool. No I/O but the log.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FALLBACKS: Final = (
     "no_agent", "no_namespace", "no_tokenizer", "tokenizer_error", "tokenizer_timeout", "unreadable", "no_text",
     "stored_response",
 )  # fmt: skip
-"""Why a prompt was routed without its cache: see docs/routing.md."""
+"""Why a prompt was routed by load only: see docs/routing.md."""
 CLIENT_LEFT: Final = 499
 """The status of a request that was cancelled before its response, as in nginx."""
 LOGGED_CHARS_MAX: Final = 200
@@ -37,12 +37,12 @@ class Record:
     def __init__(self) -> None:
         self.began_s = time.monotonic()
         self.engine: Engine | None = None
-        """The one whose response the client gets."""
+        """The engine whose response the client gets."""
         self.status = CLIENT_LEFT
         self.model = self.reason = ""
         self.is_inference = False
         self.ttft_s: float | None = None
-        """Only a stream shows it."""
+        """Known only for streamed responses."""
 
 
 class Histogram:
@@ -86,10 +86,17 @@ class Statistics:
             self._count_model(record)
         if self._logs_access:
             fields: dict[str, Any] = {
-                "method": method, "path": path, "status": record.status, "duration_s": round(took_s, 4),
-                "ttft_s": record.ttft_s and round(record.ttft_s, 4), "node": record.engine and record.engine.node,
-                "model": record.model, "reason": record.reason, "client": client, "request_id": request_id,
-            }  # fmt: skip
+                "method": method,
+                "path": path,
+                "status": record.status,
+                "duration_s": round(took_s, 4),
+                "ttft_s": record.ttft_s and round(record.ttft_s, 4),
+                "node": record.engine and record.engine.node,
+                "model": record.model,
+                "reason": record.reason,
+                "client": client,
+                "request_id": request_id,
+            }
             fields = {
                 name: value[:LOGGED_CHARS_MAX] if isinstance(value, str) else value
                 for name, value in fields.items()

@@ -1,6 +1,6 @@
 """Which engine has a stored response of ``/v1/responses``, for ``previous_response_id`` and for requests by id.
 
-A router knows the ids that it has passed on. For others, the proxy asks one engine after another. No I/O.
+A router knows the ids that it has passed on. For other ids, the proxy tries one engine after another. No I/O.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ RESPONSES_MAX: Final = 200_000
 """The newest are remembered. Each takes some 200 bytes."""
 ID_CHARS_MAX: Final = 128
 SEARCHED_BYTES_MAX: Final = 4096
-"""A response has its id in front, and so has the first event of a stream."""
+"""The id is near the start of a response, and of the first event of a stream."""
 _ID: Final = re.compile(rb'"id"\s*:\s*"([\w.:-]{1,%d})"' % ID_CHARS_MAX)
 
 
@@ -25,14 +25,14 @@ class StoredResponses:
         self._urls: OrderedDict[str, str] = OrderedDict()
 
     def add(self, first_bytes: bytes, url: str) -> None:
-        """The engine at `url` has begun a response so."""
+        """Record the id in `first_bytes`, the start of a response from the engine at `url`."""
         if (found := _ID.search(first_bytes, 0, SEARCHED_BYTES_MAX)) is not None:
             self._urls[found[1].decode()] = url
             if len(self._urls) > RESPONSES_MAX:
                 self._urls.popitem(last=False)
 
     def url_of(self, response_id: str) -> str | None:
-        """None if it is unknown."""
+        """The URL of the engine that has this response; None if it is unknown."""
         return self._urls.get(response_id)
 
 

@@ -20,9 +20,9 @@ import xxhash
 
 BLOCK_BYTES: Final = 256
 TEXT_BYTES_MIN: Final = 4096
-"""A shorter text is tokenized quickly."""
+"""Shorter texts are not cached, because they are tokenized quickly."""
 KNOWN_SHARE_MIN: Final = 0.5
-"""If less of a text is known, its rest may decide the route."""
+"""The known prefix must cover this fraction of a text; otherwise the rest may decide the route."""
 CACHE_BYTES_MAX: Final = 32 << 20
 _BLOCK_ENTRY_BYTES: Final = 100
 
@@ -46,18 +46,18 @@ class _Prompt:
 
 
 class TokenCache:
-    """The prompts that were tokenized last. A `scope` keeps those of different clients apart, as a `cache_salt` does:
-    else the time of a response would show what another one has sent."""
+    """The most recently tokenized prompts. A `scope` isolates clients as a `cache_salt` does: otherwise response times
+    would reveal other clients' prompts."""
 
     def __init__(self) -> None:
         self._seed = secrets.randbits(64)
         self._prompts: OrderedDict[int, _Prompt] = OrderedDict()
-        """By their last block, the least recently used first."""
+        """By the hash of their last block, the least recently used first."""
         self._by_block: dict[int, _Prompt] = {}
         self._size_bytes = 0
 
     def find(self, scope: bytes, text: bytes) -> KnownPrefix | None:
-        """None unless most of the text begins an earlier one."""
+        """The estimated tokens of the text's known prefix. None unless earlier prompts cover most of the text."""
         blocks = self._blocks(scope, text)
         known = next((count for count in range(len(blocks), 0, -1) if blocks[count - 1] in self._by_block), 0)
         if not known or known * BLOCK_BYTES < KNOWN_SHARE_MIN * len(text):
@@ -74,7 +74,7 @@ class TokenCache:
             return
         try:
             prompt = _Prompt(array("I", tokens), len(text), blocks)
-        except OverflowError:  # they are no tokens
+        except OverflowError:  # not valid token ids
             return
         if blocks[-1] in self._prompts:
             self._remove(blocks[-1])

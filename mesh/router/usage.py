@@ -1,7 +1,7 @@
 """Corrects the cached tokens in the response of a decode engine.
 
-That engine counts a handed-over prompt as cached, and gateways bill cached tokens at a lower price. So the figure is
-lowered to what was cached before the request. All other fields stay as they came. No I/O.
+That engine counts a handed-over prompt as cached, and gateways bill cached tokens at a lower price. So the count is
+lowered to the tokens that were cached before the request. All other fields are unchanged. No I/O.
 
 | API | field of ``usage`` |
 |---|---|
@@ -20,13 +20,13 @@ import msgspec
 _MARKS: Final = (b'"cached_tokens"', b'"cache_read_input_tokens"')
 _EVENT: Final = b"data:"
 _ENVELOPES: Final = ("response", "message")
-"""The events of streams that have ``usage`` one level down."""
+"""The fields under which stream events nest their ``usage``."""
 _INVALID: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 class UsageCorrector:
-    """Filters the body of one response. `cached_before` gives the true figure; it is called only when one is found."""
+    """Filters the body of one response. `cached_before` gives the true count; it is called only when needed."""
 
     def __init__(self, cached_before: Callable[[], Awaitable[int]], *, is_stream: bool) -> None:
         self._cached_before, self._is_stream = cached_before, is_stream

@@ -39,7 +39,7 @@ async def pass_websocket(request: web.Request, session: aiohttp.ClientSession, e
 
 
 async def _copy(source: Any, target: Any) -> None:
-    """Send on what comes from one end, and the end itself."""
+    """Forward the messages of `source` to `target`, and then its close."""
     try:
         async for message in source:
             if message.type is aiohttp.WSMsgType.TEXT:

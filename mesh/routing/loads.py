@@ -135,9 +135,13 @@ class EngineLoads:
         where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
         queue = None if queue_tokens is None else (queue_tokens, open_requests)
         tables: tuple[tuple[dict[int, tuple[Any, float]], Any], ...] = (
-            (self._queues, queue), (self._rates, rate), (self._serves, serves or None),
-            (self._told_urls, url or None), (self._serves_all, serves_all if serves else None), (self._roles, role),
-        )  # fmt: skip
+            (self._queues, queue),
+            (self._rates, rate),
+            (self._serves, serves or None),
+            (self._told_urls, url or None),
+            (self._serves_all, serves_all if serves else None),
+            (self._roles, role),
+        )
         self._ended.discard(engine)
         for table, value in tables:
             if value is not None:

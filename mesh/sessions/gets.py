@@ -22,11 +22,12 @@ import msgspec
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.flights import Flight
-from kvmesh.keys.namespace import part_key
+from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import pack_checksums
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.misses import Miss, MissReasons
+from kvmesh.queries.usage import GetRecord
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.client_leases import ClientLease
 from kvmesh.store.store import Store
@@ -262,3 +263,31 @@ class PendingGet(msgspec.Struct, eq=False):
         for chunk in self.held.values():
             self.store.release(self.lease, chunk)
         self.on_end(self)
+
+
+def get_record(
+    kind: str,
+    engine: int,
+    space: Namespace,
+    began_s: float,
+    *,
+    chunks: int,
+    found: int,
+    misses: Sequence[Miss],
+    fetched: int = 0,
+    bytes_moved: int = 0,
+) -> GetRecord:
+    """The record of a get or lookup that has just ended."""
+    return GetRecord(
+        kind=kind,
+        engine=engine,
+        model=space.model,
+        at=began_s,
+        took_s=time.monotonic() - began_s,
+        chunks=chunks,
+        found=found,
+        fetched=fetched,
+        bytes_moved=bytes_moved,
+        misses=misses,
+        chunk_tokens=space.chunk_tokens,
+    )

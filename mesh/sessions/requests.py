@@ -49,9 +49,19 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
     is_handed_over = report.is_handover and space is not None and not misses
     kind = "warm" if report.is_warm_up else "handover" if is_handed_over else "request"
     record = GetRecord(
-        kind, engine, "" if space is None else space.model, now, report.load_s,
-        len(keys), found, fetched, fetched * wanted.size_bytes, misses, wanted.chunk_tokens, tokens,
-    )  # fmt: skip
+        kind=kind,
+        engine=engine,
+        model="" if space is None else space.model,
+        at=now,
+        took_s=report.load_s,
+        chunks=len(keys),
+        found=found,
+        fetched=fetched,
+        bytes_moved=fetched * wanted.size_bytes,
+        misses=misses,
+        chunk_tokens=wanted.chunk_tokens,
+        prompt_tokens=tokens,
+    )
     record.label = context.held.provenance.shown.of_prompt(keys)
     served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
     context.usage.count_request(record, keys, wanted, rate or context.engines.rate(now), served_as)

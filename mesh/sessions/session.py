@@ -28,10 +28,9 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.queries.misses import Miss
-from kvmesh.queries.usage import GetRecord
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
-from kvmesh.sessions.gets import PendingGet, by_key, lease_local, progress_message
+from kvmesh.sessions.gets import PendingGet, by_key, get_record, lease_local, progress_message
 from kvmesh.sessions.handshake import refusal, send_welcome
 from kvmesh.sessions.requests import count_request
 from kvmesh.store.client_leases import ClientLease
@@ -274,9 +273,14 @@ class Session(asyncio.Protocol):
         expires_s = None if request.ttl_s is None else now + request.ttl_s
         store.touch((*keys, *parents))  # so that the front of a chain is not evicted to make room for its end
         reserve = functools.partial(
-            store.reserve, self, space_id=request.space_id, size_bytes=space.chunk_bytes, pinned=request.pinned,
-            expires_s=expires_s, now=now,
-        )  # fmt: skip
+            store.reserve,
+            self,
+            space_id=request.space_id,
+            size_bytes=space.chunk_bytes,
+            pinned=request.pinned,
+            expires_s=expires_s,
+            now=now,
+        )
         offsets = [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
         self._context.held.label(keys, request.label)
         return offsets
@@ -314,11 +318,9 @@ class Session(asyncio.Protocol):
             self._context.held.retention.used(keys)
             self._context.held.served(keys[found.chunks :], ())  # a get asks for the others
             misses = self._context.misses.find(keys, found.chunks, found.reason, wanted.space_id)
-            took_s = time.monotonic() - now
-            found_by = GetRecord(
-                "lookup", self._engine, space.model, now, took_s, len(keys), found.chunks, 0, 0, misses,
-                space.chunk_tokens,
-            )  # fmt: skip
+            found_by = get_record(
+                "lookup", self._engine, space, now, chunks=len(keys), found=found.chunks, misses=misses
+            )
             self._context.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
         local = local if node else self._context.held.prefix_length(keys, local)  # with those on disk
@@ -409,9 +411,15 @@ class Session(asyncio.Protocol):
         self._gets.discard(pending)
         pending.lease.busy, pending.lease.found = False, pending.chunks
         self._count(
-            space, is_reported, pending.keys, pending.request, pending.began_s, pending.found, pending.fetched,
-            pending.misses,
-        )  # fmt: skip
+            space,
+            is_reported,
+            keys=pending.keys,
+            wanted=pending.request,
+            began_s=pending.began_s,
+            found=pending.found,
+            fetched=pending.fetched,
+            misses=pending.misses,
+        )
         self._done(pending.lease)
 
     def _count(
@@ -430,11 +438,17 @@ class Session(asyncio.Protocol):
         if is_reported:
             self._context.usage.count_chunks(found, fetched)
             return
-        took_s, moved = time.monotonic() - began_s, fetched * wanted.size_bytes
-        got = GetRecord(
-            "get", self._engine, space.model, began_s, took_s, len(keys), found, fetched, moved, misses,
-            space.chunk_tokens,
-        )  # fmt: skip
+        got = get_record(
+            "get",
+            self._engine,
+            space,
+            began_s,
+            chunks=len(keys),
+            found=found,
+            misses=misses,
+            fetched=fetched,
+            bytes_moved=fetched * wanted.size_bytes,
+        )
         rate = wanted.prefill_tokens_per_s or self._context.engines.rate(began_s)
         self._context.usage.count_get(got, keys, wanted, space.shard[1], rate)
 

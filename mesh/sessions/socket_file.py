@@ -157,8 +157,12 @@ def _look_for_closed_folders(path: Path, group: int, name: str) -> None:
             log.warning(
                 "the members of group %s cannot enter %s: run `chgrp %s %s && chmod g+x %s`, or use --socket in a "
                 "directory that they can enter",
-                name, folder, name, folder, folder,
-            )  # fmt: skip
+                name,
+                folder,
+                name,
+                folder,
+                folder,
+            )
             return
 
 

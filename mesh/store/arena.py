@@ -32,7 +32,7 @@ class Arena:
     """`size_bytes` bytes of shared memory, mapped into this process."""
 
     def __init__(self, fd: int, size_bytes: int, *, writable: bool, tracks_allocation: bool = False) -> None:
-        """Maps `fd`. The caller closes it. `tracks_allocation`: keep a copy of it, for `allocated_bytes`."""
+        """Maps `fd`, which the caller closes. `tracks_allocation`: keep a duplicate of `fd`, for `allocated_bytes`."""
         self.size_bytes = size_bytes
         self._fd = self._tracked_fd = -1
         self._allocated_bytes = 0
@@ -76,15 +76,15 @@ class Arena:
         return self._fd
 
     def allocated_bytes(self) -> int:
-        """How many bytes, from the front, have their pages. Whoever touches a page behind them is charged for it.
+        """How many bytes from the start are allocated. A process that touches a later page is charged for it.
 
-        The kernel is asked, not the agent, so this works with agents of every release. Huge pages have no holes.
+        This queries the kernel, not the agent, so it works with agents of every release. Huge pages have no holes.
         """
         assert self._tracked_fd >= 0
         if self._allocated_bytes < self.size_bytes:
             try:
                 self._allocated_bytes = os.lseek(self._tracked_fd, self._allocated_bytes, os.SEEK_HOLE)
-            except OSError:  # a sandbox that does not tell
+            except OSError:  # some sandboxes do not support SEEK_HOLE
                 self._allocated_bytes = self.size_bytes
         return self._allocated_bytes
 
@@ -120,7 +120,8 @@ def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
     page_bytes = os.fstat(fd).st_blksize
     pages = -(-size_bytes // page_bytes)
     try:
-        with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:  # the policy ends with it
+        # NUMA policy is per thread, so use a temporary one.
+        with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:
             thread.submit(os.posix_fallocate, fd, 0, pages * page_bytes).result()
     except OSError as error:
         raise SettingsError(

@@ -27,27 +27,27 @@ class Chunk(msgspec.Struct, eq=False):
     offset: int
     size_bytes: int
     checksum: int = 0
-    """Of a held chunk."""
+    """Set when the chunk is committed."""
     parent: bytes = b""
     """The key before it in its chain; empty if it is unknown."""
     whole: bytes = b""
-    """Of a slice: the key of its chunk. Only this node can use a slice, so it is not in the journal."""
+    """For a slice: the key of its whole chunk. Only this node can use a slice, so it is not in the journal."""
     pinned: bool = False
     """A pin of the `RetentionTable` holds this copy. One that was read back from a disk needs none."""
     is_kept: bool = False
     """A retention hint protects this copy, within the store's share."""
     copies: int = 0
-    """How many copies to other places are under way."""
+    """How many copies of this chunk, as to a disk or a cache node, are in progress."""
     made_s: float = 0.0
-    """When it came here, in seconds since 1970."""
+    """When the chunk was stored on this node, in seconds since 1970."""
     maker: str = ""
-    """Who brought it: an engine's process, or a node."""
+    """The source of the chunk: an engine's process, or a node."""
     fetched_from: str = ""
     """Where it came from ("peer" or "disk"), from its fetch until the first request that loads it is counted."""
     used_s: float = 0.0
     """When it was last used, on the clock of its store's order."""
     is_duplicate: bool = False
-    """It is evicted early, since a peer has it (`duplicates`)."""
+    """The chunk is evicted early, since a peer has it (`duplicates`)."""
     reads: int = 0
     leases: int = 0
     doomed: bool = False
@@ -72,17 +72,17 @@ class StoreStats:
     pinned_bytes: int
     reserved_chunks: int
     quarantined_bytes: int
-    """In extents that are not used because the bytes of a chunk changed there."""
+    """In extents that are not reused because a chunk was corrupted there."""
     kept_chunks: int
-    """For a time."""
+    """Chunks that a retention hint protects."""
     kept_bytes: int
     kept_for: dict[str, int]
-    """These bytes by the labels of those who keep them; empty for those without one."""
+    """`kept_bytes` by the label of the retention hint; hints without one count under ""."""
     keeps_given_up: int
-    """Chunks that were not kept for their whole time, since too much was."""
+    """Chunks that lost their retention early, for lack of room."""
     admitted: int
     evicted: int
-    """To make room. Deleted and expired chunks count as removed."""
+    """Evicted to make room. Deleted and expired chunks count as removed."""
     removed: int
     refused: int
     """Reservations that found no room."""

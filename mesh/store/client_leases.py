@@ -1,4 +1,4 @@
-"""The leases of clients: one for each get. It ends when all its chunks are released, when the client goes, or in time.
+"""Client leases, one for each get. A lease ends when all its chunks are released, the client goes, or it expires.
 
 A client sets how long a lease lasts, and renews it while it runs. A process that is stopped or hangs renews nothing. It
 loses its leases after seconds, even if its connection is still open. Before it uses a chunk again, it notices this by
@@ -30,9 +30,9 @@ class ClientLease(msgspec.Struct, eq=False):
     expires_s: float
     """On the agent's monotonic clock."""
     busy: bool = False
-    """The get goes on, and may lease more."""
+    """The get is still running, and may lease more chunks."""
     found: Sequence[Chunk] = ()
-    """The chunks that were reported when it ended, from the front."""
+    """The prefix of chunks that was reported to the client when the get ended."""
 
 
 class ClientLeaseTable:
@@ -69,7 +69,7 @@ class ClientLeaseTable:
         return self._sessions.get(session, {}).get(get)
 
     def renew(self, session: int, get: int, now: float) -> bool:
-        """Start the time of a lease again. False if it is over: its chunks may have been evicted."""
+        """Extend a lease by its duration. False if it has ended: its chunks may have been evicted."""
         lease = self.find(session, get)
         if lease is None:
             return False

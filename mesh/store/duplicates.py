@@ -5,8 +5,8 @@ a chunk that a peer has read is evicted first, unless
 
 - it is used here again, or is leased, pinned or kept;
 - another held chunk follows it: a node that lost a common prefix would seem to hold nothing;
-- the map shows no holder that it did not show at the read. So the reader has the whole chunk in memory, and two holders
-  that served the same reader do not both evict it after that reader is gone.
+- the cluster index shows no new holder since the read. A new holder proves that the reader has the whole chunk in
+  memory, and two holders that served the same reader do not both evict it after that reader is gone.
 
 The same goes for the rest of its chain up to a branch, which the reader had already or takes from other holders.
 
@@ -25,7 +25,7 @@ from kvmesh.store.eviction import LruOrder
 LOOKED_AT_MAX: Final = 16
 """Candidates for one eviction."""
 READER_SHOWS_S: Final = 60.0
-"""If the map has no new holder so long after a read, the chunk is ordinary again."""
+"""If the cluster index shows no new holder this long after a read, the chunk returns to plain LRU order."""
 
 
 class DuplicatesFirst(LruOrder):
@@ -39,12 +39,12 @@ class DuplicatesFirst(LruOrder):
         self._lent: dict[bytes, tuple[int, float]] = {}
         """By key: its holders when a peer last read it, and when that was."""
         self._ends: OrderedDict[bytes, None] = OrderedDict()
-        """Those of them that had no follower."""
+        """The keys in `_lent` that had no follower: the candidates for early eviction."""
         self._next: dict[bytes, bytes] = {}
         """By key: its newest follower."""
 
     def lent(self, key: bytes) -> None:
-        """A peer reads a held chunk."""
+        """Record a peer's read of a held chunk, which makes it and its unbranched continuation candidates."""
         now = self._clock()
         while True:
             self._lent[key] = self._holders(key), now
@@ -54,7 +54,7 @@ class DuplicatesFirst(LruOrder):
                 return
 
     def forget_readers(self) -> None:
-        """All chunks are ordinary again: a node that the map still shows is about to leave."""
+        """Drop all candidates, because a node that the cluster index still shows is about to leave."""
         self._lent.clear()
         self._ends.clear()
 

@@ -1,7 +1,7 @@
 """The eviction policy: which chunk of a store goes next. To try another one, implement `EvictionOrder`.
 
-A chunk is useless without the chunks before it in its chain. So `LruOrder` counts a use of a chunk as a use of all
-before it: the front of a chain is always more recent than its end, and chains that branch keep their common front.
+A chunk is useless without its prefix. So `LruOrder` counts a use of a chunk as a use of all chunks before it: a prefix
+is always more recent than its continuation, and chains that branch keep their shared prefix.
 
 Knows no memory or owners. Runs on the agent's loop.
 """
@@ -38,13 +38,13 @@ class EvictionOrder(Protocol):
         """These chunks were used. Some may not be held."""
 
     def read(self, chain: Sequence[Chunk]) -> None:
-        """The same for the chunks of one get, front first. This is on the path of every local hit."""
+        """As `used`, for the chunks of one get in prompt order. This is on the path of every local hit."""
 
     def demote(self, keys: Sequence[bytes]) -> None:
-        """These held chunks go before all others, the first one first."""
+        """Evict these held chunks before all others, in the given order."""
 
     def queues(self, ahead_bytes: float) -> list[Iterable[Chunk]]:
-        """Where the victims for so many more bytes will come from: the fronts of these."""
+        """The queues from whose heads the victims for `ahead_bytes` more bytes will come."""
 
     def victim(self, front: bytes) -> Chunk | None:
         """The chunk to evict next: never one that is leased, pinned or kept, nor `front` or a chunk before it."""
@@ -54,7 +54,7 @@ class LruOrder:
     """Least recently used first; of one prompt the end first. A learned policy gained 0 to 2 points on three traces."""
 
     def __init__(self, clock: Callable[[], float] = float) -> None:
-        """`clock` is for `Chunk.used_s`. By default it stands still."""
+        """`clock` is for `Chunk.used_s`. By default it always returns 0."""
         self._clock = clock
         self.chunks: OrderedDict[bytes, Chunk] = OrderedDict()
         self.followers: Counter[bytes] = Counter()
@@ -100,7 +100,7 @@ class LruOrder:
         return [self.chunks.values()]
 
     def victim(self, front: bytes) -> Chunk | None:
-        """What may not be evicted counts as just used, so that later searches do not begin with it."""
+        """Chunks that cannot be evicted are marked as just used, so that later searches do not begin with them."""
         spared: list[bytes] = []
         needed: set[bytes] = set()  # `spared`, and all before them in their chains
 
@@ -109,13 +109,13 @@ class LruOrder:
             list(lineage(self.chunks, key, needed))
 
         for chunk in self.chunks.values():
-            if chunk.copies or chunk.key in needed:  # a copy is no use: the chunk stays as cold as it is
+            if chunk.copies or chunk.key in needed:  # being copied is no access: keep the LRU position
                 continue
             if chunk.leases or chunk.pinned or chunk.is_kept:
                 spare(chunk.key)
                 continue
             if front not in needed and (chunk.key == front or self.followers[chunk.key]):
-                spare(front)  # the chunk may stand before the new one, whose chain is in use
+                spare(front)  # this chunk may be in the prefix of the new one
                 if chunk.key in needed:
                     continue
             if spared:
@@ -125,8 +125,8 @@ class LruOrder:
 
 
 def lineage(chunks: Mapping[bytes, Chunk], key: bytes, met: set[bytes]) -> Iterator[Chunk]:
-    """The chunk `key` and those before it, up to one that is missing or in `met`. Adds them to `met`: keys that a
-    client has chosen may follow each other in a ring."""
+    """The chunk `key` and its prefix, backwards, up to a chunk that is missing or in `met`. Adds their keys to `met`,
+    since client-chosen keys may form a cycle."""
     while key not in met and (chunk := chunks.get(key)) is not None:
         met.add(key)
         yield chunk

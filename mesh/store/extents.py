@@ -49,8 +49,8 @@ class ExtentAllocator:
         return offset
 
     def restore(self, extents: Iterable[tuple[int, int]]) -> None:
-        """Take the extents that were allocated in an earlier life, (offset, size) each. Nothing is allocated yet, and
-        they come in order and do not overlap."""
+        """Allocate the extents of a previous run, (offset, size) each. The allocator must be empty, and the extents
+        sorted and disjoint."""
         self._remove_hole(0, self.capacity_bytes)
         end = 0
         for offset, size_bytes in extents:
@@ -91,7 +91,7 @@ class ExtentAllocator:
         return found if at >= start + size_bytes else []
 
     def claim(self, offset: int) -> int:
-        """Allocate the whole hole at `offset`, and return that."""
+        """Allocate the whole hole at `offset`, and return `offset`."""
         size = self._used[offset] = self._free[offset]
         self._remove_hole(offset, size)
         self.free_bytes -= size

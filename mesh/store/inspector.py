@@ -3,7 +3,7 @@
 A chunk may be reported as corrupt by a client that verified it, by a peer that received it, or by the transport, which
 verifies a chunk before it sends a part of it. Such a report may be wrong, since a wire flips bits as well. So the node
 hashes its own copy in a thread, and removes the chunk only if that copy is wrong. Then its extent is not used for a
-while (`Store.quarantine`), and the journal removes it from the maps of peers.
+while (`Store.quarantine`), and the journal removes it from the peers' cluster indexes.
 
 Inspections run one at a time, from a queue of limited length. After each one the inspector rests nine times as long as
 it took. So reports of corrupt chunks, from clients or peers, cost at most a tenth of one core. Runs on the agent's
@@ -88,7 +88,9 @@ class Inspector:
                 log.error(
                     "chunk %s is corrupt in this node's memory (%d bytes at offset %d) and was dropped; if this "
                     "repeats, test the host's memory",
-                    key.hex()[:16], chunk.size_bytes, chunk.offset,
-                )  # fmt: skip
+                    key.hex()[:16],
+                    chunk.size_bytes,
+                    chunk.offset,
+                )
         finally:
             self._store.drop_owner(owner)

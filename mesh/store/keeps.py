@@ -1,7 +1,7 @@
 """The share of one store that retention hints may protect from eviction.
 
-Beyond it, the chunks whose last use is the longest ago become ordinary again. So if everybody keeps everything, all is
-as if nobody did. For how long a chunk is kept stands in `retention`. No I/O.
+Beyond that share, the least recently used chunks lose their retention. So if all clients retain everything, eviction is
+plain LRU again. The duration of each hint is in `retention`. No I/O.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 
 GIVEN_UP_SHARE: Final = 8
-"""If nothing else can be evicted, this part (1/n) of the kept chunks becomes ordinary at once."""
+"""If nothing else can be evicted, this fraction (1/n) of the retained chunks loses its retention at once."""
 
 
 class KeptChunks:
     """The chunks of one store whose `is_kept` is set."""
 
     def __init__(self, room_bytes: int) -> None:
-        """`room_bytes`: how much they may take together."""
+        """`room_bytes`: the limit on the total size of retained chunks."""
         self.room_bytes = room_bytes
         self.chunks: OrderedDict[bytes, Chunk] = OrderedDict()  # least recently used first
         self.kept_bytes = 0
         self.given_up = 0
-        """Those that became ordinary before their time because there was no room."""
+        """Chunks that lost their retention early, for lack of room."""
 
     def add(self, chunk: Chunk) -> None:
         """Protect a held chunk, as the most recent one."""
@@ -44,7 +44,7 @@ class KeptChunks:
             self.kept_bytes -= page_aligned(chunk.size_bytes)
 
     def give_up_some(self) -> list[Chunk]:
-        """Nothing else can be evicted. The chunks that become ordinary, the first to evict first."""
+        """End some retention because nothing else can be evicted. Returns those chunks, the coldest first."""
         return [self._give_up() for _ in range(-(-len(self.chunks) // GIVEN_UP_SHARE))]
 
     def _give_up(self) -> Chunk:

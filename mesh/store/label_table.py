@@ -1,8 +1,8 @@
-"""Which labels each chunk of a node has: what ``kvmesh purge --label`` selects by, in memory and on disks alike.
+"""The labels of each chunk of a node, by which ``kvmesh purge --label`` selects, in memory and on disks alike.
 
 A chunk may have any number of labels, and its disk record has 104 bytes for them. So a `LabelSet` is a Bloom filter. It
-never misses a label. It matches a wrong one in 1 of a million purges if it has 20, and mostly if it has 300: a purge
-deletes a prefix that so many share, whoever they are. Sets are merged by ``|``, and 0 is the empty one.
+never misses a label. False positives hit 1 purge in a million with 20 labels, and most purges with 300: any purge is
+likely to delete so widely shared a prefix. Sets are merged by ``|``, and 0 is the empty one.
 
 Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
 """
@@ -20,9 +20,9 @@ LabelSet: TypeAlias = int
 
 LABEL_SET_BYTES: Final = 104
 UNKNOWN: Final = 1
-"""The chunk may have further labels: a release that does not store them has had it."""
+"""The chunk may have further labels, because it passed through a release that does not store them."""
 PENDING: Final = 2
-"""It was just fetched, and its holder has not told its labels yet."""
+"""The chunk was just fetched, and its holder has not reported its labels yet."""
 EXPECTED_S: Final = 60.0
 """How long a label waits for its chunk. Without a GPU, a step takes many seconds."""
 EXPECTED_MAX: Final = 100_000
@@ -36,12 +36,12 @@ def label_set(label: str) -> LabelSet:
 
 
 def pack_labels(labels: LabelSet) -> bytes:
-    """For a record or a peer. `UNKNOWN` is inverted, since earlier releases write zeros."""
+    """Encode for a disk record or a peer. `UNKNOWN` is inverted, since earlier releases write zeros."""
     return ((labels & ~PENDING | bool(labels & PENDING)) ^ UNKNOWN).to_bytes(LABEL_SET_BYTES, "little")
 
 
 def unpack_labels(packed: bytes) -> LabelSet:
-    """The reverse."""
+    """The inverse of `pack_labels`."""
     return int.from_bytes(packed[:LABEL_SET_BYTES], "little") & ~PENDING ^ UNKNOWN
 
 
@@ -56,7 +56,7 @@ class LabelTable:
         """Chunks that may be on their way, each with the end of the wait."""
 
     def expect(self, keys: Iterable[bytes], now: float) -> None:
-        """These chunks take labels before they are here, so that none is ever here without."""
+        """Accept labels for these chunks before they arrive, so that no chunk is ever held without its labels."""
         for key in keys:
             self._expected[key] = now + EXPECTED_S
             self._expected.move_to_end(key)
@@ -83,7 +83,7 @@ class LabelTable:
             del self.sets[key]
 
     def deleted(self, keys: Iterable[bytes]) -> None:
-        """No tier has these chunks or writes them. If one is stored anew, it belongs to those who store it."""
+        """Drop the labels of deleted chunks, so that a chunk saved again has only the labels of its new writers."""
         for key in keys:
             self.sets.pop(key, None)
             self._expected.pop(key, None)

@@ -1,4 +1,4 @@
-"""What one owner has in a store: its leases and reservations."""
+"""The leases and reservations of one owner in a store."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class Reservation:
     chunk: Chunk
     is_speculative: bool
     front: bytes
-    """The last held chunk before it in its chain, when it was reserved. It must not be evicted for the chunks behind
-    it."""
+    """The last chunk of its prefix that was held at the time of the reservation. That chunk must not be evicted to make
+    room for its own continuation."""
     pinned: bool = False
     expires_s: float | None = None
-    """What its writers ask for: this enters the `RetentionTable` with the commit."""
+    """The pin and expiry that the writers request. The commit enters them into the `RetentionTable`."""
     is_void: bool = False
     """The chunk was deleted meanwhile, and is not admitted."""
 

@@ -1,7 +1,7 @@
 """Eviction under soft quotas (``--quota``). They act only when room is needed, and refuse no put. The order:
 
 1. duplicates, in memory (`duplicates`);
-2. a chunk that has been idle for `IDLE_S`, or a tenant that has left would keep its share for ever;
+2. a chunk that has been idle for `IDLE_S`; otherwise a tenant that has left would keep its share for ever;
 3. the coldest chunk of the tenant that is furthest over its quota;
 4. the coldest chunk of all.
 
@@ -45,7 +45,7 @@ class _Tenant(LruOrder):
         self._whole = whole
 
     def used(self, keys: Iterable[bytes]) -> None:
-        """`victim` counts what it spares as used, which both orders must agree on."""
+        """`victim` marks the chunks that it skips as used. Pass that to the global order, so that both orders agree."""
         self._whole.used(keys)
 
 
@@ -57,7 +57,7 @@ class QuotaOrder(LruOrder):
         self._shares, self._capacity_bytes = shares, capacity_bytes
         self._tenants: dict[str, _Tenant] = {}
         self._tags: dict[bytes, str] = {}
-        """By chunk key; fixed at its admission."""
+        """The tenant's tag by chunk key, fixed at the chunk's admission."""
         self._over: dict[_Tenant, None] = {}
         for chunk in self.chunks.values():
             self._assign(chunk)

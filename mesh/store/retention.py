@@ -4,13 +4,13 @@
 |---|---|---|
 | `pinned` | it is not evicted | by `unpin` |
 | `kept` | it is evicted last, within each tier's share (`keeps`) | in time, by `unpin`, or with its next use |
-| `expiring` | it is deleted from all tiers at that time | by whatever asks for longer |
+| `expiring` | it is deleted from all tiers at that time | when a longer lifetime is requested |
 | `finished` | nobody will come back for it, so it is evicted first and not offloaded | with its next use |
 
-One rule combines them, in `prolong`: each put, pin and retention hint asks for a lifetime, on this node or on one that
+One rule combines them, in `prolong`: each put, pin and retention hint requests a lifetime, on this node or on one that
 drains to it, and **the longest one counts**.
 
-The tiers read the table, and are told when it changes. A key has entries only while some tier has its chunk, or a slice
+The tiers read the table, and are notified of changes. A key has entries only while some tier has its chunk, or a slice
 of it. A disk's records are the saved copy of the table, and of its `labels`.
 
 Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
@@ -25,16 +25,16 @@ from kvmesh.store.label_table import LabelTable
 
 
 class Keep(NamedTuple):
-    """For how long a chunk is kept, and for whom."""
+    """A retention hint: how long a chunk is retained, and for whom."""
 
     until_s: float
     until_used: bool = False
-    """The next get of the chunk ends it, too."""
+    """The next get of the chunk also ends the retention."""
     label: str = ""
-    """Text for people."""
+    """For display only."""
 
     def merged(self, other: Keep) -> Keep:
-        """Both of them hold for a chunk: the longer time counts."""
+        """Combine two hints for one chunk: the longer time counts."""
         until_used = self.until_used and other.until_used
         return Keep(max(self.until_s, other.until_s), until_used, other.label or self.label)
 
@@ -52,7 +52,7 @@ class Tier(Protocol):
         """The labels of `keys` have changed."""
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
-        """Remove these chunks, their slices, and what is being written of them. Returns those that it had."""
+        """Remove these chunks, their slices and their pending writes. Returns the keys that the tier had."""
 
 
 class RetentionTable:
@@ -73,7 +73,7 @@ class RetentionTable:
         return any(tier.holds(key) for tier in self.tiers)
 
     def begin(self, key: bytes, *, pinned: bool, expires_s: float | None) -> None:
-        """A tier is about to admit a chunk on these terms, and has not been told of them."""
+        """Enter the pin and expiry of a chunk that a tier is about to admit. That tier applies them itself."""
         if self.holds(key):
             self.prolong([key], pinned=pinned, expires_s=expires_s)
             return
@@ -83,8 +83,8 @@ class RetentionTable:
             self.expiring[key] = expires_s
 
     def prolong(self, keys: Iterable[bytes], *, pinned: bool, expires_s: float | None = None) -> int:
-        """Somebody wants these chunks for so long; None: without an end. The later time counts. Returns how many of
-        them are here."""
+        """Pin these chunks or extend their lifetime to `expires_s` (None: for ever). The later time counts. Returns how
+        many of them are here."""
         held = [key for key in keys if self.holds(key)]
         shorter = [key for key in held if key in self.expiring and later(self.expiring[key], expires_s) == expires_s]
         for key in shorter:
@@ -99,7 +99,7 @@ class RetentionTable:
         return len(held)
 
     def limit(self, key: bytes, expires_s: float) -> None:
-        """A copy that came without terms ends at this time."""
+        """Set the expiry of a copy that arrived without one, as in a drain."""
         self.expiring[key] = expires_s
         self._tell([key])
 
@@ -123,7 +123,7 @@ class RetentionTable:
         return len(held)
 
     def used(self, chain: Sequence[bytes]) -> None:
-        """An engine asks for `chain`. This ends what was kept until then, and makes other hints the newest."""
+        """Record a request for `chain`: end its `until_used` hints, and make its other hints the most recent."""
         if self.kept or self.finished:
             changed = [key for key in chain if key in self.kept or key in self.finished]
             for key in changed:
@@ -142,7 +142,7 @@ class RetentionTable:
         return self.delete(over) if over else 0
 
     def sweep(self, now: float) -> int:
-        """End what is over. Returns how many chunks have expired."""
+        """End expired retention hints, and delete chunks whose TTL is over. Returns how many were deleted."""
         over = [key for key, keep in self.kept.items() if keep.until_s <= now]
         for key in over:
             del self.kept[key]

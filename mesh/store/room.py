@@ -24,7 +24,7 @@ from kvmesh.store.keeps import KeptChunks
 
 EVICTED_MAX: Final = 4
 WINDOWS_TRIED: Final = 16
-"""Windows that begin at a cold chunk, before any other one is taken."""
+"""How many windows that begin at a cold chunk are tried before any other window."""
 
 
 class RoomMaker:
@@ -39,7 +39,7 @@ class RoomMaker:
         move: Callable[[Chunk, int], None] | None,
     ) -> None:
         self.by_offset: dict[int, Chunk] = {}
-        """The held chunks. The store keeps it up to date."""
+        """The held chunks by offset, which the store keeps up to date."""
         self._extents = extents
         self._order = order
         self._kept = kept
@@ -88,12 +88,13 @@ class RoomMaker:
         claimed = [self._extents.claim(offset) for offset, is_free in window if is_free]
         chunks = [self.by_offset[offset] for offset, is_free in window if not is_free]
         for chunk in chunks:
-            chunk.copies += 1  # no victim of the search below
+            chunk.copies += 1  # so that the search below does not pick it as a victim
         for chunk in sorted(chunks, key=lambda one: (_can_evict(one, needed, True), -one.size_bytes)):
             target = self._extents.allocate(chunk.size_bytes) if self._move is not None else None
             while target is None and self._move is not None and not _can_evict(chunk, needed, True):
                 victim = self._order.victim(front)
-                if victim is None or self._left_bytes - victim.size_bytes < 2 * need:  # the window may take that
+                # Save eviction budget for the window itself.
+                if victim is None or self._left_bytes - victim.size_bytes < 2 * need:
                     break
                 self._drop(victim)
                 target = self._extents.allocate(chunk.size_bytes)
@@ -118,7 +119,7 @@ class RoomMaker:
         self._extents.free(victim.offset)
 
     def _victim(self, front: bytes) -> Chunk | None:
-        """The policy's victim. If there is none, kept chunks become ordinary."""
+        """The policy's victim. If there is none, some retained chunks lose their retention."""
         if (victim := self._order.victim(front)) is not None or not (self._kept.chunks and self._ends_keeps):
             return victim
         needed = {chunk.key for chunk in lineage(self._order.chunks, front, set())}

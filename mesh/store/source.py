@@ -31,7 +31,7 @@ class StoreSource:
         bring: Callable[[Sequence[bytes]], asyncio.Future[Any] | None],
         on_lend: Callable[[bytes], None],
     ) -> None:
-        """Make it on the loop that it runs on."""
+        """Must be called on the agent's loop."""
         self._on_lend = on_lend
         self.bring = bring
         self._store = store

@@ -3,8 +3,8 @@ offered ahead of it.
 
 The *window* is what will be evicted next: the coldest `WINDOW_SHARE` of memory, or as much as was admitted in the last
 seconds if that is more, less the free bytes. Each last copy in it is offered with its whole prefix, since routers and
-fetches count runs from the first chunk. Pinned and kept chunks stay anyway, and nobody asks for finished ones. Chunks
-with a TTL are not offered: a fetch back would drop it.
+fetches match from the first chunk. Pinned and retained chunks stay anyway, and finished ones will not be reused. Chunks
+with a TTL are not offered: fetching them back would lose the TTL.
 
 No I/O. Runs on the agent's loop, and in `kvmesh replay`.
 """
@@ -28,13 +28,13 @@ LEAD_S: Final = 2.0
 OVERLOAD: Final = 1.25
 """A cache node gets at most this many times its share by size, so that a common prefix does not draw all to one."""
 FADE_MEMORIES: Final = 32
-"""Those shares are halved after so many times the memory was offered. Sooner, more prefixes are stored twice."""
+"""Offered bytes are halved on reaching this multiple of the memory. Halving sooner stores more prefixes twice."""
 SCANNED_MAX: Final = 8192
 """Chunks that one search looks at in each queue: some milliseconds. Spilled chunks are evicted first, and make way."""
 
 
 class Spill(NamedTuple):
-    """Offer `chunks`, a piece of one chain with its front first, to the cache node `node`."""
+    """Offer `chunks`, a piece of one chain in prompt order, to the cache node `node`."""
 
     node: str
     chunks: list[Chunk]
@@ -77,7 +77,7 @@ class SpillPlanner:
         return looked_at
 
     def next(self, sizes: Mapping[str, int]) -> Spill | None:
-        """The next chain of the last scan, without the front that its cache node has. `sizes`: of the cache nodes."""
+        """The next chain of the last scan, less the prefix that its cache node has. `sizes`: of the cache nodes."""
         while self._candidates and sizes:
             chunk = self._store.get(self._candidates.popleft())
             if chunk is None or not self.is_last_copy(chunk):

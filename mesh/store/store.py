@@ -13,8 +13,8 @@ may be leased any number of times) → *evicted*. The rules:
 | doomed: deleted or expired while leased | at its last release | only by owners that have a lease |
 | quarantined: its bytes are wrong | never: its extent is not used for a while | no |
 
-A new chunk never evicts a chunk that stands before it in its chain. If a prompt is longer than the arena, its front
-stays and its end is refused. Pins, expiry and retention hints stand in the node's `RetentionTable`.
+A new chunk never evicts its own prefix. If a prompt is longer than the arena, its prefix stays and the rest is refused.
+Pins, expiry and retention hints are in the node's `RetentionTable`.
 
 An *owner* has leases and reservations: one connection of a client, one get, one read from a peer. When an owner goes,
 all of them end at once.
@@ -41,9 +41,9 @@ QUARANTINE_SHARE: Final = 16
 """Extents whose chunks were found corrupt are not used, up to this part of the arena: memory that has flipped a bit may
 do so again."""
 KEEP_SHARE_DEFAULT: Final = 0.5
-"""With all of the memory, a few clients that always keep cost the others more hits than they gain."""
+"""The default of ``--keep-share``. At 1.0, a few clients that always retain cost others more hits than they gain."""
 REFUSED_REMEMBERED_MAX: Final = 16_384
-"""Chunks that found no room. Those that follow them are refused as well: an engine stores a prompt piece by piece."""
+"""Refused chunks that are remembered, to refuse their continuations too: an engine saves a prompt piece by piece."""
 
 Owner = Hashable
 
@@ -62,9 +62,9 @@ class Store:
         order: EvictionOrder | None = None,
         copy: Callable[[int, int, int], None] | None = None,
     ) -> None:
-        """`keep_share`: the part of it that may be kept for a time. `retention`: the table of a node in which this
-        store is not a tier by itself; by default a new one, in which it is. `copy(source, target, size)` moves bytes;
-        without it, chunks never change their offset."""
+        """`keep_share`: the fraction that retention hints may protect. `retention`: the node's table, if this store is
+        only part of a tier, as a disk's index is; by default the store is the tier of a new table. `copy(source,
+        target, size)` moves bytes; without it, chunks never change their offset."""
         self.retention = retention or RetentionTable()
         if retention is None:
             self.retention.tiers.append(self)
@@ -76,9 +76,9 @@ class Store:
         """The held chunks. Faster to copy than `order.chunks`."""
         self.capacity_bytes = self.extents.capacity_bytes
         self.is_draining = False
-        """It takes nothing from clients."""
+        """A draining store refuses the puts of clients."""
         self.space_bytes: dict[bytes, int] = {}
-        """Of the held chunks, by namespace."""
+        """The bytes of the held chunks, by namespace."""
         self.before_eviction: Callable[[Chunk], None] = lambda _chunk: None
         """Called when a chunk makes room for another, while it still has its retention."""
         self._copy = copy
@@ -103,7 +103,7 @@ class Store:
         self._owners[owner] = OwnerState()
 
     def drop_owner(self, owner: Owner) -> None:
-        """Take back all that `owner` has. An unknown owner has nothing."""
+        """End all leases and reservations of `owner`. An unknown owner is ignored."""
         if (belongings := self._owners.get(owner)) is None:
             return
         for key in list(belongings.reserved):
@@ -141,10 +141,10 @@ class Store:
         """The offset of an extent that `owner` may write, or a `ReserveRefusal`. Evicts other chunks if necessary.
 
         `parent`: the key before it in its chain. `pinned`, `expires_s`: how long the chunk is kept. They also apply if
-        the chunk is held already, or if another owner is writing it. `speculative`: it is a copy that asks for no
-        terms, and others may write the same chunk at the same time; the first commit wins. A fetch reserves in this
-        way: it may fail, so it must not keep others from writing. `whole`: see `Chunk`. Without `spares_front` it may
-        evict the chunks before it. Without `ends_keeps` it is refused rather than evict a kept chunk.
+        the chunk is held already, or if another owner is writing it. `speculative`: the write sets no pin or expiry,
+        and others may write the same chunk concurrently; the first commit wins. A fetch reserves in this way: it may
+        fail, so it must not block other writers. `whole`: see `Chunk`. Without `spares_front` the chunk may evict its
+        own prefix. Without `ends_keeps` it is refused rather than evict a retained chunk.
         """
         if self.retention.expiring:
             self.retention.expire([whole or key], now)
@@ -208,7 +208,7 @@ class Store:
         return self._chunks.get(key)
 
     def prefix_length(self, chain: Sequence[bytes]) -> int:
-        """How many chunks of `chain` are held, from the front."""
+        """The length in chunks of the held prefix of `chain`."""
         return next((count for count, key in enumerate(chain) if key not in self._chunks), len(chain))
 
     def lease(self, owner: Owner, key: bytes, now: float) -> Chunk | None:
@@ -275,8 +275,8 @@ class Store:
 
     # --- another place for the same chunks ---------------------------------------------------------------------------
     def restore(self, chunks: Sequence[Chunk], recent: Iterable[bytes]) -> None:
-        """Begin with these chunks, which an earlier store has had: ordered by their offsets, without overlaps.
-        `recent`: their keys, the last used first."""
+        """Fill an empty store with the chunks of a previous run, sorted by offset and disjoint. `recent`: their keys,
+        the most recently used first."""
         self.extents.restore((chunk.offset, chunk.size_bytes) for chunk in chunks)
         for chunk in chunks:
             self._add(chunk)
@@ -295,8 +295,8 @@ class Store:
         return key in self._writers
 
     def begin_copy(self, key: bytes) -> Chunk | None:
-        """Keep a chunk from eviction while it is copied to another place. This is no use of it: it stays as cold as it
-        is. `end_copy` must follow. None if it is not held."""
+        """Protect a chunk from eviction while it is copied elsewhere, without changing its LRU position. `end_copy`
+        must follow. None if the chunk is not held."""
         if (chunk := self._chunks.get(key)) is None:
             return None
         chunk.copies += 1
@@ -305,7 +305,7 @@ class Store:
         return chunk
 
     def end_copy(self, chunk: Chunk) -> None:
-        """The chunk is copied, or will not be."""
+        """End the protection of `begin_copy`, whether or not the copy succeeded."""
         chunk.copies -= 1
         self._return_leases(chunk, 1)
 
@@ -316,7 +316,7 @@ class Store:
 
     def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
         """See `Tier.retain`."""
-        for chunk in filter(None, map(self._chunks.get, reversed(keys))):  # the end is the first to give way
+        for chunk in filter(None, map(self._chunks.get, reversed(keys))):  # last chunks lose retention first
             (self.kept.add if chunk.key in self.retention.kept else self.kept.end)(chunk)
             chunk.pinned = (pins or chunk.pinned) and chunk.key in self.retention.pinned
             if chunk.pinned or chunk.leases:
@@ -340,8 +340,7 @@ class Store:
         return found
 
     def quarantine(self, chunk: Chunk) -> bool:
-        """The bytes of `chunk` have changed. Remove it, and do not use its extent for a while. False if it is not held
-        any more."""
+        """Remove a corrupt chunk, and do not reuse its extent for a while. False if the chunk is not held any more."""
         if self._chunks.get(chunk.key) is not chunk:
             return False
         chunk.corrupt = True
@@ -395,7 +394,7 @@ class Store:
         return [*self._unevictable.items(), *reserved]
 
     def _may_have_room(self, size_bytes: int) -> bool:
-        """Saves the search for a victim in a store that is full of chunks in use."""
+        """A quick check that avoids the search for a victim when all chunks are in use."""
         in_use = len(self._unevictable) - len(self._doomed) - len(self._quarantined)
         return in_use < len(self._chunks) or self.extents.free_bytes >= size_bytes
 
@@ -429,7 +428,7 @@ class Store:
             self._clear(chunk)
 
     def _clear(self, chunk: Chunk) -> None:
-        """Free the extent of a removed chunk, unless its bytes have changed there."""
+        """Free the extent of a removed chunk, or quarantine it if the chunk was corrupt."""
         self._unevictable.pop(chunk.offset, None)
         if not chunk.corrupt:
             self.extents.free(chunk.offset)

@@ -1,4 +1,4 @@
-"""The file of a node's provenance: a head, then one JSON line for each fact. docs/disk-format.md describes it.
+"""The file of a node's provenance: a header, then one JSON line for each fact. docs/disk-format.md describes it.
 
 Facts are appended, and the file is replaced when it has grown or a label is forgotten. A torn last line is ignored.
 Runs on the agent's loop; a thread does the encoding and the I/O.
@@ -25,19 +25,19 @@ log = logging.getLogger(__name__)
 
 
 class FactLog:
-    """One file. `threads`: those of its disk; by default the loop's."""
+    """One provenance file. `threads` do its I/O: those of its disk, or by default the loop's executor."""
 
     def __init__(self, path: Path, threads: Executor | None = None) -> None:
         self.path = path
         self.has_failed = False
-        """It may lack facts, or have some that were to be forgotten."""
+        """A write failed, so the file may lack facts, or still have some that were to be forgotten."""
         self._threads = threads
         self._facts: list[object] = []
         self._replaces = False
         self.saving: asyncio.Task[None] | None = None
 
     async def read(self) -> tuple[int, list[bytes]]:
-        """Its version and its lines. The version is 0 if there is no such file, or it cannot be read."""
+        """The file's format version and lines. The version is 0 if the file is missing or unreadable."""
         try:
             text = await asyncio.get_running_loop().run_in_executor(self._threads, self._read)
         except OSError as error:
@@ -48,7 +48,7 @@ class FactLog:
         return version, text.splitlines()[1:] if version else []
 
     def write(self, facts: Sequence[object], *, replaces: bool = False) -> None:
-        """Add facts soon, or put them in place of all others. They must not change any more."""
+        """Append `facts` in the background, or replace the file with them. Do not mutate them afterwards."""
         if replaces:
             self._facts = []
         self._facts += facts

@@ -18,7 +18,7 @@ from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX, SIGNALS_MAX, PrefillEnd
 from kvmesh.protocol.queries import Signals
 
 WATCHERS_MAX: Final = 256
-"""Queries whose keys are checked with each new chunk. Further ones look again after `CROWDED_WAIT_S`."""
+"""Waiting queries that each new chunk is checked against. Further queries poll after `CROWDED_WAIT_S`."""
 CROWDED_WAIT_S: Final = 1.0
 
 
@@ -38,11 +38,11 @@ class Handovers:
         self._watchers: dict[asyncio.Event, frozenset[bytes]] = {}
         self._signals: deque[_Signal] = deque(maxlen=SIGNALS_MAX)
         self._cursor = time.time_ns() // 1000
-        """The number of the last signal. It is above those of this agent's earlier starts."""
+        """The number of the last signal. It starts at the clock, to exceed those sent before a restart."""
         self._signalled = asyncio.Event()
 
     def admitted(self, key: bytes) -> None:
-        """A chunk is in memory."""
+        """Wake the queries that wait for this chunk, which has just entered memory."""
         for came, keys in self._watchers.items():
             if key in keys:
                 came.set()
@@ -54,15 +54,15 @@ class Handovers:
         self._wake_listeners()
 
     def drain(self) -> None:
-        """This node stores nothing more, which ends all handovers."""
+        """End all handovers, because a draining node stores no more chunks."""
         self.is_draining = True
         self._wake_listeners()
         for came in self._watchers:
             came.set()
 
     async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int] | None:
-        """The indexes of the held chunks, as soon as they are more than `known` or a new one comes, or after `wait_s`.
-        None if the wait would be in vain, which decode engines of every release take as its end."""
+        """The indexes of the held `keys`, once more than `known` are held, a new one arrives, or `wait_s` has passed.
+        None if a drain makes waiting futile: decode engines of every release then stop waiting."""
 
         def held() -> list[int]:
             return [index for index, key in enumerate(keys) if self._holds(key)]

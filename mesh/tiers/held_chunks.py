@@ -1,7 +1,7 @@
-"""The one door to the chunks of this node, in memory and on disk.
+"""The single interface to the chunks of this node, in memory and on disk.
 
-An engine says for how long the chunks of a request are to be kept when it has ended, and may store the last ones after
-that: it does so with its next step. The hint waits for these.
+An engine sends a request's retention hint when the request ends, but may save the last chunks only in its next step. So
+a hint for a missing chunk is remembered, and applied when the chunk arrives.
 
 Runs on the agent's loop.
 """
@@ -27,7 +27,7 @@ from kvmesh.tiers.provenance import Provenance
 AWAITED_S: Final = 60.0
 """How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
 AWAITED_MAX: Final = 100_000
-"""Chunks that hints wait for. Beyond it the oldest are given up."""
+"""Missing chunks with a pending hint. Beyond this limit the oldest hints are dropped."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""
 
@@ -42,17 +42,17 @@ class HeldChunks:
         self.retention = store.retention
         self.room_bytes = store.room_bytes
         self.on_delete: Callable[[Collection[bytes]], None] = lambda _keys: None
-        """Ends the fetches of these chunks."""
+        """Cancels the fetches of deleted chunks."""
         self._store = store
         self._disk = disk
         self._awaited: OrderedDict[bytes, tuple[Keep | list[bytes], float]] = OrderedDict()
-        """The hint for a chunk that is still to come, and until when it waits. A list: nobody comes back for these."""
+        """By missing chunk: its pending hint and the end of the wait. A list is a chain that will not be reused."""
         self._arrived: list[bytes] = []
         self.handovers = Handovers(self.get)
 
     # --- what is here ----------------------------------------------------------------------------------------------
     def get(self, key: bytes) -> Chunk | None:
-        """A chunk in memory, or else on a disk that answers."""
+        """A chunk in memory, or else on a responsive disk."""
         return self._store.get(key) or self._disk.get(key)
 
     def prefix_length(self, keys: Sequence[bytes], start: int = 0) -> int:
@@ -85,21 +85,21 @@ class HeldChunks:
         return any(key in store.kept.chunks for store in self.indexes())
 
     def has_own_pin(self, key: bytes) -> bool:
-        """Whether a client of this node has pinned the chunk, and the node is not about to hand that pin over."""
+        """Whether a local client has pinned the chunk, and no drain is about to hand the pin to a peer."""
         return key in self.retention.pinned and key not in self.retention.adopted and not self._store.is_draining
 
     def is_unwritten(self, key: bytes) -> bool:
-        """Whether the chunk waits for a disk that takes chunks."""
+        """Whether the chunk is queued for offloading, and some disk is writable."""
         return key in self._disk.offloader and any(disk.takes_chunks for disk in self._disk.disks)
 
     def keep_room_bytes(self) -> int:
-        """How much more can be retained without ending another retention. What leaves memory stays on a disk."""
+        """The bytes left in the retention share. Usable disks set the limit: they hold what memory evicts."""
         stores = [disk.index for disk in self._disk.usable] or [self._store]
         return min(store.kept.room_bytes - store.kept.kept_bytes for store in stores)
 
     # --- labels ----------------------------------------------------------------------------------------------------
     def label(self, chain: Sequence[bytes], label: str, *, may_come: bool = True) -> None:
-        """Give a label to all copies of these chunks. `may_come`: those that no node has will be stored here next."""
+        """Label all copies of these chunks. `may_come`: chunks that no node has are about to be saved here."""
         if not label:
             return
         table, labels, holds = self.retention.labels, label_set(label), self.retention.holds
@@ -111,26 +111,26 @@ class HeldChunks:
         self.provenance.add_late([*exposed, *absent, *elsewhere], label)
 
     def labelled(self, label: str) -> list[bytes]:
-        """The keys that have a label here, or had it when it came late."""
+        """The keys that have `label` on this node, or got it as a late label (see `provenance`)."""
         wanted = label_set(label)
         own = [key for key, labels in self.retention.labels.sets.items() if labels & wanted == wanted]
         return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *own]))
 
     # --- use -------------------------------------------------------------------------------------------------------
     def requested(self, chain: Sequence[bytes]) -> None:
-        """A request has this chain. That is a use of its chunks, also if the engine's own cache supplies them."""
+        """Count a request as an access to its chunks, even if the engine's own prefix cache supplies them."""
         self.retention.used(chain)
         self._store.touch(chain)
         self._disk.asked(chain)
 
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
-        """A lookup or a get is over. `asked` counts towards ``--disk-write asked``."""
+        """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
         self._disk.asked(asked)
         self._disk.touch(found)
 
     # --- retention -------------------------------------------------------------------------------------------------
     def keep(self, chain: Sequence[bytes], request: KeepRequest) -> int:
-        """Do what `request` says. Returns how many chunks of the chain are here."""
+        """Apply the label and retention hint of `request`. Returns how many chunks of the chain are here."""
         if request.label:
             self.label(chain, request.label, may_come=False)
             self.provenance.name(chain, request.label)
@@ -151,10 +151,10 @@ class HeldChunks:
         return len(chain) - len(missing)
 
     def admitted(self, chunk: Chunk) -> None:
-        """A chunk is in memory."""
+        """Pass a chunk that has entered memory on to pending hints, the offloader and waiting handovers."""
         if chunk.key in self._awaited:
             if not self._arrived:
-                asyncio.get_running_loop().call_soon(self._apply_hints)  # before the offloader looks
+                asyncio.get_running_loop().call_soon(self._apply_hints)  # before the offloader places the chunk
             self._arrived.append(chunk.key)
         self._disk.admitted(chunk)
         self.handovers.admitted(chunk.key)
@@ -168,7 +168,7 @@ class HeldChunks:
         return self.retention.unpin(keys)
 
     def sweep(self, now: float) -> None:
-        """End what is over, and look after the disks."""
+        """Expire pending hints, retention, TTLs and pending labels, and run each disk's periodic checks."""
         while self._awaited and next(iter(self._awaited.values()))[1] <= now:
             self._awaited.popitem(last=False)
         self.retention.sweep(now)
@@ -178,8 +178,8 @@ class HeldChunks:
 
     # --- deleting --------------------------------------------------------------------------------------------------
     def delete(self, keys: Collection[bytes]) -> int:
-        """Remove chunks from all tiers, with their slices and what is in flight. Returns how many were here. It
-        survives a crash once `confirm` has returned."""
+        """Remove chunks from all tiers, with their slices and transfers in flight. Returns how many were here. The
+        delete survives a crash once `confirm` has returned."""
         keys = set(keys)
         for key in keys:
             self._awaited.pop(key, None)
@@ -193,7 +193,7 @@ class HeldChunks:
 
     async def confirm(self, *, syncs: bool = False) -> list[str]:
         """Wait until the disks have recorded all deletes. Returns the paths of those that may still have the chunks.
-        `syncs`: against a power loss, too."""
+        `syncs`: also sync the devices, so that the deletes survive a power loss."""
         away = self.disks_away()
         done = {
             str(one.path): asyncio.wrap_future(one.flush(syncs=syncs)) for one in self._disk.disks if not one.is_away
@@ -203,7 +203,7 @@ class HeldChunks:
         return sorted({*away, *self.disks_away(), *(path for path, future in done.items() if not future.done())})
 
     def erase_free(self) -> None:
-        """Erase what evicted chunks have left on the disks."""
+        """Overwrite the free disk ranges, which may still have the bytes of evicted chunks."""
         for disk in self._disk.disks:
             disk.erase_free()
 
@@ -214,8 +214,8 @@ class HeldChunks:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _finish(self, chain: Sequence[bytes]) -> None:
-        """Nobody will ask for these chunks again, each of which stands behind its parent. So they go before all others
-        and are not offloaded, except those that another prompt needs, or that are pinned or kept."""
+        """Mark a chain, given in prefix order, as never to be reused: its chunks are evicted first and not offloaded.
+        Chunks that are pinned, retained or shared with another prompt are exempt."""
         table, stores = self.retention, self.indexes()
         over: list[bytes] = []
         own_followers = {store: Counter[bytes]() for store in stores}
@@ -233,9 +233,9 @@ class HeldChunks:
     def _apply_hints(self) -> None:
         arrived, self._arrived = self._arrived, []
         hints = {key: self._awaited.pop(key)[0] for key in arrived if key in self._awaited}
-        for key, hint in reversed(hints.items()):  # the end is the first to go
+        for key, hint in reversed(hints.items()):  # so a prompt's last chunks lose retention first
             if isinstance(hint, Keep):
                 self.retention.keep([key], hint)
         for chain in {id(hint): hint for hint in hints.values() if isinstance(hint, list)}.values():
-            # Storing its end has made all of it recent.
+            # Saving the last chunks has made the whole chain recently used, so demote it again.
             self._finish([key for key in chain if key in hints or key in self.retention.finished])

@@ -1,8 +1,8 @@
-"""The names that people have given to prompts and documents, shown to those who look at the mesh.
+"""The display names of prompts and documents, as the CLI and the web UI show them.
 
-All chunks of a document have its label, and so has what follows them, such as a question about it. What several
-documents begin with has no label, unless it was labelled itself. Peers are told them only with the answers to
-queries. A purge does not use these names: see `kvmesh.store.label_table`. Runs on the agent's loop.
+All chunks of a document have its label, and so do the chunks after them, such as a question about it. A prefix that
+several documents share has no label, unless it was labelled itself. Peers learn these names only from responses to
+queries. A purge does not use them: see `kvmesh.store.label_table`. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvmesh.store.store import Store
 
 LABELLED_CHUNKS_MAX: Final = 65_536
-"""Those that were labelled last."""
+"""Only the most recently labelled chunks are remembered."""
 
 
 class Labels:
@@ -23,7 +23,7 @@ class Labels:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._labels: OrderedDict[bytes, tuple[str, bool]] = OrderedDict()
-        """By key; and whether the labelled document ends with this chunk."""
+        """By chunk key: the label, and whether the labelled document ends with this chunk."""
 
     def tell(self, chain: Sequence[bytes], label: str) -> None:
         """Give a label to a document, in place of the one that it has."""
@@ -45,7 +45,7 @@ class Labels:
         return [{"label": label, "chunks": count, "held": held[label]} for label, count in chunks.most_common()]
 
     def by_label(self, keys: Iterable[bytes] | None = None) -> dict[str, list[bytes]]:
-        """The labelled ones of `keys`, by default all."""
+        """The labelled chunks among `keys` (by default all), grouped by label."""
         found: dict[str, list[bytes]] = {}
         for key in self._labels if keys is None else filter(self._labels.__contains__, keys):
             found.setdefault(self._labels[key][0], []).append(bytes(key))
@@ -53,22 +53,22 @@ class Labels:
         return found
 
     def forget(self, label: str | None) -> None:
-        """Do not show this label any more; None: any."""
+        """Stop showing `label`, or all labels if it is None."""
         for key in [key for key, (one, _) in self._labels.items() if label is None or one == label]:
             del self._labels[key]
 
     def of_prompt(self, chain: Sequence[bytes]) -> str:
-        """The label of the longest labelled front of a prompt, wherever its chunks are; empty if there is none."""
+        """The label of a prompt's longest labelled prefix, on whichever node its chunks are; empty if none."""
         return next((self._labels[key][0] for key in reversed(chain) if key in self._labels), "")
 
     def of(self, keys: Sequence[bytes]) -> list[str]:
-        """For each of `keys`, the label of a prompt that ends with that chunk; empty if it has none. Chunks that stand
-        before several of them are looked at once."""
+        """For each of `keys`, the label of a prompt that ends with that chunk; empty if it has none. A prefix that
+        several keys share is walked only once."""
         found: dict[bytes, str] = {}
         for key in keys:
             line: list[bytes] = []
             while key not in found and key not in self._labels and (chunk := self._store.get(key)) is not None:
-                found[key] = ""  # keys that a client has chosen may follow each other in a ring
+                found[key] = ""  # guards against a cycle, which client-chosen keys may form
                 line.append(key)
                 key = chunk.parent
             label, _ = self._labels.get(key, (found.get(key, ""), False))

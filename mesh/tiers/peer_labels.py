@@ -1,7 +1,7 @@
 """Carries labels between nodes, so that each copy of a chunk has them.
 
-A read from a peer asks for the labels beside the bytes, and never waits for them. A chunk that lands first is `PENDING`
-until they come, and `UNKNOWN` if they do not. A label that is given to a chunk later is sent to its other holders.
+A fetch requests the labels in parallel with the bytes, and never waits for them. A chunk that arrives first is
+`PENDING` until its labels do, and `UNKNOWN` if they never do. A label added later is sent to the chunk's other holders.
 
 Runs on the agent's loop.
 """
@@ -22,14 +22,14 @@ from kvmesh.store.retention import RetentionTable
 
 ANSWER_S: Final = 1.0
 PAUSES_S: Final = (0.0, 0.05, 0.5)
-"""Before each further question: a relay tells a chunk's labels only when it has them itself."""
+"""Before each retry of a label query: a relay reports a chunk's labels only once it has received them itself."""
 OLD_PEERS_FRESH_S: Final = 1.0
 
 T = TypeVar("T")
 
 
 class PeerLabels:
-    """For the chunks of `retention`."""
+    """Exchanges the labels of the chunks in `retention` with peers."""
 
     def __init__(self, retention: RetentionTable, discovery: Discovery, call: Call) -> None:
         self._holds, self._table = retention.holds, retention.labels
@@ -38,7 +38,7 @@ class PeerLabels:
         self._old_peers = (-OLD_PEERS_FRESH_S, False)
 
     def reading(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
-        """A read of these chunks from a peer begins. Call the result for each one that is committed."""
+        """Query the labels of chunks being fetched from `node`. Call the result for each committed chunk."""
         first = self._spawn(self._ask(node, keys))
         waiting: list[bytes] = []
 
@@ -69,7 +69,7 @@ class PeerLabels:
         return committed
 
     def tell(self, keys: Sequence[bytes], labels: LabelSet) -> list[bytes]:
-        """Send labels to the other holders of these chunks. Returns the keys that have some."""
+        """Send labels to the other holders of these chunks. Returns the keys that have another holder."""
         by_node: defaultdict[str, list[bytes]] = defaultdict(list)
         for key in keys:
             for node in self._discovery.map.holders(key):
@@ -88,7 +88,7 @@ class PeerLabels:
         return self._old_peers[1]
 
     def answer(self, query: LabelsQuery) -> LabelsAnswer:
-        """For a peer."""
+        """Handle a peer's query: add the labels that it sends, or else report those of its keys."""
         keys = unpack_keys(query.keys)
         if query.added:
             self._table.add(keys, unpack_labels(query.added))
@@ -105,7 +105,7 @@ class PeerLabels:
             await asyncio.wait(self._tasks)
 
     async def close(self) -> None:
-        """Ask nothing more."""
+        """Cancel the label queries in flight."""
         for task in self._tasks:
             task.cancel()
         await self.settle()

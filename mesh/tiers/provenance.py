@@ -1,12 +1,12 @@
 """What a purge must know beyond a chunk's own labels (`kvmesh.store.label_table`).
 
 - The tenant and salt of each namespace, as tags only, and the names of models in requests.
-- *Late labels*: those given to a chunk after it was stored. Its holders are told (`peer_labels`), but one may be down,
-  too old, or not in the cluster index yet. So the label's keys are remembered here.
+- *Late labels*: those given to a chunk after it was stored. They are sent to its holders (`peer_labels`), but one may
+  be down, too old, or not in the cluster index yet. So the label's keys are remembered here.
 - The agents that may come back with chunks on their disks (`roster`).
 
-All this is saved beside each disk's chunks, with the display names. What is not about this node's own chunks is also
-saved in the state folder. Runs on the agent's loop.
+All this is saved beside each disk's chunks, with the display names. Facts that are not about this node's own chunks are
+also saved in the state folder. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ ORIGINS_MAX: Final = 100_000
 SERVED_MAX: Final = 4096
 AGENTS_MAX: Final = 4096
 REWRITE_LINES: Final = 50_000
-"""A file is written anew after so many more lines."""
+"""The files are compacted after this many appended lines."""
 
 
 class Labelled(msgspec.Struct, tag="label"):
@@ -62,9 +62,9 @@ class Origin(msgspec.Struct, tag="namespace"):
     revision: str
     layout: str
     tenant: str
-    """A tag; empty for none."""
+    """The tenant's tag (`tag_of`); empty without a tenant."""
     salt: str | None
-    """The same. None: only a description is known, whose tag stands for tenant and salt together."""
+    """The salt's tag. None: only a description is known, whose tag stands for tenant and salt together."""
 
 
 class Served(msgspec.Struct, tag="served", frozen=True):
@@ -91,7 +91,7 @@ class Provenance:
         self.served: dict[Served, None] = {}
         self.agents: dict[str, KnownAgent] = {}
         self.logs: dict[FactLog, bool] = {}
-        """Each with whether it is on a disk."""
+        """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
         """The files that are still being read."""
         self._user, self._table, self._spaces = user, table, spaces
@@ -105,7 +105,7 @@ class Provenance:
         self._log(Named(label, list(map(bytes, chain))))
 
     def add_late(self, keys: Iterable[bytes], label: str) -> None:
-        """Other nodes may have these chunks without this label."""
+        """Record a late label: other nodes may have these chunks without it."""
         known = self.late_labels.get(label, {})
         if new := [bytes(key) for key in dict.fromkeys(keys) if key not in known]:
             self.late_labels.setdefault(label, known).update(dict.fromkeys(new))
@@ -115,7 +115,7 @@ class Provenance:
             self._pairs -= len(self.late_labels.popitem(last=False)[1])
 
     def knows(self, agent: KnownAgent) -> None:
-        """Remember an agent, unless there is later news of it."""
+        """Remember an agent, unless a newer record of it is known."""
         if agent.supersedes(self.agents.get(agent.name)):
             self.agents[agent.name] = agent
             self._log(agent)
@@ -123,14 +123,14 @@ class Provenance:
                 del self.agents[min(self.agents.values(), key=lambda one: (not one.is_gone, one.epoch)).name]
 
     def opened(self, space: Namespace) -> None:
-        """Chunks of this namespace may come."""
+        """Record the origin of a namespace, before its chunks arrive."""
         known = self.origins.get(space.id_bytes)
         if known is None or known.salt is None:
             tenant, salt = map(tag_of, unsalted(space.tenant))
             self._add_origin(Origin(space.id_bytes, space.model, space.revision, space.layout[:16], tenant, salt))
 
     def described(self, space_id: bytes, description: Mapping[str, Any]) -> None:
-        """A disk has the description of a namespace, which is all that an earlier release has saved."""
+        """Derive a namespace's origin from its description on a disk, which is all that older releases saved."""
         model, revision, layout, tag = (str(description.get(one)) for one in ("model", "revision", "layout", "tenant"))
         if space_id not in self.origins:
             self._add_origin(Origin(space_id, model, revision, layout[:16], tag, None if tag else ""))
@@ -144,11 +144,11 @@ class Provenance:
                 del self.served[next(iter(self.served))]
 
     def name_of(self, model: str, revision: str) -> str:
-        """The newest name in requests of a namespace's model; empty if no engine has told one."""
+        """The latest served model name of a namespace's model; empty if no engine has reported one."""
         return next((one.name for one in reversed(self.served) if (one.model, one.revision) == (model, revision)), "")
 
     def forget(self, label: str | None) -> None:
-        """The chunks of this label are purged everywhere; None: all chunks."""
+        """Drop a label whose chunks were purged on all nodes. None: all chunks were purged."""
         if label is None:
             self.late_labels.clear()
             self._pairs = 0
@@ -164,11 +164,11 @@ class Provenance:
                 self._learn(_decoder.decode(line), labels_are_names)
 
     async def open(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
-        """Learn what a file has, and save to it from now on. `chunks`: those of its disk, if it is on one."""
+        """Load a file's facts, and save later ones to it. `chunks`: those of its disk, if it is on one."""
         self.opening.add(str(file.path))
         version, lines = await file.read()
         self.opening.discard(str(file.path))
-        if version == 1 and chunks is not None:  # it has all labels of its disk, whose records have none
+        if version == 1 and chunks is not None:  # version 1 lists all of a disk's labels; its records have none
             self._table.add(chunks, 0, without=UNKNOWN)
         self.learn(lines, labels_are_names=version == 1)
         self.logs[file] = chunks is not None
@@ -176,7 +176,7 @@ class Provenance:
             file.write(self._snapshot(is_disk=chunks is not None), replaces=True)
 
     async def flush(self, within_s: float) -> list[str]:
-        """Wait until all is saved. Returns the files that are not."""
+        """Wait until all facts are saved. Returns the files whose write is unfinished or has failed."""
         if saving := [file.saving for file in self.logs if file.saving is not None]:
             await asyncio.wait(saving, timeout=within_s)
         return [str(file.path) for file in self.logs if file.saving is not None or file.has_failed]

@@ -1,7 +1,7 @@
 """One node's part of a purge. `kvmesh.client.purge` leads it through the steps of `PurgeQuery`.
 
-From its first delete until it erases, the node fetches nothing that matches. Otherwise it could get a chunk back from a
-peer whose turn has not come. Runs on the agent's loop, and lets that serve engines between batches.
+From its first delete until the erase step, the node fetches no matching chunk (a *fence*): it could get the chunk back
+from a peer that is not purged yet. Runs on the agent's loop, and yields between batches so that engines are served.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ READ_AT_ONCE: Final = 8192
 DELETED_AT_ONCE: Final = 256
 """Chunks in one turn of the loop: some milliseconds of work."""
 DELETE_S: Final = 1.5
-"""Then the step answers, and the client asks again."""
+"""After this time a delete step responds as busy, and the client repeats it."""
 SAVE_S: Final = 2.0
-"""How long an answer waits for the files of the provenance, after it has waited for the disks."""
+"""How long a response waits for the provenance files, after it has waited for the disks."""
 FENCE_S: Final = 60.0
-"""A purge that takes no step for so long has lost its client."""
+"""A fence expires after this time without a step, because the purge's client is presumably gone."""
 
 T = TypeVar("T")
 Verdict = Callable[[bytes, bytes], bool | None]
-"""Whether the chunk of a namespace id and a key is meant; None if this node cannot know."""
+"""Whether the purge matches a chunk, given its namespace id and key; None if this node cannot know."""
 
 
 class NodePurger:
@@ -41,11 +41,11 @@ class NodePurger:
     def __init__(self, held: HeldChunks) -> None:
         self._held, self._facts = held, held.provenance
         self._found: dict[str, list[bytes]] = {}
-        """By label: the keys of which a client reads pages."""
+        """By label: the matching keys, which a client reads page by page."""
         self._fences: dict[tuple[str, str, bytes], tuple[Verdict, float]] = {}
 
     def unfenced(self, space_id: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """The front of `keys` that may be fetched."""
+        """The prefix of `keys` that may be fetched: up to the first chunk that a running purge matches."""
         for name, (verdict, until_s) in list(self._fences.items()):
             if time.monotonic() > until_s:
                 del self._fences[name]
@@ -56,7 +56,7 @@ class NodePurger:
     async def answer(self, query: PurgeQuery) -> PurgeAnswer:
         """Take one step, and wait until the disks have recorded it."""
         held, facts = self._held, self._facts
-        away = [*facts.opening, *held.disks_away()]  # this step does not see their chunks, even if they come meanwhile
+        away = [*facts.opening, *held.disks_away()]  # this step misses their chunks, even if they load meanwhile
         found = await self._step(query)
         if query.step not in ("find", "count"):
             away += await held.confirm(syncs=query.step != "delete" and not held.is_erasing)
@@ -85,7 +85,7 @@ class NodePurger:
         return PurgeAnswer()
 
     async def _page(self, label: str, offset: int) -> list[bytes]:
-        """The keys that have a label here, or had it when it came late."""
+        """One page of the keys that have `label` on this node, or got it as a late label."""
         if not offset or label not in self._found:
             sets, wanted, keys = self._held.retention.labels.sets, label_set(label), list[bytes]()
             async for batch in _batches(list(sets), READ_AT_ONCE):
@@ -140,7 +140,7 @@ async def _batches(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
 
 
 def _matches(facts: Provenance, space_id: bytes, query: PurgeQuery) -> bool | None:
-    """Whether the chunks of a namespace are meant; None if this node cannot know."""
+    """Whether the purge matches the chunks of a namespace; None if this node cannot know."""
     origin = facts.origins.get(space_id)
     if query.by == "all" or origin is None:
         return query.by == "all" or None
@@ -155,6 +155,6 @@ def _matches(facts: Provenance, space_id: bytes, query: PurgeQuery) -> bool | No
 
 
 def _is_of(origin: Origin, model: str, revision: str) -> bool:
-    """Adapters, updated weights and encoder outputs add words to the revision of their model."""
+    """LoRA adapters, updated weights and encoder outputs add words to the revision of their model."""
     is_model = origin.model in (model, f"{model} encoder", f"{model} encoder widths")
     return is_model and f"{origin.revision} ".startswith(f"{revision} ")

@@ -1,7 +1,7 @@
 """Which agents a purge must reach: the members, and those that are away with chunks on their disks.
 
-Membership forgets a node after a day, and never tells a new node of one that left before its start. So each agent saves
-those that it has seen with disks, and learns its peers' when it starts. One stays until it is known to be gone.
+Membership forgets a node after a day, and a new node never hears of one that left before its start. So each agent saves
+the agents it has seen with disks, and merges its peers' rosters at startup. An entry stays until known to be gone.
 
 Runs on the agent's loop.
 """
@@ -19,7 +19,7 @@ from kvmesh.tiers.provenance import Provenance
 NOTE_INTERVAL_S: Final = 1.0
 ANSWER_S: Final = 2.0
 ASKED_PEERS: Final = 3
-"""At the start. One of them may have just started, too."""
+"""Peers whose rosters are read at startup. Several, since one may have just started, too."""
 
 
 class Roster:
@@ -29,7 +29,7 @@ class Roster:
         self._discovery, self._call, self._facts = discovery, call, facts
 
     def answer(self, query: RosterQuery) -> RosterAnswer:
-        """For a purge, or a peer that starts."""
+        """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
         for agent in query.gone:
             self._facts.knows(agent)
         members = self._note_members()
@@ -38,7 +38,7 @@ class Roster:
         return RosterAnswer(list(saved.values()), others, self._discovery.is_joining)
 
     async def run(self) -> None:
-        """Keep it up to date. Does not end."""
+        """Keep the roster up to date. Never returns."""
         has_learnt = False
         while True:
             self._note_members()

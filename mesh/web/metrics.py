@@ -147,9 +147,10 @@ def _router_families(router: Document) -> Iterator[Metric]:
     )
     labels = ["node", "engine"]
     requests = CounterMetricFamily(
-        "kvmesh_router_requests_total", "Requests that have ended; no engine: the router answered",
+        "kvmesh_router_requests_total",
+        "Requests that have ended; no engine: the router answered",
         labels=[*labels, "status"],
-    )  # fmt: skip
+    )
     up = GaugeMetricFamily("kvmesh_router_engine_up", "1 if the engine responds and is awake", labels=labels)
     running = GaugeMetricFamily("kvmesh_router_open_requests", "Requests that the engine works on", labels=labels)
     for engine in (*router["engines"], {"node": "", "url": "", "statuses": router["statuses"]}):

@@ -65,8 +65,13 @@ class SwimNode:
     def alive(self) -> Alive:
         """The message that says what is believed."""
         return Alive(
-            self.incarnation, self.name, self.endpoint.ip, self.endpoint.port, self.meta, self.versions
-        )  # fmt: skip
+            incarnation=self.incarnation,
+            node=self.name,
+            ip=self.endpoint.ip,
+            port=self.endpoint.port,
+            meta=self.meta,
+            versions=self.versions,
+        )
 
     def pushed(self) -> PushedNode:
         """The same for a push/pull."""

@@ -30,8 +30,10 @@ from kvmesh.web.dynamo.workers import Booking, Count, Name, Worker, WorkerChange
 from kvmesh.web.server import json_response, read
 
 UNKNOWN: Final[dict[str, Any]] = {
-    "node": None, "reason": "no agent of these workers responds; fewest reserved tokens", "candidates": []
-}  # fmt: skip
+    "node": None,
+    "reason": "no agent of these workers responds; fewest reserved tokens",
+    "candidates": [],
+}
 
 
 class RouteProvider(Protocol):
