@@ -1,5 +1,4 @@
-"""Loads a disk at startup: validates its records, and fits them into its configured size. Runs in the disk's writer
-thread."""
+"""Loads a disk: validates its records, and fits them into its configured size. Runs in the disk's writer thread."""
 
 from __future__ import annotations
 

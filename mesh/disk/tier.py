@@ -87,8 +87,7 @@ class DiskTier:
         writes_all: bool,
         on_change: Callable[[Sequence[Chunk], bool], None],
     ) -> None:
-        """`store`: the chunks in memory, in `arena`. `on_change` is called with chunks that were added to a disk or
-        removed from it."""
+        """`store`: the chunks in `arena`. `on_change` is called with chunks added to a disk or removed from it."""
         self.disks = disks
         self.offloader = Offloader(disks, arena, store)
         self._on_change = on_change

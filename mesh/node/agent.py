@@ -398,8 +398,7 @@ class Agent:
             self.journal.describe(space_id, msgspec.json.encode(description))
 
     def _describe(self, space: Namespace) -> list[str]:
-        """Publish the fields of a namespace. Returns notes on fields in which peers differ, and which therefore prevent
-        cache hits."""
+        """Publish the fields of a namespace. Returns notes on those that differ on peers and so prevent hits."""
         self._provenance.opened(space)
         if space.digest in self._described:
             return []
@@ -425,8 +424,7 @@ def _space_in(path: Path | None) -> Namespace | None:
 
 @contextlib.asynccontextmanager
 async def open_agent(settings: AgentSettings, open_transport: OpenTransport | None = None) -> AsyncIterator[Agent]:
-    """An agent that runs on this loop until the block ends. `open_transport`: by default the backends of the
-    settings."""
+    """An agent that runs on this loop until the block ends. `open_transport`: by default the settings' backends."""
     if open_transport is None:
         open_transport = functools.partial(backends.open_transport, transports=settings.transports, nixl=settings.nixl)
     for card, fault in rdma_cards().items():

@@ -144,8 +144,7 @@ class MeshProcess:
 
 
 def epoch_now() -> int:
-    """The epoch of a process that starts now: milliseconds of the wall clock. So each start has a larger one, unless
-    the clock was set back."""
+    """The epoch of a starting process, in wall-clock ms. It grows with each start, unless the clock was set back."""
     return time.time_ns() // 1_000_000
 
 

@@ -121,8 +121,7 @@ class Tenants:
 
 
 def largest(rows: Iterable[TenantUsage]) -> list[TenantUsage]:
-    """The `ROWS_MAX` tenants that hold most, each once, and then the rest in one row. `rows` may be of several
-    nodes."""
+    """The `ROWS_MAX` largest tenants, each once, and then the rest in one row. `rows` may be of several nodes."""
     merged: dict[str, TenantUsage] = {}
     for row in rows:
         known = merged.setdefault(row.tag, TenantUsage(row.tag))
