@@ -6,7 +6,7 @@ of it is on one machine: agents are processes, and the network is loopback.
 
 from __future__ import annotations
 
-from benchmarks import local, wire_bulk, wire_cost, wire_many, wire_sealed
+from benchmarks import wire_bulk, wire_cost, wire_many, wire_sealed
 from benchmarks.figures import Section, main
 
 TITLE = "wire: fetching chunks from peers, on loopback"
@@ -16,7 +16,6 @@ SECTIONS: dict[str, Section] = {
     "sealed": wire_sealed.bulk,
     "sealed-calls": wire_sealed.calls,
     "strangers": wire_sealed.beside_strangers,
-    "leases": local.leases,
     "latency": wire_cost.latency,
     "two-holders": wire_many.two_holders,
     "readers": wire_many.readers,

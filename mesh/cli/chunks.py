@@ -127,8 +127,9 @@ class LocalChunks:
     agent: AgentSocket = None
     as_json: AsJson = False
 
-    def change(self, done: str, do: Callable[[Mesh, list[bytes]], tuple[int, str]]) -> int:
-        """`do` changes the chunks. It returns how many, and what has failed, if anything."""
+    def change(self, done: str, do: Callable[[Mesh, list[bytes]], tuple[int, str]], *, shown: str = "") -> int:
+        """`do` changes the chunks, and returns how many and what has failed. `shown`: the word for people, if it is not
+        the JSON field `done`."""
         named = options.read_chunks(self.tokens, self.space, self.key, self.model, changes=True)
         with options.open_mesh(self.agent) as mesh:
             chain = named(mesh)
@@ -137,7 +138,7 @@ class LocalChunks:
         if self.as_json:
             print_json({"node": node, "chunks": len(chain), done: count} | ({"problem": problem} if problem else {}))
         elif count or problem:
-            print_line(f"{count:,} of {counted(len(chain), 'chunk')} {done} on {node}")
+            print_line(f"{count:,} of {counted(len(chain), 'chunk')} {shown or done} on {node}")
         else:
             print_note(f"no chunk of {len(chain):,} {done} on {node}: none is cached there, or none needed the change")
         if problem:
@@ -168,7 +169,7 @@ def pin(
         why = "raise --keep-share, --memory or --disk" if kept < held else "the others are not on this node"
         return kept, f"only {kept:,} of {counted(len(chain), 'chunk')} are retained: {why}"
 
-    return chunks.change("pinned", do)
+    return chunks.change("pinned", do, shown="retained" if keep_s else "")
 
 
 def unpin(chunks: LocalChunks) -> int:

@@ -98,6 +98,7 @@ def explain(
       no_room                the local cache is full of chunks in use
       damaged                corrupt: its checksum did not match
       late                   it was stored after the engine's last lookup
+      handover_failed        a prefill engine did not deliver it
     """
     from kvmesh.keys.prompts import with_salt
 

@@ -156,10 +156,7 @@ class ClusterViews:
 
     def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
         """What a get of a chain would do now."""
-        document = self._explainer.explain(query, self._own_load().prefill_tokens_per_s)
-        return document | {
-            "label": "" if self._local is None else self._local.labels.of_prompt(unpack_keys(query.keys))
-        }
+        return self._explainer.explain(query, self._own_load().prefill_tokens_per_s)
 
     def order(self, query: queries.OrderQuery) -> dict[str, Any]:
         """The best order of documents, and how many chunks of the prompt the best holder has then."""

@@ -36,7 +36,7 @@ MIB = 1 << 20
 
 
 def test_the_wire_has_all_figures_of_the_data_plane() -> None:
-    names = {"tcp", "shm", "leases", "latency", "two-holders", "readers", "readers-together", "memory"}
+    names = {"tcp", "shm", "latency", "two-holders", "readers", "readers-together", "memory"}
     assert set(wire.SECTIONS) >= names
 
 

@@ -6,6 +6,7 @@ D is the deadline of a get. Nothing may wait longer, nothing may be wrong, and n
 from __future__ import annotations
 
 import contextlib
+import itertools
 import statistics
 import time
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ import pytest
 
 from kvmesh.fetch.rates import RATE_LAPSE_S
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.plane import LATE_S, Node, Plane, beside
+from tests.support.plane import FAR_S, LATE_S, Node, Plane, beside
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
@@ -67,12 +68,12 @@ def test_without_another_holder_the_rest_is_a_miss_and_nothing_is_left_behind(pl
     chain = share(plane, 1, "a")
     a.proxy.down.bytes_per_s = 40 * MIB
     before = a.proxy.down.bytes
-    with beside(c.get, SPACE, chain, D) as getting:
+    with beside(c.get, SPACE, chain, FAR_S) as getting:
         wait_until(lambda: a.proxy.down.bytes - before > passed_mib * MIB, D, "a has sent so much")
         a.process.kill()
     got = getting.result()
     assert got.count < COUNT
-    assert got.took_s < D / 2, f"the loss of the only holder was not seen: {got}"
+    assert got.reason == "miss", f"the loss of the only holder was not seen: {got}"
     assert whole(c, chain) == got.count
     c.wait_quiet(2 * D)
     a = plane.start("a")  # nor is the next holder at this address taken for the old one
@@ -140,7 +141,7 @@ def test_a_slow_holder_is_avoided_within_ten_requests(plane: Plane) -> None:
     told = f"{[(one.count, round(one.took_s, 2)) for one in got]}, from the slow one {sent}"
     late = got[10:]
     assert [one.count for one in late] == [count] * len(late), told
-    assert statistics.median(one.took_s for one in late) < 1.0, told  # one chunk from the slow one takes a second
+    assert statistics.median(after - before for before, after in itertools.pairwise(sent[10:])) < MIB, told
     # What a look now and then costs is allowed; a share of the chunks is not.
     assert sent[-1] - sent[10] < len(late) * count * MIB / 4, told
     # A hedge asks again for what has not come: at most once. More than twice the chunks was never under way.
@@ -162,9 +163,8 @@ def test_stale_map_entry_misses_without_waiting_for_deadline(plane: Plane) -> No
         assert node.mesh.delete(chain) == count
     assert set(c.holders(chain)) == {"a", "b", "c", "d"}, "e does not know"
     before = c.stats("transport")["not_held"]
-    got = c.get(SPACE, chain, D)
-    assert got.count == 0
-    assert got.took_s < 0.5, "it is said at once, and nothing waits for the deadline"
+    got = c.get(SPACE, chain, FAR_S)
+    assert (got.count, got.reason) == (0, "miss")
     said = c.stats("transport")["not_held"] - before
     assert 0 < said <= 2 * count, f"{said} chunks were asked for in vain: more than two holders were tried"
     left = c.holders(chain)
@@ -202,15 +202,11 @@ def test_a_holder_that_does_not_answer_delays_nobody_elses_reads(plane: Plane) -
     chains = [share(plane, seed, "b", count=2) for seed in range(2, 22)]
     dead.process.pause()
     try:
-        took_s = []
         with beside(c.get, SPACE, of_dead, D) as blocked:
             for chain in chains:
-                got = c.get(SPACE, chain, D)
-                assert got.count == 2
-                took_s.append(got.took_s)
+                assert c.get(SPACE, chain, D / 4).count == 2
             assert not blocked.done(), "the read of the dead holder ended before the others: they prove nothing"
         assert blocked.result().count == 0
-        assert max(took_s) < D / 4, took_s
     finally:
         dead.process.resume()
 

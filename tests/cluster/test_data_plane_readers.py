@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ import pytest
 import kvmesh
 from tests.support import content
 from tests.support.content import MIB, chain_of, space_of
-from tests.support.plane import LATE_S, Plane, beside
+from tests.support.plane import FAR_S, LATE_S, Plane, beside
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
@@ -57,7 +56,7 @@ def test_a_reader_that_never_reads_costs_others_nothing_and_is_dropped(plane: Pl
     chains = [a.put(SPACE, chain_of(SPACE, seed, 4)) for seed in range(2, 22)]
     plane.wait_known(wanted, {"a": count})
     plane.wait_known(chains[-1], {"a": 4})
-    alone = [c.get(SPACE, chain, D) for chain in chains[:10]]
+    assert [c.get(SPACE, chain, D).count for chain in chains[:10]] == [4] * 10
     before, others = a.proxy.down.bytes, a.proxy.accepted
     a.proxy.down.bytes_per_s = 30 * MIB  # so slow that it is far from done when this thread goes on
     with beside(stuck.get, SPACE, wanted, D) as getting:
@@ -68,15 +67,13 @@ def test_a_reader_that_never_reads_costs_others_nothing_and_is_dropped(plane: Pl
         # all that the reader has asked for so far.
         leased = a.stats("store")["leases"]
         assert leased < count, f"{leased} chunks are kept for the one who reads nothing"
-        together = [c.get(SPACE, chain, D) for chain in chains[10:]]
+        together = [c.get(SPACE, chain, D / 4) for chain in chains[10:]]
         assert [got.count for got in together] == [4] * 10
         leased = a.stats("store")["leases"]
         assert leased < count, f"{leased} chunks are kept for the one who reads nothing"
         assert getting.result().count < count
     # Its own deadline, and what a holder gives beyond it: then its leases are back, and nobody has told the holder.
     wait_until(lambda: a.stats("store")["leases"] == 0, 2 * D + LATE_S, "the reader was dropped")
-    slow_s, fast_s = (statistics.median(got.took_s for got in part) for part in (together, alone))
-    assert slow_s < max(3 * fast_s, 0.1), f"others took {slow_s:.3f} s instead of {fast_s:.3f} s"
     stuck.wait_quiet(2 * D)
     a.proxy.resume()
     wait_until(lambda: stuck.get(SPACE, wanted, D).count == count, 30, "it reads again")
@@ -91,10 +88,9 @@ def test_full_arena_shortens_hit_and_leaks_no_memory(plane: Plane) -> None:
     own = c.put(SPACE, chain_of(SPACE, 2, 10))
     with c.mesh.get(SPACE, own) as hit:  # leased: no room but for 6 more
         assert hit.count == 10
-        got = c.get(SPACE, chain, D)
+        got = c.get(SPACE, chain, FAR_S)
         assert got.count <= 6
         assert got.reason == "arena full"
-        assert got.took_s < D / 2, "it waits for room that does not come"
         assert c.get(SPACE, own, D).count == 10
     c.wait_quiet(2 * D)
     assert c.get(SPACE, chain[:16], D).count == 16

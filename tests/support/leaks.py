@@ -37,6 +37,8 @@ import zmq
 SETTLE_S = 2.0
 SHARED = "/dev/shm entry"
 _marked: list[str] = []
+_older: set[str] = set()
+"""The pids of processes that began before this one. Reading their state twice a test took 5 ms."""
 _cancel_all_tasks = asyncio.runners._cancel_all_tasks  # type: ignore[attr-defined]
 MARKER = "PYTEST_LEAK_RUN"
 """An environment variable that every descendant of this run inherits, so that an orphan is found too."""
@@ -185,12 +187,15 @@ def _processes() -> set[Resource]:
     us, born = os.getpid(), int(_stat("self")[19])
     marker = f"{MARKER}={os.environ.get(MARKER, '')}".encode()
     found: set[Resource] = set()
-    for name in os.listdir("/proc"):
+    names = set(os.listdir("/proc"))
+    _older.intersection_update(names)
+    for name in names - _older:
         if not name.isdigit() or int(name) == us:
             continue
         try:
             stat = _stat(name)
             if int(stat[19]) < born:
+                _older.add(name)
                 continue
             if int(stat[1]) != us and marker not in _read(f"/proc/{name}/environ").split(b"\0"):
                 continue

@@ -31,6 +31,8 @@ from tests.support.waiting import wait_until
 
 LATE_S = 1.0
 """How much later than its deadline a get may return here: two cores, shared by all that a test runs."""
+FAR_S = 60.0
+"""A deadline that a get must not wait for. `Node.get` takes a sixth of it for a hang."""
 
 
 @dataclass(slots=True)
@@ -61,7 +63,8 @@ class Node:
         began = time.monotonic()
         count, reason = content.get(self.mesh, space, chain, deadline_s)
         took_s = time.monotonic() - began
-        assert took_s <= deadline_s + LATE_S, f"{self.name} waited {took_s:.2f} s with a deadline of {deadline_s} s"
+        hang_s = FAR_S / 6 if deadline_s == FAR_S else deadline_s + LATE_S
+        assert took_s <= hang_s, f"{self.name} waited {took_s:.2f} s with a deadline of {deadline_s} s"
         return Got(count, reason, took_s)
 
     def holders(self, chain: Sequence[bytes]) -> dict[str, int]:

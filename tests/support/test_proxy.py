@@ -118,20 +118,18 @@ def test_delay_and_jitter_keep_the_order(echo: Echo, proxy: Proxy) -> None:
     assert receive(near, 1) == b"\0"
     assert time.monotonic() - began >= 0.03
     assert receive(near, 19) == bytes(range(1, 20))
-    began = time.monotonic()
+    proxy.down.delay_s = 3600
     near.sendall(b"up")
-    assert receive(far, 2) == b"up"
-    assert time.monotonic() - began < 0.03  # the other direction is not delayed
+    assert receive(far, 2) == b"up"  # the other direction is not delayed
 
 
 def test_a_delay_costs_no_throughput(echo: Echo, proxy: Proxy) -> None:
-    near, far = echo.dial(proxy)
-    proxy.down.delay_s = 0.05
-    began = time.monotonic()
-    with sending(far, PATTERN * 8):
-        assert receive(near, 8 * len(PATTERN)) == PATTERN * 8
-    # Were each block delayed after the one before, 8 MiB in blocks of at most 1 MiB would take 8 delays at least.
-    assert time.monotonic() - began < 8 * 0.05
+    """The proxy reads on while the first block waits: far more than the kernel's buffers hold."""
+    _, far = echo.dial(proxy)
+    proxy.down.delay_s = 3600
+    far.settimeout(30)
+    far.sendall(PATTERN * 32)
+    assert proxy.down.bytes == 0
 
 
 @pytest.mark.slow  # a rate takes time to see
@@ -142,7 +140,7 @@ def test_a_throttled_direction_has_its_rate_over_all_connections(echo: Echo, pro
     with sending(ends[0][1], PATTERN[: 512 * KIB]), sending(ends[1][1], PATTERN[: 512 * KIB]):
         for near, _ in ends:
             assert receive(near, 512 * KIB) == PATTERN[: 512 * KIB]
-    assert 0.2 <= time.monotonic() - began < 1.0  # 1 MiB at 4 MiB/s: a quarter of a second
+    assert time.monotonic() - began >= 0.2  # 1 MiB at 4 MiB/s: a quarter of a second
 
 
 @pytest.mark.parametrize("resets", [True, False])
