@@ -22,7 +22,7 @@ VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
 
-.PHONY: help setup demo demo-conda hosts test coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
+.PHONY: help setup demo demo-conda hosts test test-all test-long coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
 	test-helm test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
 	soak bench bench-serving clean distclean
@@ -51,9 +51,16 @@ hosts: $(MADE)/dev $(MADE)/package ## three hosts in network namespaces: a cut c
 # Two workers a core, since many tests wait for other processes. Each takes the next file when it has ended one.
 WORKERS ?= $(shell expr 2 '*' $$(nproc))
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-test: $(MADE)/dev $(MADE)/package ## all tests (some: ARGS="-k keys")
-	@echo "==> test: $(or $(ARGS),every test)" >&2
-	@$(BIN)/python -m pytest $(or $(ARGS),$(PARALLEL) --durations=10 --durations-min=0.25)
+FAST := smoke or not (long or cluster)
+test: $(MADE)/dev $(MADE)/package ## the fast tests of every package (any others: ARGS="tests/cluster -k drain")
+	@echo "==> test: $(or $(ARGS),the fast tests)" >&2
+	@$(BIN)/python -m pytest $(or $(ARGS),$(PARALLEL) -m "$(FAST)" --durations=10)
+
+test-all: test test-long ## the fast tests, then the long ones
+
+test-long: $(MADE)/dev $(MADE)/package ## real processes and models, benchmarks, simulations, compatibility
+	@echo "==> test-long: what make test leaves out" >&2
+	@$(BIN)/python -m pytest $(PARALLEL) -m "not ($(FAST))" --durations=10 $(ARGS)
 
 coverage: $(MADE)/dev $(MADE)/package ## all tests in a random order with more examples, then the coverage of the source
 	@echo "==> coverage: every test, then the coverage of mesh/ transport/ discovery/" >&2

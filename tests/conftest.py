@@ -47,7 +47,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Sort the files: at random if that is asked for, and else those with the most slow tests first. So several workers
     end at about the same time."""
     order = config.getoption("shuffle_files")
-    slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
+    slow = Counter(item.path for item in items if item.get_closest_marker("slow") or item.get_closest_marker("long"))
     source = random.Random(order)
     ranks = {path: -slow[path] if order is None else source.random() for path in sorted({item.path for item in items})}
     items.sort(key=lambda item: ranks[item.path])

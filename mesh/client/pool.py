@@ -112,7 +112,7 @@ class Pool:
                     readable = Arena(connection.arena_fd, welcome.arena_bytes, writable=False)
                     pinned = Arena(connection.arena_fd, welcome.arena_bytes, writable=True, tracks_allocation=True)
                     arenas = Mappings(writable, readable, pinned)
-                    self._arenas = {start: arenas}
+                    self._arenas = {} if self._closed else {start: arenas}  # `close` may have overtaken this call
                     self.arena_bytes = welcome.arena_bytes
                 connection.arenas = arenas
                 if self._watch is None and not self._closed:

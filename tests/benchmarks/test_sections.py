@@ -218,7 +218,7 @@ def test_a_crossing_is_the_length_from_which_on_fetching_always_wins() -> None:
     assert never == Figure("over a link fetching wins from", None, "tokens", skipped=never.skipped)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cluster_benchmarks_run_at_small_scale(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     rows = [
         {"timestamp": 1000 * at, "input_length": 2048, "output_length": 1, "hash_ids": [1, at]} for at in range(2, 9)

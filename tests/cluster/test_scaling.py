@@ -11,6 +11,8 @@ from tests.support.content import KIB, chain_of, space_of
 from tests.support.plane import Plane
 from tests.support.waiting import wait_until
 
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
+
 SPACE = space_of(256 * KIB)
 pytestmark = pytest.mark.slow
 

@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until_async
 
 pytestmark = [
     pytest.mark.skipif(not installed(), reason="serf is not installed"),
+    pytest.mark.cluster,
     pytest.mark.slow,  # real processes, and Serf's own pace
 ]
 

@@ -92,6 +92,7 @@ def test_idle_journals_are_polled_rarely_and_still_tell_at_once():
     assert mesh.viewer.map.has(mesh.nodes[3].name, key)
 
 
+@pytest.mark.long  # dozens of busy nodes
 @pytest.mark.parametrize(("nodes", "delay_s"), [(4, 0.3), (48, 1.0)])
 def test_busy_journals_share_a_rate_of_polls(nodes, delay_s):
     mesh = Mesh(nodes)

@@ -18,14 +18,14 @@ from tests.sim.scenario import Report, Scenario
 SEEDS = range(settings.default.max_examples // 25)
 
 
-@pytest.mark.slow  # 90 to 160 virtual seconds of four nodes each
+@pytest.mark.long  # 90 to 160 virtual seconds of four nodes each
 @pytest.mark.parametrize(("membership", "seed"), [(kind, seed) for kind in ("static", "gossip") for seed in SEEDS])
 def test_memberships_and_maps_converge_after_faults(membership: str, seed: int) -> None:
     report = run_seed((seed, 4, LOSSES[seed % len(LOSSES)], membership))
     assert not report.problems, f"replay: {report.replay}"
 
 
-@pytest.mark.slow  # one seed, twice
+@pytest.mark.long  # one seed, twice
 @pytest.mark.parametrize("membership", ["static", "gossip"])
 def test_a_seed_replays_exactly(membership: str) -> None:
     first, second = (_with_events(Scenario(5, nodes=3, loss=0.1, membership=membership)) for _ in range(2))
@@ -57,14 +57,14 @@ class _Sleepy(GossipMembership):
         return [action for action in actions if now < 1060.0 or "SetTimer" not in repr(action)]
 
 
-@pytest.mark.slow  # some seeds each
+@pytest.mark.long  # some seeds each
 @pytest.mark.parametrize("broken", [_Gullible, _Sleepy])
 def test_a_broken_membership_is_caught(broken: type[GossipMembership]) -> None:
     kind = gossip_kind(made=broken)
     assert any(Scenario(seed, nodes=4, loss=0.0, membership="gossip", kind=kind).run().problems for seed in range(4))
 
 
-@pytest.mark.slow  # one seed
+@pytest.mark.long  # one seed
 def test_the_command_prints_a_table_and_succeeds(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--nodes", "3", "--membership", "static", "--processes", "1"]) == 0
     out = capsys.readouterr().out
@@ -72,7 +72,7 @@ def test_the_command_prints_a_table_and_succeeds(capsys: pytest.CaptureFixture[s
     assert "1 seeds in" in out
 
 
-@pytest.mark.slow  # figures of a few nodes
+@pytest.mark.long  # figures of a few nodes
 def test_the_command_prints_figures_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--figures", "quick", "--only", "knowing 30", "--profile", "lan", "--json", "--processes", "1"])
     figures = json.loads(capsys.readouterr().out)["figures"]

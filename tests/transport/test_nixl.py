@@ -244,6 +244,7 @@ def test_a_move_that_is_stopped_leaves_the_buffer_alone() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_a_move_from_a_peer_that_hangs_ends_with_the_reading_process() -> None:
     async def main() -> None:
@@ -279,6 +280,7 @@ async def offered(node: Side) -> bytes:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_transfers_restart_after_reader_process_dies() -> None:
     async def main() -> None:
@@ -298,6 +300,7 @@ def test_transfers_restart_after_reader_process_dies() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_a_move_does_not_begin_again_for_ever() -> None:
     async def main() -> None:
@@ -319,6 +322,7 @@ def test_a_move_does_not_begin_again_for_ever() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_the_reading_process_is_changed_when_it_met_many(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nixl, "NIXL_CONNECTIONS_MAX", 2)
@@ -347,6 +351,7 @@ def test_the_reading_process_is_changed_when_it_met_many(monkeypatch: pytest.Mon
     asyncio.run(main())
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_a_peer_that_dies_in_mid_transfer_and_comes_back() -> None:
     async def main() -> None:
@@ -377,6 +382,7 @@ def test_a_peer_that_dies_in_mid_transfer_and_comes_back() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_metadata_that_is_made_up_costs_its_peer_alone() -> None:
     async def main() -> None:
@@ -403,6 +409,7 @@ def test_metadata_that_is_made_up_costs_its_peer_alone() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_many_reads_leave_no_descriptors_and_no_threads() -> None:
     async def main() -> None:
@@ -425,6 +432,7 @@ def held(pids: Sequence[int | None]) -> list[int]:
     return [len(list(Path(f"/proc/{pid}/{what}").iterdir())) for pid in pids for what in ("fd", "task")]
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_a_process_that_serves_nobody_uses_no_time() -> None:
     async def main() -> None:
@@ -465,6 +473,7 @@ def node_process() -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
             process.kill()
 
 
+@pytest.mark.long  # NIXL's processes start several times
 @slow
 def test_an_agent_that_is_killed_leaves_no_process() -> None:
     with node_process() as (process, children):

@@ -46,6 +46,7 @@ def at(process: Process) -> tuple[str, str]:
     return "--controller", process.address
 
 
+@pytest.mark.smoke  # the one run of real processes in `make test`
 def test_a_prompt_goes_from_one_node_to_another(cli: Cli, cluster: Cluster, files: Path):
     controller = cluster.controller("c1")
     a = cluster.agent("a", join=[controller.gossip_address])

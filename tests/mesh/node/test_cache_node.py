@@ -16,6 +16,11 @@ from tests.support import content
 ACME = replace(SPACE, tenant="acme")
 
 
+@pytest.fixture(autouse=True)
+def notices_cache_nodes_at_once(monkeypatch):
+    monkeypatch.setattr("kvmesh.node.spill.MEMBERS_FRESH_S", 0.02)
+
+
 class Mesh:
     """The agent `a` with 16 chunks of memory, and the cache node `cache`."""
 

@@ -27,6 +27,7 @@ def run():
     run_state_machine_as_test(Cluster, settings=how)
 
 
+@pytest.mark.long  # hundreds of restarts, purges and drains
 def test_the_cluster_keeps_its_promises():
     run()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -137,11 +138,10 @@ def save_tiny_vision_model(folder: Path, text: str) -> Path:
 
 @pytest.mark.model
 @pytest.mark.parametrize("name", ["chat.py", "images.py", "rag.py", "transformers_generate.py"])
-def test_without_arguments_an_example_says_how_it_is_used(name: str) -> None:
-    done = subprocess.run([sys.executable, str(EXAMPLES / name)], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 1
-    assert f"python examples/{name} HuggingFaceTB/" in done.stderr
-    assert "Traceback" not in done.stderr
+def test_without_arguments_an_example_says_how_it_is_used(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", [name])
+    with pytest.raises(SystemExit, match=f"python examples/{name} HuggingFaceTB/"):  # a message, so the code is 1
+        runpy.run_path(str(EXAMPLES / name), run_name="__main__")
 
 
 def tuned_copy(folder: Path, to: Path) -> Path:

@@ -358,7 +358,7 @@ def test_without_the_wait_for_the_model_a_drafter_reads_wrong_bytes(monkeypatch:
     assert any(run_engines(seed, drafter=True, asynchronous=True)[0] for seed in range(4))
 
 
-@pytest.mark.slow  # a real agent, and 24 requests with preemptions
+@pytest.mark.long  # a real agent, and 24 requests with preemptions
 @pytest.mark.parametrize("fault", ["", *FAULTS])
 @pytest.mark.usefixtures("engines_on_gpu")
 def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
@@ -377,7 +377,7 @@ def test_engines_share_and_read_no_wrong_byte_with_a_broken_gpu(
     assert fault or gpu.runtime.pinned_copies > 50
 
 
-@pytest.mark.slow  # as above
+@pytest.mark.long  # as above
 @pytest.mark.usefixtures("engines_on_gpu")
 def test_without_the_self_test_a_broken_gpu_gives_wrong_bytes(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch

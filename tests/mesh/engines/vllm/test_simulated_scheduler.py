@@ -236,12 +236,13 @@ def test_a_scheduler_does_not_wait_for_an_agent_that_hangs(
     """Others go on, and in the end the request is computed."""
     a, b = start(), start()
     right = a.answer(text(50)).all_token_ids
-    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
     monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_SHARE", 0.0)
     shelf.answers.clear()
     try:
         request = b.ask(text(50))
         assert b.planner.get_num_new_matched_tokens(request, 0) is None
+        monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 0.02)
         while request.state == "waiting":
             b.step()
         assert request.loaded_tokens == 0

@@ -71,7 +71,7 @@ def test_the_tail_of_a_prompt_is_saved_after_its_prefill_if_requests_wait(start,
 )
 def test_the_wait_for_a_new_lookup_is_longer_if_few_requests_pay_for_it(monkeypatch, step_s, age_s, running, wait_s):
     now, waits = [100.0], []
-    monkeypatch.setattr(lookup_wait, "time", types.SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(lookup_wait, "time", types.SimpleNamespace(monotonic=lambda: now[0], thread_time=float))
 
     def wait(seconds):
         waits.append(seconds)
