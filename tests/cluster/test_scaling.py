@@ -14,7 +14,6 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]  # real processes
 
 SPACE = space_of(256 * KIB)
-pytestmark = pytest.mark.slow
 
 
 def test_a_holder_evicts_what_a_peer_has_fetched_before_its_last_copies(tmp_path):

@@ -50,7 +50,7 @@ def settings_of(
             patch.delenv(name)
         for name, value in environment.items():
             patch.setenv(name, value)
-        for module in ("kvmesh.node.agent", "kvmesh.node.controller", "kvmesh.router.process"):
+        for module in ("kvmesh.node.agent_process", "kvmesh.node.controller", "kvmesh.router.process"):
             patch.setitem(sys.modules, module, process)
         assert main(list(arguments)) == 0
     return taken[0]

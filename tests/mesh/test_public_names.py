@@ -44,7 +44,7 @@ def test_the_public_names() -> None:
     [
         ("kvmesh", ["numpy", "zmq", "torch", "msgspec"]),
         ("kvmesh.cli", ["numpy", "zmq", "torch", "transformers", "asyncio"]),
-        ("kvmesh.node.agent", ["torch", "transformers", "rich"]),
+        ("kvmesh.node.agent_process", ["torch", "transformers", "rich"]),
         ("kvmesh.node.controller", ["torch", "transformers", "rich"]),
     ],
 )

@@ -39,7 +39,7 @@ def given(monkeypatch: pytest.MonkeyPatch) -> Iterator[Given]:
             facts |= {"role": "controller"}
         on_ready(facts)
 
-    for name in ("kvmesh.node.agent", "kvmesh.node.controller", "kvmesh.router.process"):
+    for name in ("kvmesh.node.agent_process", "kvmesh.node.controller", "kvmesh.router.process"):
         module = ModuleType(name)
         module.run = run  # type: ignore[attr-defined]
         monkeypatch.setitem(sys.modules, name, module)
