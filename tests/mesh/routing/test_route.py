@@ -205,7 +205,7 @@ def test_the_rate_of_a_peers_disk_is_not_reported_as_that_of_its_memory(
     handler = agents.start("a").node.queries.reports
     rows = [("b", "ram", 9e9, 2.0), ("b", "disk", 1e8, 1.0), (OWN_DISK, "disk", 2e8, 1.0)]
     paths = [dict(zip(("peer", "tier", "bytes_per_s", "age_s"), row, strict=True)) for row in rows]
-    monkeypatch.setattr(handler, "_local", handler._agent()._replace(paths=lambda: paths))
+    monkeypatch.setattr(handler, "local", handler.local._replace(paths=lambda: paths))
     assert agents.do(handler.load).paths == {"b": 9e9, OWN_DISK: 2e8}
 
 
