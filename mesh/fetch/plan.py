@@ -6,7 +6,7 @@ The states of a chunk: *waiting* (no holder was asked) → *asked* (one or more 
 | what happens | what the plan does |
 |---|---|
 | a holder does not have a chunk, or it is damaged | asks another holder, if possible one that is already sending |
-| the same | does not ask this holder for other chunks that somebody else has, too |
+| the same | asks this holder for other chunks only if the others cannot send them |
 | a read ends early: the holder is dead, or refuses | leaves the holder, and asks others for all that it owed |
 | the front is *late*, and another holder would be sooner | a *hedge*: asks that one for the first chunks as well |
 | a late holder is *slow*: the others would be done sooner | asks it only for what nobody else can send |
@@ -98,7 +98,7 @@ class ReadPlan:
                 for chunk in span[: max(0, chunks - span.start)]:
                     self._masks[chunk] |= state.bit
         self._spares: dict[int, int] = {}
-        """By chunk: its slow holders, which are asked again if the others fail."""
+        """By chunk: its slow and doubtful holders, which are asked only if the others fail."""
         self._window: int | None = None
         """How many chunks may be asked for at once, until a referral comes."""
         self._relay: Relay | None = None
@@ -208,13 +208,7 @@ class ReadPlan:
                 self._cancel(read, now, actions, late=not read.hedge)
 
     # --- what goes wrong ---------------------------------------------------------------------------------------------
-    def _handle_change(
-        self,
-        event: ReadEvent,
-        read: OpenRead,
-        now: float,
-        actions: list[Action],
-    ) -> None:
+    def _handle_change(self, event: ReadEvent, read: OpenRead, now: float, actions: list[Action]) -> None:
         match event:
             case ChunkFailed() | ReadFinished() if self._is_relayed(read):
                 self._relay = None
@@ -252,10 +246,14 @@ class ReadPlan:
     def _set_aside(self, holder: HolderState, now: float, actions: list[Action]) -> None:
         """A holder is slow. It keeps the chunks that only it has."""
         for chunk in range(self._front, len(self._masks)):
-            if self._masks[chunk] & holder.bit and any(other is not holder for other in self._others(chunk)):
-                self._masks[chunk] &= ~holder.bit
-                self._spares[chunk] = self._spares.get(chunk, 0) | holder.bit
+            if any(other is not holder for other in self._others(chunk)):
+                self._make_spare(chunk, holder)
         self._take_back(holder, now, actions, late=True, ended=None)
+
+    def _make_spare(self, chunk: int, holder: HolderState) -> None:
+        if self._masks[chunk] & holder.bit:
+            self._masks[chunk] &= ~holder.bit
+            self._spares[chunk] = self._spares.get(chunk, 0) | holder.bit
 
     def _take_back(
         self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
@@ -295,8 +293,9 @@ class ReadPlan:
         again: list[int] = []
         for chunk in chunks:
             self._masks[chunk] &= ~failed.bit
-        for chunk in [chunk for chunk in self._spares if not any(self._others(chunk))]:
-            self._masks[chunk] |= self._spares.pop(chunk)
+        for chunk in list(self._spares) if failed.failed else chunks:
+            if not any(self._others(chunk)):
+                self._masks[chunk] |= self._spares.pop(chunk, 0)
         for chunk in chunks:
             failures, misses = self._failures.get(chunk, (0, 0))
             failures, misses = self._failures[chunk] = (failures + (not missed), misses + missed)
@@ -319,13 +318,13 @@ class ReadPlan:
         self._lose(lost, why, actions)
 
     def _doubt(self, holder: HolderState) -> None:
-        """The holder did not have a chunk. Do not ask it for chunks that other holders have, too."""
+        """The holder did not have a chunk. It becomes a spare for chunks that other holders have, too."""
         if holder.doubtful:
             return
         holder.doubtful = True
         for chunk in self._waiting:
             if any(not other.doubtful for other in self._others(chunk)):
-                self._masks[chunk] &= ~holder.bit
+                self._make_spare(chunk, holder)
 
     def _lose(self, chunks: Sequence[int], reason: Reason, actions: list[Action]) -> None:
         """These chunks do not come. The waiting chunks behind the first of them are lost, too."""

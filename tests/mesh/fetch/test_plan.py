@@ -172,6 +172,18 @@ def test_not_held_reply_costs_one_round_trip() -> None:
     assert world.commits[0] == pytest.approx(0.02 + MIB / G)
 
 
+@pytest.mark.parametrize("rate", [G, G / 3])
+def test_two_holders_that_lack_different_chunks_deliver_the_whole_chain(rate: float) -> None:
+    for first, second in itertools.permutations(range(12), 2):
+        holders = [SimHolder(G, not_held=frozenset([first])), SimHolder(rate, not_held=frozenset([second]))]
+        assert not World(12, holders).run().lost, (first, second)
+
+
+def test_a_holder_that_lacked_one_chunk_sends_the_rest_when_the_other_dies() -> None:
+    holders = [SimHolder(G, not_held=frozenset([0])), SimHolder(G, dies_at=0.02)]
+    assert sorted(World(200, holders).run().commits) == list(range(200))
+
+
 @pytest.mark.parametrize("stale", [1, 2, 3])
 @pytest.mark.parametrize("told", [None, G])
 def test_holders_that_gave_everything_up_do_not_hide_the_one_that_has_it(stale: int, told: float | None) -> None:
