@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -33,6 +34,14 @@ from kvmesh.transport.zmq import zmtp
 from tests.support import late_gpu
 
 MIB = 1 << 20
+
+
+@pytest.fixture
+def simulated_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    late_gpu.install(monkeypatch)
+    monkeypatch.setattr(gpu, "used_on_other_gpus", lambda: 0)
+    yield
+    late_gpu.wait_until_unregistered()
 
 
 def test_the_wire_has_all_figures_of_the_data_plane() -> None:
@@ -116,9 +125,8 @@ def test_bulk_beside_what_others_use() -> None:
 
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
-def test_the_benchmark_of_gpus_runs_on_a_simulated_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    late_gpu.install(monkeypatch)
-    monkeypatch.setattr(gpu, "used_on_other_gpus", lambda: 0)
+@pytest.mark.usefixtures("simulated_gpu")
+def test_the_benchmark_of_gpus_runs_on_a_simulated_one() -> None:
     shape = gpu.Shape("tiny", 3, 2, 64)
     with late_gpu.stream(None):
         assert [row.met for row in gpu.right_bytes(1)] == [True]
@@ -130,9 +138,8 @@ def test_the_benchmark_of_gpus_runs_on_a_simulated_one(monkeypatch: pytest.Monke
 
 @pytest.mark.slow  # starts agents
 @pytest.mark.cluster
+@pytest.mark.usefixtures("simulated_gpu")
 def test_the_benchmark_of_gpus_sees_a_wrong_byte(monkeypatch: pytest.MonkeyPatch) -> None:
-    late_gpu.install(monkeypatch)
-    monkeypatch.setattr(gpu, "used_on_other_gpus", lambda: 0)
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)
     with late_gpu.stream(None), pytest.raises(AssertionError, match="wrong bytes"):
         gpu.right_bytes(1)

@@ -14,6 +14,7 @@ are in `cuda_runtime`.
 from __future__ import annotations
 
 import ctypes
+import gc
 import threading
 import weakref
 from collections import Counter, deque
@@ -244,6 +245,16 @@ def _by_address(one: Any) -> Any:
     size = one.untyped_storage().nbytes() - one.storage_offset() * one.itemsize
     memory = (ctypes.c_char * size).from_address(one.data_ptr())
     return torch.frombuffer(memory, dtype=one.dtype).as_strided(one.shape, one.stride())
+
+
+def wait_until_unregistered() -> None:
+    """A thread unregisters each dropped arena. For an arena of hundreds of steps, the fake takes seconds."""
+    from kvmesh.client import registration
+
+    if runtime.registered:
+        gc.collect()
+    for thread in list(registration._threads):
+        thread.join(60)
 
 
 def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:

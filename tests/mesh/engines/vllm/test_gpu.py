@@ -6,7 +6,6 @@ Each wait is also taken out once: the tests must then fail, or they show nothing
 
 from __future__ import annotations
 
-import gc
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +15,7 @@ import numpy as np
 import pytest
 import torch
 
-from kvmesh.client import cuda, registration
+from kvmesh.client import cuda
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm import lookup_wait
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
@@ -34,12 +33,9 @@ LAYERS, BLOCKS, HEADS, TOKENS, SIZE = 4, 16, 2, 4, 8
 
 @pytest.fixture(autouse=True)
 def late_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    runtime = gpu.install(monkeypatch)
+    gpu.install(monkeypatch)
     yield
-    if runtime.registered:  # a thread unregisters a dropped arena; with hundreds of steps the fake takes seconds
-        gc.collect()
-        for thread in list(registration._threads):
-            thread.join(60)
+    gpu.wait_until_unregistered()
 
 
 # --- one worker ------------------------------------------------------------------------------------------------------
