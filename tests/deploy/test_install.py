@@ -55,6 +55,7 @@ def source(tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.long  # builds the package
 def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Path) -> None:
     expected = commit(source)
     assert version_of(source) == expected
@@ -66,6 +67,7 @@ def test_a_commit_has_a_version_that_its_sdist_keeps(source: Path, tmp_path: Pat
     assert version_of(source / f"kvmesh-{expected}") == expected
 
 
+@pytest.mark.long  # builds the package
 @pytest.mark.parametrize(
     ("release", "shallow", "plain"), [("0.2.0", "0.2.0+0.", "0.2.0"), ("0.3.0.dev", "0.3.0.dev0+", "0.3.0.dev0")]
 )

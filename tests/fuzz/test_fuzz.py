@@ -20,7 +20,7 @@ SEED = 20_260_101
 INPUTS = 20_000
 
 
-@pytest.mark.slow  # a second of fuzzing
+@pytest.mark.long  # a second of fuzzing
 def test_fuzzer_finds_no_bugs_and_reaches_every_outcome() -> None:
     report = run_here(SEED, INPUTS)
     assert report.findings == []

@@ -55,6 +55,7 @@ def test_copy_fills_buffer_and_hashes_it(make: Make, size: int, past_cache: bool
     assert one.digest() == xxhash.xxh3_64_intdigest(content)
 
 
+@pytest.mark.long  # thousands of draws
 @given(st.data())
 def test_any_mixture_of_ways_gives_one_checksum(data: st.DataObject) -> None:
     size = data.draw(st.integers(1, 5000))

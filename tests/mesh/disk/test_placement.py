@@ -47,7 +47,7 @@ def test_a_conversation_survives_the_loss_of_another_disk(agents: LocalAgents) -
     assert 8 <= found.count(10) <= 12
 
 
-@pytest.mark.slow  # hundreds of writes
+@pytest.mark.long  # hundreds of writes
 def test_two_disks_hold_twice_as_much_behind_one_system_prompt(agents: LocalAgents) -> None:
     held = []
     for name, disks in (("one", (64,)), ("two", (64, 64))):

@@ -27,7 +27,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 KEY = generate_key()
 
 
-@pytest.mark.slow  # a browser, and two requests
+@pytest.mark.long  # a browser, and two requests
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvmesh.web.overview.FRESH_S", 0.0)
@@ -76,7 +76,7 @@ def test_page_shows_cluster_and_connection_state(tmp_path: Path, monkeypatch: py
     asyncio.run(scene())
 
 
-@pytest.mark.slow  # a browser
+@pytest.mark.long  # a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_the_chunks_of_a_prompt_and_of_a_label_are_shown(tmp_path: Path, agents: LocalAgents) -> None:
     agent, mesh = agents.start("a", http_port=0), agents.mesh("a")
@@ -104,7 +104,7 @@ def test_the_chunks_of_a_prompt_and_of_a_label_are_shown(tmp_path: Path, agents:
     asyncio.run(scene())
 
 
-@pytest.mark.slow  # a browser
+@pytest.mark.long  # a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: LocalAgents) -> None:
     disk = f"{tmp_path}:{4 * MIB}"

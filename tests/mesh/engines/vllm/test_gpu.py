@@ -339,6 +339,7 @@ def engines_on_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(world, "PagedCache", on_gpu)
 
 
+@pytest.mark.long  # many schedules on the fake GPU
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("drafter", [False, True])
 @pytest.mark.usefixtures("engines_on_gpu")
@@ -348,6 +349,7 @@ def test_no_request_reads_a_wrong_byte(drafter: bool, asynchronous: bool, rng: r
     assert loaded
 
 
+@pytest.mark.long  # many schedules on the fake GPU
 @pytest.mark.usefixtures("engines_on_gpu")
 def test_without_the_wait_for_the_model_a_drafter_reads_wrong_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MeshConnectorWorker, "note_model_work", lambda _: None)

@@ -416,7 +416,7 @@ def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, s
     assert len(shelf.puts) == stored
 
 
-@pytest.mark.slow  # some hundred steps
+@pytest.mark.long  # some hundred steps
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("seed", range(settings.default.max_examples // 50))
