@@ -9,8 +9,8 @@ Written for the interface of vLLM 0.32 (``vllm/distributed/ec_transfer/ec_connec
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from collections import Counter, deque
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -102,11 +102,11 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             width=_expected_width(vllm_config),
         )
         self.counts: Counter[str] = Counter()
-        """How many outputs were loaded, encoded, saved and dropped."""
+        """How many outputs were loaded, encoded, saved and dropped. Only vLLM's thread changes it."""
         self._plan = EncoderPlan()
         self._lookups: OutputLookups | None = None
         self._savers: ThreadPoolExecutor | None = None
-        self._saving = 0
+        self._saves: deque[Future[bool]] = deque()
         if role is not base.ECConnectorRole.WORKER:
             warn_if_untested("vLLM", vllm.__version__, log)
         if role is base.ECConnectorRole.WORKER:
@@ -197,6 +197,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
     @safe(lambda: None)
     def get_ec_connector_stats(self) -> EncoderStats | None:
         """The counts since the last call."""
+        self._count_finished_saves()
         counts, self.counts = self.counts, Counter()
         return EncoderStats(data=dict(counts)) if counts else None
 
@@ -228,35 +229,38 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
             return
         if self._savers is None or not self.is_producer or parallel.rank % parallel.tensor_parallel_size:
             return  # the other tensor-parallel ranks have the same output
-        if self._saving >= SAVES_MAX:
+        self._count_finished_saves()
+        if len(self._saves) >= SAVES_MAX:
             self.counts["encoder_dropped"] += 1
             return
-        self._saving += 1
         output = encoder_cache[mm_hash].detach()
         written = torch.cuda.current_stream(output.device).record_event() if output.is_cuda else None
         name, salt, label = plan.saves[mm_hash]
-        self._savers.submit(self._save, plan.revision, name, output, salt, label, written)
+        self._saves.append(self._savers.submit(self._save, plan.revision, name, output, salt, label, written))
 
     @safe(lambda: None)
     def build_connector_worker_meta(self) -> EncoderReport | None:
         """The counts since the last step. So a save is counted with the first step after its end."""
+        self._count_finished_saves()
         counts, self.counts = self.counts, Counter()
         return EncoderReport(counts) if counts else None
 
-    def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str, written: Any) -> None:
+    def _count_finished_saves(self) -> None:
+        while self._saves and self._saves[0].done():
+            save = self._saves.popleft()
+            self.counts["encoder_saved" if not save.cancelled() and save.result() else "encoder_dropped"] += 1
+
+    def _save(self, revision: str, name: str, output: torch.Tensor, salt: str, label: str, written: Any) -> bool:
         try:
             if written is not None:
                 torch.cuda.set_device(output.device)  # a new thread defaults to GPU 0, and would allocate memory there
                 written.synchronize()
-            is_saved = self._outputs.save(revision, name, output.cpu(), salt, label)
-            self.counts["encoder_saved" if is_saved else "encoder_dropped"] += 1
+            return self._outputs.save(revision, name, output.cpu(), salt, label)
         except KVMeshError as error:
-            self.counts["encoder_dropped"] += 1
             log.debug("a multimodal encoder output was not saved: %s", error)
         except Exception:
             log.exception("internal error in kvmesh: a multimodal encoder output was not saved")
-        finally:
-            self._saving -= 1
+        return False
 
     @safe(lambda: None)
     def shutdown(self) -> None:

@@ -79,7 +79,7 @@ class Engine:
             assert torch.equal(cache[identifier], right)
             return "loaded"
         self.worker.save_caches({identifier: right}, identifier)
-        wait_until(lambda: not self.worker._saving, 10, "the output is saved")
+        wait_until(lambda: all(save.done() for save in self.worker._saves), 10, "the output is saved")
         return "encoded"
 
 
@@ -126,6 +126,13 @@ def test_worker_counts_reach_metrics_once(start, agents, asks_workers, outcome):
     assert sum((Counter(stats.data) for stats in found), Counter()) == {"encoder_encoded": 1, outcome: 1}
 
 
+def test_a_save_that_raises_counts_as_dropped(start, monkeypatch):
+    engine = start()
+    monkeypatch.setattr(engine.worker._outputs, "save", lambda *_: 1 / 0)
+    assert engine.run(request("hash", 1)) == "encoded"
+    assert engine.worker.build_connector_worker_meta().counts == {"encoder_dropped": 1}
+
+
 def test_another_image_with_the_same_identifier_is_encoded(start):
     assert start().run(request("logo", 1)) == "encoded"
     assert start().run(request("logo", 2)) == "encoded"
@@ -164,11 +171,10 @@ def test_the_thread_that_saves_chooses_the_gpu_of_the_output(agents, monkeypatch
     engine = Engine(agents.directory / "a.sock")
     try:
         output = late_gpu.GpuTensor(torch.ones(ROWS, WIDTH), 1)
-        engine.worker._savers.submit(
+        assert engine.worker._savers.submit(
             engine.worker._save, "r", "n", output, "", "", late_gpu.default.record_event()
         ).result()
     finally:
         engine.scheduler.shutdown()
         engine.worker.shutdown()
-    assert engine.worker.counts["encoder_saved"] == 1
     assert not runtime.threads_on_gpu_0
