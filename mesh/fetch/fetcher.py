@@ -14,7 +14,6 @@ loop.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -71,7 +70,7 @@ class Fetcher:
         *,
         node: str,
         shuffle: Callable[[list[Run]], None],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float],
         referrals: Referrals | None = None,
         named: NamedHolders | None = None,
     ) -> None:

@@ -272,6 +272,7 @@ class Agent:
             lambda name: (OWN_DISK, 0.0) if name == OWN_DISK else node.discovery.reach(name),
             node=self.settings.name,
             shuffle=random.shuffle,
+            clock=time.monotonic,
             referrals=Referrals(node.discovery, node.transport.call, node.transport.backend),
             named=self._directory,
         )

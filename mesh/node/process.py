@@ -191,7 +191,13 @@ async def open_node(
             meta[CACHE_META] = str(settings.memory_bytes + sum(parse_disk(disk)[1] for disk in settings.disks))
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
     node.discovery = Discovery(
-        identity, node.transport.call, journal, settings.join, gossip=node.gossip, map_entries=settings.map_entries
+        identity,
+        node.transport.call,
+        journal,
+        settings.join,
+        gossip=node.gossip,
+        map_entries=settings.map_entries,
+        clock=time.monotonic,
     )
     local = None if open_local is None else open_local(node)
     node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)

@@ -101,10 +101,10 @@ class PendingGet(msgspec.Struct, eq=False):
     held: dict[bytes, Chunk]
     """Leased at the start, and not found yet."""
     request: FetchRequest
+    began_s: float
     misses: list[Miss] = msgspec.field(default_factory=list)
     """The reasons of all chunks that were not found, at the end."""
     fetched: int = 0
-    began_s: float = msgspec.field(default_factory=time.monotonic)
     chunks: list[Chunk] = msgspec.field(default_factory=list)
     """Those that are there, from the front."""
     _reported: int = 0

@@ -392,16 +392,17 @@ class Session(asyncio.Protocol):
                 self._done(lease)
         else:
             pending = PendingGet(
-                request.id,
-                context.store,
-                context.fetcher,
-                context.misses,
-                self._send,
-                functools.partial(self._end_get, space, request.is_reported),
-                lease,
-                with_parents(keys),
-                by_key(held, keys, part),
-                wanted,
+                id=request.id,
+                store=context.store,
+                fetcher=context.fetcher,
+                miss_reasons=context.misses,
+                send=self._send,
+                on_end=functools.partial(self._end_get, space, request.is_reported),
+                lease=lease,
+                keys=with_parents(keys),
+                held=by_key(held, keys, part),
+                request=wanted,
+                began_s=now,
             )
             self._gets.add(pending)
             lease.busy = True

@@ -1,4 +1,4 @@
-"""Whole processes of discovery by gossip for tests: several in one loop, in memory or on loopback."""
+"""Nodes that find each other by gossip: several in one loop, in memory and virtual time, or on loopback."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.transport.memory import MemoryNetwork, MemoryTransport
 from tests.discovery.support import SIZE, SPACE, key
 from tests.support.lan import Lan
+from tests.support.virtual_time import run_in_virtual_time
 
 WAIT_S = 20.0
 """A bound for what takes milliseconds on a quiet machine."""
@@ -140,4 +141,4 @@ def play(scene: Callable[[World], Awaitable[None]], kind: str = "memory") -> Non
         async with world(kind) as here:
             await scene(here)
 
-    asyncio.run(run())
+    (run_in_virtual_time if kind == "memory" else asyncio.run)(run())

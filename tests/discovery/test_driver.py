@@ -1,8 +1,9 @@
-"""Discovery on asyncio, over the memory transport: two or three processes in one loop."""
+"""Discovery on asyncio, over the memory transport: two or three processes in one loop, in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from random import Random
@@ -16,9 +17,9 @@ from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.memory import MemoryNetwork, MemoryTransport
 from tests.discovery.support import SIZE, SPACE, key
+from tests.support.virtual_time import run_in_virtual_time
 
 WAIT_S = 20.0
-"""A bound for what takes milliseconds on a quiet machine."""
 
 
 class Node:
@@ -28,7 +29,9 @@ class Node:
         self.transport: MemoryTransport = network.open(name, None, self._on_call)
         self.journal = Journal(name, epoch) if role == "agent" else None
         identity = Identity(name, role, epoch, self.transport.address)  # type: ignore[arg-type]
-        self.discovery = Discovery(identity, self.transport.call, self.journal, peers, random=Random(1))
+        self.discovery = Discovery(
+            identity, self.transport.call, self.journal, peers, clock=time.monotonic, random=Random(1)
+        )
 
     async def _on_call(self, request: bytes) -> bytes:
         assert request[:1] == CALL_PREFIX
@@ -61,10 +64,7 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
 
 
 def run(scene: Callable[[MemoryNetwork], Awaitable[None]]) -> None:
-    async def play() -> None:
-        await scene(MemoryNetwork())
-
-    asyncio.run(play())
+    run_in_virtual_time(scene(MemoryNetwork()))
 
 
 def test_nodes_find_each_other_and_follow_each_other() -> None:
@@ -130,7 +130,6 @@ def test_stopped_node_is_marked_left_at_once() -> None:
     run(scene)
 
 
-@pytest.mark.slow  # a failure takes as long as the bounds say: some 5 s
 def test_a_killed_node_fails_and_nobody_believes_its_old_entries_after_a_restart() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a, b = Node(network, "a", ["b:1"]), Node(network, "b", ["a:1"])
@@ -165,7 +164,6 @@ def test_a_restart_that_nobody_noticed_drops_the_old_entries() -> None:
     run(scene)
 
 
-@pytest.mark.slow  # pings that fail are sent again after a while
 @pytest.mark.parametrize(
     "error", [UnreachableError("no"), ProtocolError("%s {} \x00"), OSError("broken"), RuntimeError("%d" * 9)]
 )
@@ -183,7 +181,9 @@ def test_discovery_survives_any_peer_error(error: Exception) -> None:
                 return b"\xff nonsense"
             return await real.transport.call(address, request, timeout_s=timeout_s)
 
-        lonely = Discovery(Identity("a", "controller", 1, "a:1"), call, None, ["b:1"], random=Random(1))
+        lonely = Discovery(
+            Identity("a", "controller", 1, "a:1"), call, None, ["b:1"], clock=time.monotonic, random=Random(1)
+        )
         async with running(real):
             await lonely.start()
             assert await lonely.wait_for(lambda: lonely.member("b") is not None, timeout_s=WAIT_S)
@@ -206,7 +206,6 @@ def test_requests_that_cannot_be_read_or_answered_are_errors_and_counted() -> No
     run(scene)
 
 
-@pytest.mark.slow  # 512 questions, and the time in which entries gather for so many
 def test_questions_without_an_answer_yet_are_held_up_to_a_bound_and_forgotten_when_withdrawn() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a = Node(network, "a", [])
@@ -254,7 +253,6 @@ def test_wait_for_returns_false_on_timeout() -> None:
     run(scene)
 
 
-@pytest.mark.slow  # the leave waits for its answer as long as the bound says
 def test_stopping_ends_every_task_even_when_a_peer_hangs() -> None:
     async def scene(network: MemoryNetwork) -> None:
         a, b = Node(network, "a", []), Node(network, "b", ["a:1"])
@@ -270,8 +268,7 @@ def test_stopping_ends_every_task_even_when_a_peer_hangs() -> None:
 
 
 def test_an_address_to_join_that_never_answers_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
-    async def run() -> None:
-        network = MemoryNetwork()
+    async def scene(network: MemoryNetwork) -> None:
         b = Node(network, "b", [])
         a = Node(network, "a", ["b:1", "nobody:1"])
         async with running(a, b):
@@ -280,6 +277,6 @@ def test_an_address_to_join_that_never_answers_is_said_once(caplog: pytest.LogCa
             await a.until(lambda: a.sees("b") is not None)
 
     with caplog.at_level("WARNING", logger="kvmesh.discovery"):
-        asyncio.run(run())
+        run(scene)
     (said,) = [record.message for record in caplog.records if "cannot join" in record.message]
     assert said.startswith("cannot join nobody:1")

@@ -230,7 +230,6 @@ def test_a_process_that_was_stopped_for_a_while_holds_nobody_for_dead() -> None:
     play(scene)
 
 
-@pytest.mark.slow  # a failure takes as long as its suspicion
 def test_stalled_or_partitioned_node_recovers() -> None:
     async def scene(here: World) -> None:
         assert here.lan is not None

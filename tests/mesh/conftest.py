@@ -1,14 +1,18 @@
 """Fixtures of the tests of mesh/."""
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 
 import pytest
 
 from tests.support.agents import LocalAgents
+from tests.support.virtual_time import VirtualClock
 
 
 @pytest.fixture
-def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalAgents]:
+def agents(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalAgents]:
     """Agents of this process, over a network in memory."""
-    with LocalAgents(tmp_path_factory.mktemp("agents")) as running:  # a short path: it is that of sockets
+    folder = tmp_path_factory.mktemp("agents")  # short enough for unix sockets
+    is_virtual = request.node.get_closest_marker("virtual_time")
+    with VirtualClock() if is_virtual else nullcontext() as clock, LocalAgents(folder, clock) as running:
         yield running

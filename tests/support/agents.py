@@ -20,6 +20,7 @@ from kvmesh.node.prefault import prefault
 from kvmesh.node.process import MeshProcess, OpenTransport
 from kvmesh.settings import AgentSettings, ControllerSettings
 from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
+from tests.support.virtual_time import VirtualClock
 from tests.support.waiting import wait_until_async
 
 T = TypeVar("T")
@@ -34,7 +35,8 @@ async def _no_such_host(*_: object, **__: object) -> Any:
 class LocalAgents:
     """A context manager. `start` an agent, `mesh` a client to it; whatever was started ends with the block."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, clock: VirtualClock | None = None) -> None:
+        self.clock = clock
         self.directory = directory
         self.network = MemoryNetwork()
         self._loop = asyncio.new_event_loop()
@@ -57,6 +59,11 @@ class LocalAgents:
             return work()
 
         return self.run(call())
+
+    def advance(self, seconds: float) -> None:
+        """Let virtual time pass, with all of the agents' timers."""
+        assert self.clock, "mark the test with pytest.mark.virtual_time"
+        self.run(self.clock.skip(asyncio.sleep(seconds)))
 
     def start(
         self,

@@ -168,17 +168,17 @@ class ReadScheduler:
         )
         now = self._loop.time()
         read = _Served(
-            reader,
-            connection,
-            message.id,
-            packer,
-            message.window_bytes,
-            message.window_bytes,
-            message.lease_s,
-            now + message.lease_s,
-            now,
-            now,
-            frame_bytes,
+            reader=reader,
+            connection=connection,
+            id=message.id,
+            packer=packer,
+            credit_bytes=message.window_bytes,
+            window_bytes=message.window_bytes,
+            lease_s=message.lease_s,
+            ends_s=now + message.lease_s,
+            active_s=now,
+            began_s=now,
+            frame_bytes_min=frame_bytes,
         )
         self._readers[reader.name] = reader
         reader.reads += 1

@@ -146,6 +146,7 @@ def test_a_prompt_that_is_shorter_than_a_chunk_is_shown(cli: Cli, agents: LocalA
     assert f"shorter than a chunk of {OURS.chunk_tokens} tokens" in " ".join(ran.out.split())
 
 
+@pytest.mark.virtual_time
 def test_the_top_names_a_node_that_is_silent(cli: Cli, agents: LocalAgents) -> None:
     a, _ = agents.start("a"), agents.start("b", join=("a",))
     agents.wait_alive(a, "b")
@@ -153,7 +154,8 @@ def test_the_top_names_a_node_that_is_silent(cli: Cli, agents: LocalAgents) -> N
     document = json.loads(cli("top", *at(agents, "a"), "--json").out)
     assert [(node["name"], node["answers"]) for node in document["nodes"]] == [("a", True), ("b", False)]
     assert "not responding" in cli("top", *at(agents, "a")).out
-    agents.wait(a, lambda: {member.state for member in a.node.discovery.members()} == {"alive", "failed"})
+    agents.advance(10)
+    assert {member.state for member in agents.do(a.node.discovery.members)} == {"alive", "failed"}
     assert "not responding" in cli("top", *at(agents, "a")).out
     agents.do(lambda: agents.network.resume("b"))
 

@@ -220,14 +220,17 @@ def test_a_chunk_that_is_unpinned_while_it_is_written_is_unpinned_there(
     assert [chunk["pinned"] for chunk in node.mesh.inspect(chain)["chunks"]] == [False]
 
 
+@pytest.mark.virtual_time
 def test_a_longer_life_counts_on_disk_too(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     longer, pinned, forgotten = (chain[:3] for chain in prompts(3))
-    for chain in (longer, pinned, forgotten):  # over 2 s, also when an age is rounded to a tenth
-        node.mesh.put(SPACE, dict.fromkeys(chain, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=2.2)
+    for chain in (longer, pinned, forgotten):
+        node.mesh.put(SPACE, dict.fromkeys(chain, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=60)
     node.wait_written(9)
     node.mesh.put(SPACE, dict.fromkeys(longer, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=600)
     assert node.mesh.pin(pinned) == 3
+    agents.run(node.agent.held.confirm())
+    agents.advance(61)
     node.wait(lambda stats: stats["disks"][0]["chunks"] == 6)
     node.stop()
     node = Node(agents, folder)
@@ -235,7 +238,7 @@ def test_a_longer_life_counts_on_disk_too(agents: LocalAgents, folder: Path) -> 
     assert read(node.mesh, pinned, [torch.zeros(SPACE.tensors["kv"].shape)] * 3) == 3
     chunks = node.mesh.inspect(pinned)["chunks"]
     assert [(chunk["tier"], chunk["pinned"], chunk["maker"]) for chunk in chunks] == [("ram", True, None)] * 3
-    assert chunks[0]["age_s"] > 2, "it was made before the restart"
+    assert chunks[0]["age_s"] > 60, "it was made before the restart"
 
 
 def test_a_deleted_chunk_is_deleted_on_disk(agents: LocalAgents, folder: Path) -> None:
@@ -282,16 +285,19 @@ def test_a_pinned_chunk_stays_on_disk_until_it_is_unpinned(agents: LocalAgents, 
     assert again.mesh.unpin(pinned[:4]) == 4
 
 
+@pytest.mark.virtual_time
 def test_a_chunk_that_expires_does_so_after_it_came_back_from_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     expiring, *others = prompts(3)
-    node.mesh.put(SPACE, dict.fromkeys(expiring, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=3)
+    node.mesh.put(SPACE, dict.fromkeys(expiring, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=60)
     node.wait_written(PROMPT)
     for chain in others:
         put(node.mesh, SPACE, chain)
         node.wait(lambda stats: not stats["unwritten_chunks"])
     assert read(node.mesh, expiring, [torch.zeros(SPACE.tensors["kv"].shape)] * PROMPT) == PROMPT
-    node.wait(lambda _: read(node.mesh, expiring, [torch.zeros(SPACE.tensors["kv"].shape)] * PROMPT) == 0)
+    agents.run(node.agent.held.confirm())
+    agents.advance(62)
+    assert read(node.mesh, expiring, [torch.zeros(SPACE.tensors["kv"].shape)] * PROMPT) == 0
 
 
 def test_a_chunk_that_cannot_be_read_is_taken_out(

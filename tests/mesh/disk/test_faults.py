@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 import kvmesh
-from kvmesh.disk.disk import Disk
+from kvmesh.disk.disk import DISK_HANG_S, Disk
 from kvmesh.disk.volume import Volume
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.retention import RetentionTable
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Outcome, Want
-from tests.mesh.disk.support import PROMPT, Node, folder, prompts, read
+from tests.mesh.disk.support import PROMPT, Node, folder, hold, prompts, read
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
 
@@ -107,23 +107,19 @@ def test_a_disk_that_never_answers_holds_up_nobody(
     assert "does not respond; the agent exits without it" in caplog.text
 
 
+@pytest.mark.virtual_time
 def test_hung_disk_is_skipped_until_it_recovers(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvmesh.disk.disk.DISK_HANG_S", 0.2)
     node = Node(agents, folder)
     chains = prompts(3)
     tensors = node.fill(chains)
-    answers, read_volume = threading.Event(), Volume.read
-
-    def wait(*arguments: Any) -> None:
-        assert answers.wait(60)
-        read_volume(*arguments)
-
-    monkeypatch.setattr(Volume, "read", wait)
+    begun, answers = hold(monkeypatch, "read")
     with node.mesh.get(SPACE, chains[0], deadline_s=0.1) as hit:
         assert hit.count == 0
-    node.wait(lambda stats: stats["disks"][0]["state"] == "hangs")
+    assert begun.wait(10)
+    agents.advance(DISK_HANG_S + 2)
+    assert node.stats()["disks"][0]["state"] == "hangs"
     assert node.mesh.lookup(SPACE, chains[0]).local == 0
     answers.set()
     node.wait_loaded()

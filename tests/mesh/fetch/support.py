@@ -57,12 +57,12 @@ def ask(space: kvmesh.Namespace, *, within_s: float = 10.0, prefill: float | Non
 
 
 def fetch(agents: LocalAgents, r: Agent, keys: Sequence[bytes], what: FetchRequest) -> list[Reason | None]:
-    """How the flights of `keys` end."""
+    """How the flights of `keys` end; in virtual time, if the test has it."""
 
     async def work() -> list[Reason | None]:
         return [await ended(flight) for flight in r.fetcher.fetch(None, keys, what).values()]
 
-    return agents.run(work())
+    return agents.run(agents.clock.skip(work()) if agents.clock else work())
 
 
 def right(agents: LocalAgents, r: Agent, space: kvmesh.Namespace, keys: Sequence[bytes]) -> bool:

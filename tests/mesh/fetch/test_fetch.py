@@ -100,6 +100,7 @@ def test_fetch_reassigns_chunks_of_dead_holder(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("space", [pytest.param(LARGE, marks=MOVES_MIB), SPACE])
+@pytest.mark.virtual_time
 def test_a_straggler_is_hedged_once_and_then_left(
     agents: LocalAgents, space: kvmesh.Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,9 +112,10 @@ def test_a_straggler_is_hedged_once_and_then_left(
     r = reader(agents, {"a": chain, "b": chain}, space, memory=24 * MIB)
     r.fetcher._surveyor._shuffle = lambda runs: runs.sort(key=lambda run: run.node)  # a is asked first
     agents.do(lambda: agents.network.stall("a"))
-    started = time.monotonic()
-    assert fetch(agents, r, chain, ask(space, within_s=20.0)) == [None] * count
-    assert time.monotonic() - started < 5.0
+    with agents.clock.stopped():
+        started = time.monotonic()
+        assert fetch(agents, r, chain, ask(space, within_s=20.0)) == [None] * count
+        assert time.monotonic() - started < 1.0
     assert right(agents, r, space, chain)
     stats = agents.do(r.fetcher.stats)
     assert stats["hedges"] == 1
@@ -164,14 +166,16 @@ def test_fetch_is_refused_if_computing_is_faster(agents: LocalAgents) -> None:
     assert fetch(agents, r, chain, ask(SPACE, prefill=100.0)) == [None] * 20, "a slower engine waits for it"
 
 
+@pytest.mark.virtual_time
 def test_fetch_skips_chunks_that_would_miss_deadline(agents: LocalAgents) -> None:
     """8 KiB take 78 ms at the measured rate; twice as fast is thought possible."""
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: slow(r, "a"))
     assert SPACE.chunk_bytes == 8 << 10
-    assert fetch(agents, r, chain, ask(SPACE, within_s=0.03)) == [Reason.SLOWER_THAN_COMPUTING]
-    flights = agents.do(lambda: r.fetcher.fetch(None, chain, ask(SPACE, within_s=0.5)))
+    with agents.clock.stopped():
+        assert fetch(agents, r, chain, ask(SPACE, within_s=0.03)) == [Reason.SLOWER_THAN_COMPUTING]
+        flights = agents.do(lambda: r.fetcher.fetch(None, chain, ask(SPACE, within_s=0.5)))
     assert len(flights) == 12
     agents.wait_for(lambda: r.fetcher.stats()["flights"] == 0)
 

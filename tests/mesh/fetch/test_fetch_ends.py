@@ -32,9 +32,29 @@ from tests.mesh.fetch.support import (
     waiting,
 )
 from tests.support.agents import MIB, LocalAgents
+from tests.support.waiting import wait_until
 
 
 # --- cancelled reads -------------------------------------------------------------------------------------------------
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("landed", [0, 3])
+@pytest.mark.parametrize("fault", ["stall", "cut"])
+def test_a_get_from_a_silent_holder_ends_exactly_at_its_deadline(agents: LocalAgents, fault: str, landed: int) -> None:
+    chain = SPACE.chain(list(range(8 * 16)))
+    r, mesh = reader(agents, {"a": chain}), agents.mesh("r")
+    silence = {"stall": lambda: agents.network.stall("a"), "cut": lambda: agents.network.cut("a", "r")}[fault]
+    after_landings(agents, r, landed, silence) if landed else agents.do(silence)
+    with agents.clock.stopped(), mesh.get(SPACE, chain, deadline_s=1) as hit:
+        wait_until(lambda: agents.do(r.store.stats).reserved_chunks, 10, "the fetch has begun")
+        agents.advance(0.99)
+        assert agents.do(lambda: waiting(r))
+        agents.advance(0.02)
+        assert not agents.do(lambda: waiting(r))
+        assert (hit.count, hit.reason) == (landed, "deadline")
+    agents.advance(10)  # until the two give each other up: else each would wait for the other when it stops
+
+
+@pytest.mark.virtual_time
 def test_quarantine_of_cancelled_read_blocks_no_fetch(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     """faults.md, defect 8: what a transfer may still write to goes to nobody else."""
     chain = SPACE.chain(list(range(4 * 16)))
@@ -52,7 +72,8 @@ def test_quarantine_of_cancelled_read_blocks_no_fetch(agents: LocalAgents, monke
 
     monkeypatch.setattr(r.node.transport, "start", slow_to_end)
     agents.do(lambda: agents.network.stall("a"))
-    assert fetch(agents, r, chain, ask(SPACE, within_s=0.05)) == [Reason.DEADLINE] * 4
+    with agents.clock.stopped():
+        assert fetch(agents, r, chain, ask(SPACE, within_s=0.05)) == [Reason.DEADLINE] * 4
     stats = agents.do(r.fetcher.stats)
     assert stats["quarantined_bytes"] == 4 * SPACE.chunk_bytes
     assert agents.do(r.store.stats).reserved_chunks == 4

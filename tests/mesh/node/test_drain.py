@@ -204,8 +204,8 @@ def test_lost_chunks_are_a_warning(agents, caplog):
     assert [record.levelname for record in caplog.records if "4 were lost" in record.message] == ["WARNING"]
 
 
-def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents, monkeypatch):
-    monkeypatch.setattr(adoption, "RELEASE_INTERVAL_S", 0.05)
+@pytest.mark.virtual_time
+def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents):
     a, b = nodes(agents, a=32, b=32)
     again, both, once = (put(a, chain(seed), pin=True) for seed in (1, 2, 3))
     a.mesh.drain()
@@ -214,7 +214,8 @@ def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents, monkeypa
     a.restart()
     for keys in (once, both, again):
         put(a, keys, pin=keys is not once)
-    agents.wait_for(lambda: b.agent.store.retention.pinned == {*both, *once})
+    agents.advance(3 * adoption.RELEASE_INTERVAL_S)
+    assert b.agent.store.retention.pinned == {*both, *once}
 
 
 def test_the_longer_lifetime_of_two_nodes_counts(agents):

@@ -16,6 +16,7 @@ from kvmesh.protocol import queries
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.transport.errors import CallerError, ProtocolError
 from tests.support.agents import LocalAgents
+from tests.support.virtual_time import VirtualClock
 
 KEY = b"n" * 32
 EPOCH = 1_795_516_800_123
@@ -91,19 +92,19 @@ def nodes(*members: Member) -> dict[str, dict[str, Any]]:
 
 
 def test_a_node_found_by_gossip_shows_what_gossip_knows():
-    told = member(
-        "b", head_at=time.monotonic() - 2, gossip_address="127.0.0.1:7951", incarnation=3, public_key=bytes(range(32))
-    )
-    node = nodes(told)["b"]
-    assert node["head_age_s"] == pytest.approx(2, abs=0.5)
+    gossip = {"gossip_address": "127.0.0.1:7951", "incarnation": 3, "public_key": bytes(range(32))}
+    with VirtualClock() as clock, clock.stopped():
+        node = nodes(member("b", head_at=time.monotonic() - 2, **gossip))["b"]
+    assert node["head_age_s"] == pytest.approx(2)
     assert (node["gossip_address"], node["incarnation"]) == ("127.0.0.1:7951", 3)
     assert node["public_key"] == "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8"
     assert (node["epoch"], node["seq"]) == (EPOCH, 7)
 
 
 def test_a_node_of_a_static_membership_has_the_age_of_its_last_ping():
-    node = nodes(member("b"))["b"]
-    assert node["head_age_s"] == pytest.approx(5, abs=0.5)
+    with VirtualClock() as clock, clock.stopped():
+        node = nodes(member("b"))["b"]
+    assert node["head_age_s"] == pytest.approx(5)
     assert (node["gossip_address"], node["incarnation"], node["public_key"]) == (None, 0, None)
 
 

@@ -346,12 +346,13 @@ def test_the_longer_keep_counts_for_what_comes_late_too(agents: LocalAgents) -> 
     assert not keep.until_used
 
 
-def test_pending_keep_expires_if_chunks_never_arrive(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_chunks, "AWAITED_S", 0.05)
+@pytest.mark.virtual_time
+def test_pending_keep_expires_if_chunks_never_arrive(agents: LocalAgents) -> None:
     a = agents.start("a", memory=ROOM)
     assert agents.mesh("a").keep(chain(1), 60) == 0
     assert len(a.held._awaited) == 3
-    wait_until(lambda: not a.held._awaited, 10, "nobody waits for them any more")
+    agents.advance(held_chunks.AWAITED_S + 2)
+    assert not a.held._awaited
 
 
 @pytest.mark.parametrize("end", ["unpin", "delete", "over"])
