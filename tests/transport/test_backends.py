@@ -71,7 +71,7 @@ async def read(reader: MeshTransport, holder: MeshTransport, source: Chunks, *nu
     wanted = wants(numbers, [len(source.held[key(number)]) for number in numbers])
     landings = await collect(reader.read(holder.address, wanted, deadline_s=LONG_S))
     assert outcomes(landings) == dict.fromkeys(range(len(numbers)), Outcome.LANDED)
-    assert all(want.into == source.held[want.key] for want in wanted)
+    assert all(bytes(want.into) == source.held[want.key] for want in wanted)
 
 
 async def settled(reader: MeshTransport, holder: MeshTransport) -> str:
@@ -444,12 +444,12 @@ def test_closing_in_mid_read_leaves_nothing(closing: str) -> None:
             reading = reader.read(holder.address, wanted, deadline_s=1000)
             for first in await reading.__anext__():  # any of them: several batches are on their way (interface.py)
                 assert first.outcome is Outcome.LANDED
-                assert wanted[first.index].into == source.held[key(first.index)]
+                assert bytes(wanted[first.index].into) == source.held[key(first.index)]
             await {"holder": holder, "reader": reader}[closing].close()
             async with asyncio.timeout(LONG_S):
                 async for landings in reading:
                     for landing in landings:
-                        assert wanted[landing.index].into == source.held[key(landing.index)]
+                        assert bytes(wanted[landing.index].into) == source.held[key(landing.index)]
                 await reading.close()
             await wait_until_async(lambda: source.out == 0, LONG_S, "every lease is back")
             for want in wanted:

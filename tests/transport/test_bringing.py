@@ -46,7 +46,7 @@ def test_chunks_that_must_be_brought_first_land_as_well(backend: str, size_bytes
             found = outcomes(landings)
             assert found.pop(12) is Outcome.NOT_HELD
             assert set(found.values()) == {Outcome.LANDED}
-            assert all(want.into == source.held[want.key] for want in wanted[:12])
+            assert all(bytes(want.into) == source.held[want.key] for want in wanted[:12])
             assert len(set(source.asked)) == 10
 
     asyncio.run(main())

@@ -43,7 +43,7 @@ def test_chunks_land_byte_for_byte(backend: str, count: int, size_bytes: int) ->
             assert landings == {
                 number: Landing(number, Outcome.LANDED, source.sums[key(number)]) for number in range(count)
             }
-            assert all(want.into == source.held[want.key] for want in wanted)
+            assert all(bytes(want.into) == source.held[want.key] for want in wanted)
             assert (reader.stats().chunks_read, reader.stats().bytes_read) == (count, count * size_bytes)
             assert (holder.stats().chunks_served, holder.stats().bytes_served) == (count, count * size_bytes)
 
@@ -61,7 +61,7 @@ def test_sizes_mixed_in_one_read(backend: str) -> None:
             landings = await collect(reader.read(holder.address, wanted, deadline_s=LONG_S))
             assert set(outcomes(landings).values()) == {Outcome.LANDED}
             assert len(landings) == len(sizes)
-            assert all(want.into == source.held[want.key] for want in wanted)
+            assert all(bytes(want.into) == source.held[want.key] for want in wanted)
 
     asyncio.run(main())
 
@@ -128,7 +128,7 @@ def test_parts_land_byte_for_byte(backend: str, scale: int) -> None:
             for index, want in enumerate(wanted):
                 chunk = bytes(source.held[want.key])
                 expected = bytes_of(chunk, want.part) if want.part else chunk
-                assert want.into == expected
+                assert bytes(want.into) == expected
                 assert landings[index] == Landing(index, Outcome.LANDED, checksum(expected))
             assert source.lent == 4  # each chunk once for wants that stand next to each other
             read_bytes = sum(want.into.nbytes for want in wanted)
@@ -229,7 +229,7 @@ def test_read_callbacks_report_each_chunk_and_end_once(backend: str) -> None:
                 assert (landed, ended) == ([], []), "nobody is called before it has what cancels"
                 await wait_until_async(lambda ended=ended: ended, LONG_S, "the end is told")
                 assert sorted(landing.index for landing in landed) == list(range(count))
-                assert all(want.into == source.held[want.key] for want in wanted)
+                assert all(bytes(want.into) == source.held[want.key] for want in wanted)
                 cancel()
                 for _ in range(20):
                     await asyncio.sleep(0)
@@ -360,7 +360,7 @@ def test_a_deadline_in_the_middle_keeps_what_has_landed(backend: str) -> None:
             landings = await collect(reader.read(holder.address, wanted, deadline_s=0.01))
             for index, outcome in outcomes(landings).items():
                 assert outcome is Outcome.LANDED
-                assert wanted[index].into == source.held[key(index)]
+                assert bytes(wanted[index].into) == source.held[key(index)]
             await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
 
     asyncio.run(main())
@@ -383,7 +383,7 @@ def test_a_peer_that_closes_in_mid_read(backend: str, closing: str) -> None:
                 landings += [landing async for landed in reading for landing in landed]
                 await reading.close()
             cut_off = len(landings) < 60
-            assert all(wanted[landing.index].into == source.held[key(landing.index)] for landing in landings)
+            assert all(bytes(wanted[landing.index].into) == source.held[key(landing.index)] for landing in landings)
             await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
             if cut_off and closing == "holder":
                 assert reader.stats().peers_lost == 1
@@ -406,7 +406,7 @@ def test_several_readers_at_once(backend: str) -> None:
             ]
             for landings in await asyncio.gather(*reads):
                 assert outcomes(landings) == dict.fromkeys(range(12), Outcome.LANDED)
-            assert all(want.into == source.held[want.key] for each in wanted for want in each)
+            assert all(bytes(want.into) == source.held[want.key] for each in wanted for want in each)
             await wait_until_async(lambda: source.out == 0, LONG_S, "every loan is back")
 
     asyncio.run(main())
@@ -447,7 +447,7 @@ def test_a_node_reads_from_itself(backend: str) -> None:
         async with two(backend, source) as (holder, _):
             wanted = wants(range(5), 300 * KIB)
             assert len(await collect(holder.read(holder.address, wanted, deadline_s=LONG_S))) == 5
-            assert all(want.into == source.held[want.key] for want in wanted)
+            assert all(bytes(want.into) == source.held[want.key] for want in wanted)
 
     asyncio.run(main())
 

@@ -58,7 +58,7 @@ def test_a_read_goes_on_when_one_lane_is_lost_and_ends_once() -> None:
             assert ended == [len(landed)]
             assert 48 <= len(landed) < 64
             assert len({one.index % 4 for one in landed if one.index >= 60}) == 3  # the others came to their end
-            assert all(wanted[one.index].into == source.held[wanted[one.index].key] for one in landed)
+            assert all(bytes(wanted[one.index].into) == source.held[wanted[one.index].key] for one in landed)
             assert reader.stats().peers_lost == 1
             assert lanes._reads == [0] * 4
 

@@ -53,7 +53,7 @@ def test_chunks_and_parts_land_front_first_in_batches() -> None:
             reading = stage.read(wanted, LONG_S)
             order = [landing.index async for landings in reading for landing in landings]
             assert order == list(range(count + 1))
-            assert all(want.into == source.held[want.key] for want in wanted[:count])
+            assert all(bytes(want.into) == source.held[want.key] for want in wanted[:count])
             content = pattern(0, size)
             assert bytes(wanted[count].into) == b"".join(content[at : at + 5000] for at in range(100, 70_100, 10_000))
             assert stage.calls.count(TAGS[LeaseRequest]) == 3  # 2 and 8 MiB, and the rest
@@ -200,7 +200,7 @@ def test_a_mover_that_fails_is_left_out_and_the_next_backend_goes_on() -> None:
             wanted = wants(range(20), MIB)
             stage.fakes["shm"].fails = True
             assert outcomes(await collect(stage.read(wanted, LONG_S))) == dict.fromkeys(range(20), Outcome.LANDED)
-            assert all(want.into == source.held[want.key] for want in wanted)
+            assert all(bytes(want.into) == source.held[want.key] for want in wanted)
             assert stage.counters.fallbacks == 1
             assert (stage.counters.bytes_read_shm, stage.counters.bytes_read_nixl) == (0, 20 * MIB)
             assert stage.routes.backend(ADDRESS) == "nixl"

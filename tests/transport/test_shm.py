@@ -382,7 +382,7 @@ def test_a_holder_that_is_killed_ends_the_read(monkeypatch: pytest.MonkeyPatch) 
             assert 100 <= len(landings) < 200
             for landing in landings:
                 assert landing.outcome is Outcome.LANDED
-                assert wanted[landing.index].into == pattern(landing.index, 256 * KIB)
+                assert bytes(wanted[landing.index].into) == pattern(landing.index, 256 * KIB)
             assert reader.stats().peers_lost == 1
             assert reader.backend(address) == "zmq"
         await reader.close()

@@ -77,7 +77,7 @@ class Server:
             except OSError:
                 return False
 
-        wait_until(ready, START_TIMEOUT_S, f"{self.name} answers")
+        wait_until(ready, START_TIMEOUT_S, f"{self.name} answers", every_s=0.2)
 
     def get(self, path: str, timeout_s: float = 30.0) -> str:
         """A page of the server."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
+import typer
 
 from kvmesh.cli import main, options
 from kvmesh.keys.namespace import Namespace
@@ -15,6 +17,8 @@ from kvmesh.keys.namespace import Namespace
 SPACE = {
     "model": "m", "revision": "r", "dtype": "float32", "layers": 1, "kv_heads": 1, "head_dim": 4, "chunk_tokens": 8
 }  # fmt: skip
+command_tree = functools.cache(typer.main.get_command)
+"""Building the commands takes longer than running most of them."""
 
 
 @dataclass(frozen=True)
@@ -31,6 +35,7 @@ class Cli:
 
     def __init__(self, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
         self._capsys, self._monkeypatch = capsys, monkeypatch
+        monkeypatch.setattr(typer.main, "get_command", command_tree)
         for name in [name for name in os.environ if name.startswith("KVMESH_")] + [
             "COLUMNS",
             "NO_COLOR",
