@@ -28,7 +28,6 @@ def cluster(tmp_path: Path) -> Iterator[HostCluster]:
 
 
 def test_a_node_that_moved_is_not_looked_for_at_its_old_address(cluster: HostCluster) -> None:
-    """faults.md, the first list, 4."""
     a = cluster.start("a", 2)
     b, c = (cluster.start(name, host, join=[cluster.seed(2)]) for name, host in (("b", 3), ("c", 4)))
     wait_alive([a, b, c])

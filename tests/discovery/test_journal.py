@@ -55,7 +55,6 @@ def test_many_keys_at_once_give_the_entries_of_each() -> None:
 
 
 def test_a_removal_on_one_tier_is_not_a_removal_from_the_node() -> None:
-    """Fault 13 of faults.md."""
     journal = Journal("a", 1)
     for tier in TIERS:
         journal.admit(key(1), SPACE, SIZE, tier)

@@ -24,7 +24,6 @@ def filled(**runs: int) -> ClusterMap:
 
 
 def test_the_longest_run_comes_first() -> None:
-    """Fault 1 of faults.md: one of three chunks was chosen over three of three."""
     cluster = filled(a=1, b=3, c=2, d=0)
     assert [(run.node, run.run_chunks) for run in cluster.locate(CHAIN)] == [("b", 3), ("c", 2), ("a", 1)]
     assert cluster.locate(CHAIN)[0].size_bytes == 3 * SIZE
@@ -66,7 +65,7 @@ def test_a_run_is_as_slow_as_its_slowest_chunk_and_takes_the_fastest_copy_of_eac
 
 
 def test_equals_are_in_random_order() -> None:
-    """Fault 14 of faults.md: a cold start sent all to the first in the list."""
+    """Otherwise a cold start would send all requests to the first node."""
     cluster = filled(a=2, b=2, c=2)
     assert {cluster.locate(CHAIN)[0].node for _ in range(50)} == {"a", "b", "c"}
 

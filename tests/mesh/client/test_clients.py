@@ -330,7 +330,7 @@ def test_a_client_that_goes_away_in_the_middle_leaves_no_lease_and_no_reservatio
 
 
 def test_peers_with_another_dtype_are_named(agents: LocalAgents) -> None:
-    """faults.md, defect 10: a hit rate of zero must not be the only sign."""
+    """A hit rate of zero must not be the only sign."""
     _, b = pair(agents)
     put(agents.mesh("a"), SPACE, chain_of(SPACE, 1))
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain_of(SPACE, 1)[0]))

@@ -82,7 +82,6 @@ def test_a_chain_that_only_one_holder_has_is_one_read(agents: LocalAgents) -> No
 
 @MOVES_MIB
 def test_fetch_reassigns_chunks_of_dead_holder(agents: LocalAgents) -> None:
-    """faults.md, row 1: a holder killed in the middle of a read."""
     chain = LARGE.chain(list(range(10 * 16)))
     r = reader(agents, {"a": chain, "b": chain}, LARGE, memory=20 * MIB)
     stopping: list[asyncio.Task[None]] = []
@@ -104,7 +103,7 @@ def test_fetch_reassigns_chunks_of_dead_holder(agents: LocalAgents) -> None:
 def test_a_straggler_is_hedged_once_and_then_left(
     agents: LocalAgents, space: kvmesh.Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """faults.md, row 6: who falls silent costs a moment, not the deadline."""
+    """A silent holder delays a fetch briefly, not until its deadline."""
     # On busy cores a ping takes as long as a hedge waits, and then there is none: the other holder would be no sooner.
     monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
     count = 10

@@ -56,7 +56,7 @@ def test_a_get_from_a_silent_holder_ends_exactly_at_its_deadline(agents: LocalAg
 
 @pytest.mark.virtual_time
 def test_quarantine_of_cancelled_read_blocks_no_fetch(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
-    """faults.md, defect 8: what a transfer may still write to goes to nobody else."""
+    """An extent is not reused while a cancelled transfer may write to it."""
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain})
     let_go = asyncio.Event()

@@ -42,7 +42,6 @@ def test_holes_are_filled_from_peers(agents: LocalAgents) -> None:
 
 
 def test_the_longest_run_wins_and_the_rest_comes_from_the_next(agents: LocalAgents) -> None:
-    """faults.md, defect 1: 1 of 3 chunks chosen over 3 of 3."""
     for name, join in (("a", ()), ("b", ("a",)), ("c", ("a", "b"))):
         agent = agents.start(name, join=join)
     chain = chain_of(SPACE, 6)
@@ -57,7 +56,6 @@ def test_the_longest_run_wins_and_the_rest_comes_from_the_next(agents: LocalAgen
 
 
 def test_many_readers_of_one_chunk_make_one_fetch(agents: LocalAgents) -> None:
-    """faults.md, row 12: single flight."""
     a, b = pair(agents)
     chain = chain_of(SPACE, 3)
     tensors = put(agents.mesh("a"), SPACE, chain)
@@ -82,7 +80,6 @@ def test_many_readers_of_one_chunk_make_one_fetch(agents: LocalAgents) -> None:
 
 
 def test_evicted_between_locate_and_read_corrects_the_map(agents: LocalAgents) -> None:
-    """faults.md, row 8."""
     a, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -203,7 +200,6 @@ def test_a_fetch_into_a_full_arena_gives_what_fits(agents: LocalAgents) -> None:
 
 
 def test_a_node_that_starts_again_empty_is_believed_to_be_empty(agents: LocalAgents) -> None:
-    """faults.md, row 10."""
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
     put(agents.mesh("a"), SPACE, chain)
