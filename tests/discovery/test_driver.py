@@ -130,36 +130,23 @@ def test_stopped_node_is_marked_left_at_once() -> None:
     run(scene)
 
 
-def test_a_killed_node_fails_and_nobody_believes_its_old_entries_after_a_restart() -> None:
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_a_crash_and_restart_drop_the_old_entries(is_noticed: bool) -> None:
     async def scene(network: MemoryNetwork) -> None:
         a, b = Node(network, "a", ["b:1"]), Node(network, "b", ["a:1"])
         async with running(a, b):
             b.admit(1)
             await a.until_holds("b", 1)
             await network.stop("b")
-            await a.until(lambda: (member := a.sees("b")) is not None and member.state is MemberState.FAILED)
-            assert not a.discovery.map.has("b", key(1))
-            again = Node(network, "b", ["a:1"], epoch=2)
-            async with running(again):
-                again.admit(2)
-                await a.until_holds("b", 2)
+            if is_noticed:
+                await a.until(lambda: (member := a.sees("b")) is not None and member.state is MemberState.FAILED)
                 assert not a.discovery.map.has("b", key(1))
-
-    run(scene)
-
-
-def test_a_restart_that_nobody_noticed_drops_the_old_entries() -> None:
-    async def scene(network: MemoryNetwork) -> None:
-        a, b = Node(network, "a", ["b:1"]), Node(network, "b", ["a:1"])
-        async with running(a, b):
-            b.admit(1)
-            await a.until_holds("b", 1)
-            await network.stop("b")
             again = Node(network, "b", ["a:1"], epoch=2)
             async with running(again):
                 await a.until(lambda: not a.discovery.map.has("b", key(1)))
                 again.admit(2)
                 await a.until_holds("b", 2)
+                assert not a.discovery.map.has("b", key(1))
 
     run(scene)
 

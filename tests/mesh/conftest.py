@@ -16,3 +16,11 @@ def agents(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     is_virtual = request.node.get_closest_marker("virtual_time")
     with VirtualClock() if is_virtual else nullcontext() as clock, LocalAgents(folder, clock) as running:
         yield running
+
+
+@pytest.fixture
+def cli(capsys, monkeypatch):
+    """Runs ``kvmesh`` commands in this process."""
+    from tests.mesh.cli.fakes import Cli  # the engines' environments, which load this file too, may lack typer
+
+    return Cli(capsys, monkeypatch)

@@ -63,10 +63,6 @@ ALLOWED = {
 """What may stay: by kind, a part of its description and the reason."""
 
 
-class LeakError(AssertionError):
-    """A test, or a fixture of wider scope, left something behind."""
-
-
 @dataclass(frozen=True, slots=True)
 class Resource:
     """One thing that can leak. Two are equal only if they are the very same thing, as `identity` tells."""

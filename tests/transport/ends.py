@@ -57,6 +57,12 @@ class Chunks:
     region: Region | None = None
     suspected: list[bytes] = field(default_factory=list)
 
+    @classmethod
+    def filled(cls, count: int = 4, size_bytes: int = 100) -> Chunks:
+        source = cls()
+        source.fill(count, size_bytes)
+        return source
+
     def add(self, number: int, content: bytes) -> None:
         self.held[key(number)] = bytearray(content)
         self.sums[key(number)] = checksum(content)

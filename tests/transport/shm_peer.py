@@ -29,8 +29,7 @@ class Stopping(MappedChunks):
 
 async def holder() -> None:
     """Serve until killed."""
-    source = Chunks()
-    source.fill(256, 256 * KIB)
+    source = Chunks.filled(256, 256 * KIB)
     transport = await open_transport("127.0.0.1", 0, Stopping(source), echo, transports=("shm", "zmq"))
     print(transport.address, flush=True)
     await asyncio.Event().wait()

@@ -60,12 +60,6 @@ async def nodes() -> AsyncIterator[Nodes]:
         yield Nodes(stack)
 
 
-def chunks(count: int = 4, size_bytes: int = 100) -> Chunks:
-    source = Chunks()
-    source.fill(count, size_bytes)
-    return source
-
-
 async def read(reader: MeshTransport, holder: MeshTransport, source: Chunks, *numbers: int) -> None:
     """All of them land, and are right."""
     wanted = wants(numbers, [len(source.held[key(number)]) for number in numbers])
@@ -97,7 +91,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 # --- what is learned -------------------------------------------------------------------------------------------------
 def test_a_small_first_read_does_not_wait_and_the_next_one_is_shared_memory() -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         async with nodes() as opened:
             holder, reader = await opened.two(source)
             assert reader.backend(holder.address) == "zmq"
@@ -119,7 +113,7 @@ def test_a_large_first_read_waits_to_be_taken(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(backends, "OFFER_WAIT_S", LONG_S)
 
     async def main() -> None:
-        source = chunks(2, OFFER_WAIT_BYTES_MIN // 2)
+        source = Chunks.filled(2, OFFER_WAIT_BYTES_MIN // 2)
         async with nodes() as opened:
             holder, reader = await opened.two(source)
             await read(reader, holder, source, 0, 1)
@@ -132,7 +126,7 @@ def test_a_large_first_read_waits_to_be_taken(monkeypatch: pytest.MonkeyPatch) -
 
 def test_a_large_first_read_does_not_wait_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        source = chunks(1, OFFER_WAIT_BYTES_MIN)
+        source = Chunks.filled(1, OFFER_WAIT_BYTES_MIN)
         answer = asyncio.Event()
         real = LeaseServer.handle
 
@@ -153,7 +147,7 @@ def test_a_large_first_read_does_not_wait_for_long(monkeypatch: pytest.MonkeyPat
 
 def test_a_peer_is_asked_once_however_many_reads_there_are(asked: list[bytes]) -> None:
     async def main() -> None:
-        source = chunks(8)
+        source = Chunks.filled(8)
         async with nodes() as opened:
             holder, reader = await opened.two(source)
             await asyncio.gather(*(read(reader, holder, source, number) for number in range(8)))
@@ -168,7 +162,7 @@ def test_a_peer_is_asked_once_however_many_reads_there_are(asked: list[bytes]) -
 @pytest.mark.parametrize("why", ["reader", "holder", "host", "container", "arena"])
 def test_without_shared_memory_reads_go_by_the_network(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     async def main() -> None:
-        source = chunks(1, OFFER_WAIT_BYTES_MIN)
+        source = Chunks.filled(1, OFFER_WAIT_BYTES_MIN)
         async with nodes() as opened:
             if why == "arena":
                 source.region = None
@@ -191,7 +185,7 @@ def test_without_shared_memory_reads_go_by_the_network(monkeypatch: pytest.Monke
 
 def test_a_peer_that_has_no_such_thing_as_offers_is_read_by_the_network() -> None:
     async def main() -> None:
-        source, calls = chunks(), 0
+        source, calls = Chunks.filled(), 0
 
         async def handler(_: bytes) -> bytes:
             nonlocal calls
@@ -213,7 +207,7 @@ def test_a_peer_that_has_no_such_thing_as_offers_is_read_by_the_network() -> Non
 
 def test_without_the_network_only_shared_memory_is_read() -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         async with nodes() as opened:
             holder, other = await opened.open(source), await opened.open()
             reader = await opened.open(transports=("shm",))
@@ -233,7 +227,7 @@ def test_a_backend_that_fails_in_mid_read_is_left_out_and_the_read_goes_on(monke
         count, size, batch_bytes = 24, 256 * KIB, MIB
         monkeypatch.setattr(taking, "BATCH_BYTES_MIN", batch_bytes)
         monkeypatch.setattr(taking, "BATCH_BYTES_MAX", batch_bytes)
-        source = chunks(count, size)
+        source = Chunks.filled(count, size)
         real, moved = ShmTransfer.wait, 0
 
         async def wait(self: ShmTransfer) -> None:
@@ -267,7 +261,7 @@ def test_a_backend_that_fails_in_mid_read_is_left_out_and_the_read_goes_on(monke
 
 def test_a_holder_that_restarts_at_its_port_is_met_anew() -> None:
     async def main() -> None:
-        source, other = chunks(), Chunks()
+        source, other = Chunks.filled(), Chunks()
         other.add(0, bytes(100))
         async with nodes() as opened:
             holder, reader = await opened.two(source)
@@ -287,7 +281,7 @@ def test_a_holder_that_restarts_at_its_port_is_met_anew() -> None:
 
 def test_a_call_that_fails_makes_what_is_known_stale(asked: list[bytes]) -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         stuck = asyncio.Event()
 
         async def handler(_: bytes) -> bytes:
@@ -311,7 +305,7 @@ def test_a_call_that_fails_makes_what_is_known_stale(asked: list[bytes]) -> None
 
 def test_a_link_that_nobody_uses_is_closed_and_opened_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         async with nodes() as opened:
             holder, reader = await opened.two(source)
             await settled(reader, holder)
@@ -336,7 +330,7 @@ def test_cached_peer_offers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(peers, "OFFERS_KEPT_MAX", 2)
 
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         async with nodes() as opened:
             holders = [await opened.open(source) for _ in range(4)]
             reader = await opened.open()
@@ -352,7 +346,7 @@ def test_a_new_peer_is_never_the_one_that_is_forgotten(monkeypatch: pytest.Monke
     monkeypatch.setattr(peers, "OFFERS_KEPT_MAX", 1)
 
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         async with nodes() as opened:
             holder, reader = await opened.open(source), await opened.open()
             reader.routes.link("127.0.0.1:1")
@@ -366,7 +360,7 @@ def test_without_its_package_nixl_is_not_offered(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("kvmesh.transport.nixl.nixl_backend.installed", lambda: None)
 
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         async with nodes() as opened:
             holder = await opened.open(source, ("nixl", "zmq"))
             reader = await opened.open(source, ("nixl", "zmq"))
@@ -378,7 +372,7 @@ def test_without_its_package_nixl_is_not_offered(monkeypatch: pytest.MonkeyPatch
 
 def test_nixl_is_the_second_choice_and_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         mapped = MappedChunks(source)
         fake = FakeEnd(mapped)
 
@@ -436,7 +430,7 @@ def test_calls_about_lending_never_reach_the_handler() -> None:
 @pytest.mark.parametrize("closing", ["holder", "reader"])
 def test_closing_in_mid_read_leaves_nothing(closing: str) -> None:
     async def main() -> None:
-        source = chunks(24, MIB)
+        source = Chunks.filled(24, MIB)
         async with nodes() as opened:
             holder, reader = await opened.two(source)
             await settled(reader, holder)
@@ -467,7 +461,7 @@ def test_a_transport_closes_while_a_peer_is_asked(monkeypatch: pytest.MonkeyPatc
             return b""
 
         monkeypatch.setattr(LeaseServer, "handle", handle)
-        source = chunks(1, 64 * KIB)
+        source = Chunks.filled(1, 64 * KIB)
         async with nodes() as opened:
             holder, reader = await opened.two(source)
             await read(reader, holder, source, 0)

@@ -35,8 +35,7 @@ from tests.transport.ends import (
 )
 def test_chunks_land_byte_for_byte(backend: str, count: int, size_bytes: int) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(count, size_bytes)
+        source = Chunks.filled(count, size_bytes)
         async with two(backend, source) as (holder, reader):
             wanted = wants(range(count), size_bytes)
             landings = await collect(reader.read(holder.address, wanted, deadline_s=LONG_S))
@@ -68,8 +67,7 @@ def test_sizes_mixed_in_one_read(backend: str) -> None:
 
 def test_read_reports_missing_corrupt_and_wrong_size_chunks(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(6, 3 * MIB)
+        source = Chunks.filled(6, 3 * MIB)
         source.add(6, pattern(6, 1000))
         source.held[key(1)][2 * MIB] ^= 1  # no longer what its checksum says
         source.sums[key(6)] ^= 1
@@ -113,8 +111,7 @@ def test_parts_land_byte_for_byte(backend: str, scale: int) -> None:
     """Several parts of each chunk, with the whole of it, in one read: of small chunks, and of ones in many frames."""
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(3, scale * CHUNK)
+        source = Chunks.filled(3, scale * CHUNK)
         async with two(backend, source) as (holder, reader):
             wanted = [
                 part_of(
@@ -140,8 +137,7 @@ def test_parts_land_byte_for_byte(backend: str, scale: int) -> None:
 
 def test_a_part_of_what_is_not_there_or_not_right(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(4, 1000)
+        source = Chunks.filled(4, 1000)
         source.held[key(1)][999] ^= 1  # far from the part
         async with two(backend, source) as (holder, reader):
             part = Slice(10, 5, 20, 3)
@@ -177,8 +173,7 @@ def test_a_part_of_what_is_not_there_or_not_right(backend: str) -> None:
 
 def test_the_holder_hears_of_a_chunk_that_came_corrupt(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(3, 3 * MIB)
+        source = Chunks.filled(3, 3 * MIB)
         source.held[key(1)][2 * MIB] ^= 1
         async with two(backend, source) as (holder, reader):
             landings = await collect(reader.read(holder.address, wants(range(3), 3 * MIB), deadline_s=LONG_S))
@@ -214,8 +209,7 @@ def test_a_source_that_fails_holds_nothing(backend: str, caplog: pytest.LogCaptu
 
 def test_read_callbacks_report_each_chunk_and_end_once(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(20, 300 * KIB)
+        source = Chunks.filled(20, 300 * KIB)
         async with two(backend, source) as (holder, reader):
             for count in (20, 0):
                 wanted, landed, ended = wants(range(count), 300 * KIB), list[Landing](), list[int]()
@@ -240,8 +234,7 @@ def test_read_callbacks_report_each_chunk_and_end_once(backend: str) -> None:
 
 def test_a_read_that_is_cancelled_ends(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(40, MIB)
+        source = Chunks.filled(40, MIB)
         async with two(backend, source) as (holder, reader):
             wanted, ended = wants(range(40), MIB), asyncio.Event()
             cancel = reader.start(holder.address, wanted, lease_s=LONG_S, landed=lambda _: None, ended=ended.set)
@@ -328,8 +321,7 @@ def until_cut_off(attempt: Callable[[], Awaitable[bool]]) -> None:
 def test_after_close_no_buffer_changes(backend: str) -> None:
     async def attempt() -> bool:
         count, size = 24, 2 * MIB
-        source = Chunks()
-        source.fill(count, size)
+        source = Chunks.filled(count, size)
         async with two(backend, source) as (holder, reader):
             wanted = wants(range(count), size)
             reading = reader.read(holder.address, wanted, deadline_s=LONG_S)
@@ -353,8 +345,7 @@ def test_after_close_no_buffer_changes(backend: str) -> None:
 
 def test_a_deadline_in_the_middle_keeps_what_has_landed(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(40, 2 * MIB)
+        source = Chunks.filled(40, 2 * MIB)
         async with two(backend, source) as (holder, reader):
             wanted = wants(range(40), 2 * MIB)
             landings = await collect(reader.read(holder.address, wanted, deadline_s=0.01))
@@ -369,8 +360,7 @@ def test_a_deadline_in_the_middle_keeps_what_has_landed(backend: str) -> None:
 @pytest.mark.parametrize("closing", ["holder", "reader"])
 def test_a_peer_that_closes_in_mid_read(backend: str, closing: str) -> None:
     async def attempt() -> bool:
-        source = Chunks()
-        source.fill(60, 2 * MIB)
+        source = Chunks.filled(60, 2 * MIB)
         async with two(backend, source) as (holder, reader):
             wanted = wants(range(60), 2 * MIB)
             reading = reader.read(holder.address, wanted, deadline_s=1000)
@@ -394,8 +384,7 @@ def test_a_peer_that_closes_in_mid_read(backend: str, closing: str) -> None:
 
 def test_several_readers_at_once(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(12, MIB)
+        source = Chunks.filled(12, MIB)
         async with Ends(backend) as ends:
             holder = await ends.open(source)
             readers = [await ends.open() for _ in range(3)]
@@ -414,8 +403,7 @@ def test_several_readers_at_once(backend: str) -> None:
 
 def test_32_readers_at_once_all_get_everything_and_calls_go_through(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(4, MIB)
+        source = Chunks.filled(4, MIB)
         size = 64 * KIB
         for number in range(4, 20):
             source.add(number, pattern(number, size))
@@ -442,8 +430,7 @@ def test_32_readers_at_once_all_get_everything_and_calls_go_through(backend: str
 
 def test_a_node_reads_from_itself(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(5, 300 * KIB)
+        source = Chunks.filled(5, 300 * KIB)
         async with two(backend, source) as (holder, _):
             wanted = wants(range(5), 300 * KIB)
             assert len(await collect(holder.read(holder.address, wanted, deadline_s=LONG_S))) == 5
@@ -464,8 +451,7 @@ def test_reading_with_a_closed_transport_ends(backend: str) -> None:
 
 def test_calls_go_through_beside_bulk(backend: str) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(32, 2 * MIB)
+        source = Chunks.filled(32, 2 * MIB)
         async with two(backend, source) as (holder, reader):
             reading = reader.read(holder.address, wants(range(32), 2 * MIB), deadline_s=LONG_S)
             read = asyncio.create_task(collect(reading))

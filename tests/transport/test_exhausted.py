@@ -48,8 +48,7 @@ def test_a_read_without_a_descriptor_is_a_miss_and_the_next_one_is_not(
     monkeypatch.setattr(zmq_links, "numeric", lambda host, port: (socket.AF_INET, (host, port)))  # glibc opens one, too
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 100)
+        source = Chunks.filled(1, 100)
         async with transport(source) as holder, transport() as reader:
             with no_descriptor():
                 async with asyncio.timeout(LONG_S):
@@ -68,8 +67,7 @@ def test_shared_memory_without_a_descriptor_is_left_out(
     monkeypatch.setattr(shm, "HANDSHAKE_TIMEOUT_S", 0.02)  # a holder that has none tries again for so long
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 100)
+        source = Chunks.filled(1, 100)
         async with contextlib.AsyncExitStack() as stack:
             mapped = MappedChunks(source)
             stack.callback(mapped.close)
@@ -91,8 +89,7 @@ def test_a_name_without_a_thread_to_look_it_up_is_a_miss(monkeypatch: pytest.Mon
         raise RuntimeError("can't start new thread")
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 100)
+        source = Chunks.filled(1, 100)
         async with transport(source) as holder, transport() as reader:
             with monkeypatch.context() as patched:
                 patched.setattr(threading.Thread, "start", fails)

@@ -43,8 +43,7 @@ def test_a_read_is_dealt_like_cards_and_chunks_stay_whole() -> None:
 
 def test_a_read_goes_on_when_one_lane_is_lost_and_ends_once() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(64, 4 * MIB)
+        source = Chunks.filled(64, 4 * MIB)
         async with Ends("lanes") as ends:
             holder, reader = await ends.open(source), await ends.open()
             lanes: Any = reader._bulk  # type: ignore[attr-defined]

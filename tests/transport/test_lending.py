@@ -60,12 +60,6 @@ A, B = b"a" * 16, b"b" * 16
 HOLDER = b"h" * 16
 
 
-def chunks(count: int = 4, size_bytes: int = 100) -> Chunks:
-    source = Chunks()
-    source.fill(count, size_bytes)
-    return source
-
-
 def listed(*numbers: int, size_bytes: int = 100) -> list[lending.WantedEntry]:
     return [(key(number), size_bytes, None) for number in numbers]
 
@@ -78,7 +72,7 @@ def lent(table: LeaseTable, reader: bytes, number: int, *numbers: int, lease_s: 
 
 # --- the table -------------------------------------------------------------------------------------------------------
 def test_lease_release_returns_loans_once() -> None:
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     lease = lent(table, A, 1, 0, 1, 2)
     assert [item.state for item in lease.items] == [HELD] * 3
@@ -93,7 +87,7 @@ def test_lease_release_returns_loans_once() -> None:
 
 
 def test_missing_or_wrong_size_chunks_are_reported_not_leased() -> None:
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     lease = table.lease(A, 1, [(key(99), 100, None), (key(0), 101, None), (key(1), 100, None)], 5.0, 0.0)
     assert isinstance(lease, Lease)
@@ -105,7 +99,7 @@ def test_missing_or_wrong_size_chunks_are_reported_not_leased() -> None:
 
 
 def test_adjacent_parts_of_one_chunk_are_one_loan() -> None:
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     parts = [(key(0), 100, Slice(at, 10)) for at in (0, 20, 40)]
     lease = table.lease(A, 1, [*parts, (key(1), 100, Slice(0, 1)), (key(1), 99, Slice(0, 1))], 5.0, 0.0)
@@ -118,7 +112,7 @@ def test_adjacent_parts_of_one_chunk_are_one_loan() -> None:
 
 
 def test_a_lease_ends_at_its_time_unless_it_is_renewed() -> None:
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     lent(table, A, 1, 0, lease_s=2.0, now=100.0)
     lent(table, B, 1, 1, lease_s=3.0, now=100.0)
@@ -135,7 +129,7 @@ def test_a_lease_ends_at_its_time_unless_it_is_renewed() -> None:
 
 
 def test_a_reader_that_is_gone_keeps_nothing_and_others_keep_theirs() -> None:
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     for number in range(3):
         lent(table, A, number, number)
@@ -148,7 +142,7 @@ def test_a_reader_that_is_gone_keeps_nothing_and_others_keep_theirs() -> None:
 
 
 def test_leases_of_one_reader_are_bounded() -> None:
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     for number in range(LEASES_PER_READER_MAX):
         lent(table, A, number, 0)
@@ -173,7 +167,7 @@ def test_bounds_over_all_refuse_and_lend_nothing(
     monkeypatch: pytest.MonkeyPatch, bound: str, value: int, says: str
 ) -> None:
     monkeypatch.setattr(lending, bound, value)
-    source = chunks()
+    source = Chunks.filled()
     table = LeaseTable(source)
     lent(table, A, 1, 0, 1, 2)
     lent(table, A, 2, 3)
@@ -301,7 +295,7 @@ def part(number: int, of: Slice, whole_bytes: int = 100) -> Want:
 
 def test_a_part_is_lent_with_a_checksum_of_its_own() -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         strided = Slice(5, 3, 10, 9)
         async with Served(source) as served:
             items = await served.lend([part(0, Slice(10, 50)), part(0, strided), part(1, Slice(0, 100)), *wants(2)])
@@ -321,7 +315,7 @@ def test_a_part_is_lent_with_a_checksum_of_its_own() -> None:
 
 def test_a_part_of_a_chunk_that_went_wrong_is_refused_and_suspected() -> None:
     async def main() -> None:
-        source = chunks()
+        source = Chunks.filled()
         source.held[key(1)][99] ^= 1  # outside the part that is wanted
         async with Served(source) as served:
             items = await served.lend([part(0, Slice(0, 10)), part(1, Slice(0, 10)), part(1, Slice(20, 10))])
@@ -334,7 +328,7 @@ def test_a_part_of_a_chunk_that_went_wrong_is_refused_and_suspected() -> None:
 
 def test_a_reader_says_which_chunks_came_corrupt() -> None:
     async def main() -> None:
-        async with Served(chunks()) as served:
+        async with Served(Chunks.filled()) as served:
             await served.lend(wants(0, 1, 2))
             assert await served.give_back(1, 2, 900)
             assert served.source.suspected == [key(2)]
@@ -346,7 +340,7 @@ def test_a_reader_says_which_chunks_came_corrupt() -> None:
 
 def test_a_lease_ends_in_time_by_itself() -> None:
     async def main() -> None:
-        async with Served(chunks()) as served:
+        async with Served(Chunks.filled()) as served:
             await served.lend(wants(0), 1, lease_s=0.02)
             await served.lend(wants(1), 2, lease_s=5.0)
             await wait_until_async(lambda: served.source.out == 1, LONG_S, "the short lease is over")
@@ -360,7 +354,7 @@ def test_a_lease_ends_in_time_by_itself() -> None:
 def test_misaddressed_or_malformed_lease_request_is_refused() -> None:
     async def main() -> None:
         many = Slice(0, 1, 2, LEASE_RUNS_MAX + 1)
-        async with Served(chunks()) as served:
+        async with Served(Chunks.filled()) as served:
             other = lease_request(os.urandom(16), A, 1, 1.0, wants(0))
             with pytest.raises(ProtocolError, match="another process"):
                 await served.server.handle(encode_request(other))
@@ -386,7 +380,7 @@ def test_misaddressed_or_malformed_lease_request_is_refused() -> None:
 
 def test_a_call_that_is_given_up_while_a_part_is_verified_keeps_nothing() -> None:
     async def main() -> None:
-        async with Served(chunks()) as served:
+        async with Served(Chunks.filled()) as served:
             held = asyncio.Event()
             loop = asyncio.get_running_loop()
             blocked = served.threads.submit(lambda: asyncio.run_coroutine_threadsafe(held.wait(), loop).result())
@@ -403,7 +397,7 @@ def test_a_call_that_is_given_up_while_a_part_is_verified_keeps_nothing() -> Non
 
 def test_a_reader_that_goes_while_its_part_is_verified_gets_no_verdict() -> None:
     async def main() -> None:
-        async with Served(chunks()) as served:
+        async with Served(Chunks.filled()) as served:
             held = asyncio.Event()
             loop = asyncio.get_running_loop()
             blocked = served.threads.submit(lambda: asyncio.run_coroutine_threadsafe(held.wait(), loop).result())
@@ -431,7 +425,7 @@ def test_a_copy_does_not_wait_for_what_is_verified_for_peers(monkeypatch: pytest
 
     async def main() -> None:
         monkeypatch.setattr(lending_serve, "_with_parts", slow)
-        source = chunks(2, MIB)
+        source = Chunks.filled(2, MIB)
         async with contextlib.AsyncExitStack() as stack:
             ends = []
             for _ in range(2):

@@ -31,12 +31,6 @@ from tests.transport.movers import ADDRESS, FakeMove, Stage
 TAGS = {kind: kind.__struct_config__.tag for kind in (OfferRequest, LeaseRequest, RenewRequest, ReleaseRequest)}
 
 
-def chunks(count: int, size_bytes: int) -> Chunks:
-    source = Chunks()
-    source.fill(count, size_bytes)
-    return source
-
-
 def test_the_runs_of_a_part() -> None:
     assert list(runs(Slice(7, 5))) == [(7, 5)]
     assert list(runs(Slice(7, 5, 10, 3))) == [(7, 5), (17, 5), (27, 5)]
@@ -46,7 +40,7 @@ def test_the_runs_of_a_part() -> None:
 def test_chunks_and_parts_land_front_first_in_batches() -> None:
     async def main() -> None:
         size, count = MIB, 20
-        source = chunks(count, size)
+        source = Chunks.filled(count, size)
         part = Slice(100, 5000, 10_000, 7)
         async with Stage(source) as stage:
             wanted = [*wants(range(count), size), Want(key(0), memoryview(bytearray(35_000)), part, size)]
@@ -101,7 +95,7 @@ def test_only_so_many_batches_are_lent_at_once(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", BATCH_BYTES_MIN)
 
     async def main() -> None:
-        source = chunks(40, MIB)
+        source = Chunks.filled(40, MIB)
         async with Stage(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants(range(40), MIB), LONG_S)
@@ -115,7 +109,7 @@ def test_only_so_many_batches_are_lent_at_once(monkeypatch: pytest.MonkeyPatch) 
 
 def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
     async def main() -> None:
-        source = chunks(5, 1000)
+        source = Chunks.filled(5, 1000)
         source.sums[key(1)] ^= 1
         async with Stage(source) as stage:
             parts = [Want(key(number), memoryview(bytearray(10)), Slice(0, 10), 1000) for number in (1, 2)]
@@ -142,7 +136,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
 @pytest.mark.parametrize("ending", ["close", "deadline"])
 def test_a_buffer_is_quarantined_until_the_mover_has_stopped(ending: str) -> None:
     async def main() -> None:
-        source = chunks(1, 100)
+        source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
             fake = stage.fake
             fake.go.clear()
@@ -175,7 +169,7 @@ def test_a_second_cancellation_does_not_cut_the_quarantine_short(monkeypatch: py
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", BATCH_BYTES_MIN)
 
     async def main() -> None:
-        async with Stage(chunks(30, MIB)) as stage:
+        async with Stage(Chunks.filled(30, MIB)) as stage:
             fake = stage.fake
             fake.go.clear()
             fake.let_stop.clear()
@@ -195,7 +189,7 @@ def test_a_second_cancellation_does_not_cut_the_quarantine_short(monkeypatch: py
 
 def test_a_mover_that_fails_is_left_out_and_the_next_backend_goes_on() -> None:
     async def main() -> None:
-        source = chunks(20, MIB)
+        source = Chunks.filled(20, MIB)
         async with Stage(source, "shm", "nixl") as stage:
             wanted = wants(range(20), MIB)
             stage.fakes["shm"].fails = True
@@ -214,7 +208,7 @@ def test_a_mover_that_fails_is_left_out_and_the_next_backend_goes_on() -> None:
 
 def test_landed_chunks_are_reported_although_rest_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        async with Stage(chunks(2, BATCH_BYTES_MIN)) as stage:
+        async with Stage(Chunks.filled(2, BATCH_BYTES_MIN)) as stage:
             wait = FakeMove.wait
 
             async def wait_for_the_first(self: FakeMove) -> None:
@@ -241,7 +235,7 @@ def test_the_last_backend_gets_the_time_that_is_left() -> None:
     given: list[tuple[float, float]] = []
 
     async def main() -> None:
-        async with Stage(chunks(1, 100)) as stage:
+        async with Stage(Chunks.filled(1, 100)) as stage:
             stage.fake.fails = True
             ends_s = asyncio.get_running_loop().time() + LONG_S
             zmq = cast(ZmqTransport, Fallback())
@@ -255,7 +249,7 @@ def test_the_last_backend_gets_the_time_that_is_left() -> None:
 @pytest.mark.parametrize("how", ["fails", "refuses", "unreachable"])
 def test_a_read_that_no_backend_can_do_ends(how: str) -> None:
     async def main() -> None:
-        async with Stage(chunks(3, 100)) as stage:
+        async with Stage(Chunks.filled(3, 100)) as stage:
             setattr(stage.fake, how, True)
             assert await collect(stage.read(wants(range(3), 100), LONG_S)) == {}
             assert stage.counters.peers_lost == 1
@@ -266,7 +260,7 @@ def test_a_read_that_no_backend_can_do_ends(how: str) -> None:
 
 def test_a_holder_that_does_not_answer_ends_the_read() -> None:
     async def main() -> None:
-        async with Stage(chunks(3, 100)) as stage:
+        async with Stage(Chunks.filled(3, 100)) as stage:
             stage.unreachable = True
             assert await collect(stage.read(wants(range(3), 100), LONG_S)) == {}
             stage.unreachable, stage.silent = False, True
@@ -279,7 +273,7 @@ def test_a_holder_that_does_not_answer_ends_the_read() -> None:
 
 def test_a_holder_that_restarted_is_asked_again_and_read_in_the_same_read() -> None:
     async def main() -> None:
-        source = chunks(3, 100)
+        source = Chunks.filled(3, 100)
         async with Stage(source) as stage:
             assert len(await collect(stage.read(wants(range(3), 100), LONG_S))) == 3
             stage.restart()
@@ -296,7 +290,7 @@ def test_a_holder_that_hangs_up_each_time_costs_a_few_links(instances: int, monk
     same process, or another each time."""
 
     async def main() -> None:
-        async with Stage(chunks(3, 100)) as stage:
+        async with Stage(Chunks.filled(3, 100)) as stage:
             numbers = itertools.cycle(range(instances))
 
             async def hang_up(move: FakeMove) -> None:
@@ -317,7 +311,7 @@ def test_a_lease_is_renewed_while_its_chunks_still_move(monkeypatch: pytest.Monk
     monkeypatch.setattr(taking, "LEASE_RENEW_S", 0.02)
 
     async def main() -> None:
-        source = chunks(1, 100)
+        source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants([0], 100), LONG_S)
@@ -333,7 +327,7 @@ def test_a_move_whose_lease_cannot_be_renewed_is_given_up(monkeypatch: pytest.Mo
     monkeypatch.setattr(taking, "LEASE_RENEW_S", 0.02)
 
     async def main() -> None:
-        source = chunks(1, 100)
+        source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
             stage.fake.go.clear()
             reading = stage.read(wants([0], 100), LONG_S)
@@ -350,7 +344,7 @@ def test_other_bytes_after_the_end_of_a_lease_are_no_corruption(monkeypatch: pyt
     monkeypatch.setattr(taking, "LEASE_MARGIN_S", taking.LEASE_S_MAX)  # to the reader each lease has just ended
 
     async def main() -> None:
-        source = chunks(2, 100)
+        source = Chunks.filled(2, 100)
         async with Stage(source) as stage:
             stage.mapped.view(key(1))[0] ^= 1
             landings = await collect(stage.read(wants(range(2), 100), LONG_S))
@@ -362,7 +356,7 @@ def test_other_bytes_after_the_end_of_a_lease_are_no_corruption(monkeypatch: pyt
 
 def test_a_holder_that_lies_about_the_place_is_not_believed() -> None:
     async def main() -> None:
-        source = chunks(1, 100)
+        source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
             real = stage.mapped.lend
 
@@ -383,7 +377,7 @@ def test_a_holder_that_lies_about_the_place_is_not_believed() -> None:
 
 def test_a_large_batch_is_hashed_beside_the_loop() -> None:
     async def main() -> None:
-        source = chunks(2, 2 * MIB)
+        source = Chunks.filled(2, 2 * MIB)
         async with Stage(source) as stage:
             assert len(await collect(stage.read(wants(range(2), 2 * MIB), LONG_S))) == 2
 

@@ -245,8 +245,7 @@ def test_a_box_that_is_changed_repeated_moved_or_of_the_other_direction_is_refus
 @pytest.mark.parametrize("clear", [False, True])
 def test_calls_and_chunks_go_between_members(clear: bool) -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(3, 700 * KIB)
+        source = Chunks.filled(3, 700 * KIB)
         async with end(keys(ONE, clear=clear), source) as holder, end(keys(ONE, clear=clear)) as reader:
             for size in (0, 10, 300, 100 * KIB, 3 * MIB):
                 request = os.urandom(size)
@@ -263,8 +262,7 @@ def test_calls_and_chunks_go_between_members(clear: bool) -> None:
 
 def test_strangers_get_nothing_and_are_counted() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 1000)
+        source = Chunks.filled(1, 1000)
         async with end(keys(ONE), source) as holder:
             for access, counter in ((None, "no_key"), (keys(TWO), "wrong_key"), (keys(ONE, clear=True), "other_bulk")):
                 async with end(access) as stranger:
@@ -283,8 +281,7 @@ def test_strangers_get_nothing_and_are_counted() -> None:
 
 def test_a_reader_may_look_and_no_more() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 1000)
+        source = Chunks.filled(1, 1000)
         async with end(keys(ONE), source) as holder, end(ReadOnlyKey.of(ONE)) as reader:
             assert await reader.call(holder.address, b"who", timeout_s=LONG_S) == b"seen who"
             assert await collect(reader.read(holder.address, wants([0], 1000), deadline_s=LONG_S)) == {}
@@ -383,8 +380,7 @@ def test_a_connection_for_calls_carries_no_chunks() -> None:
     """The loop would encrypt them, which takes it milliseconds each."""
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 1000)
+        source = Chunks.filled(1, 1000)
         async with end(keys(ONE), source) as holder, end(keys(ONE)) as reader:
             reader._bulk._pool._new_zmtp = reader._caller._pool._new_zmtp
             assert await collect(reader.read(holder.address, wants([0], 1000), deadline_s=LONG_S)) == {}

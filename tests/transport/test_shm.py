@@ -338,8 +338,7 @@ def process(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
 @pytest.mark.cluster
 def test_a_reader_that_is_killed_gives_its_leases_back_at_once() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(8, MIB)
+        source = Chunks.filled(8, MIB)
         mapped = MappedChunks(source)
         holder = await open_transport("127.0.0.1", 0, mapped, echo, transports=("shm", "zmq"))
         loop = asyncio.get_running_loop()

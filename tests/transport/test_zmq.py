@@ -51,8 +51,7 @@ def test_a_port_that_is_none_is_named() -> None:
 
 def test_calls_and_reads_work_over_ipv6() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(2, 300 * KIB)
+        source = Chunks.filled(2, 300 * KIB)
         holder = await open_zmq("::1", 0, source, echo)
         assert holder.address.startswith("[::1]:")
         async with transport() as reader:
@@ -82,20 +81,6 @@ def mute() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_a_peer_that_never_shakes_hands_is_lost_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zmtp, "HANDSHAKE_TIMEOUT_S", 0.05)
-
-    async def main() -> None:
-        with mute() as address:
-            async with transport() as node:
-                with pytest.raises(UnreachableError, match="nothing answers"):
-                    await node.call(address, b"", timeout_s=1000)
-                assert await collect(node.read(address, wants([0], 1), deadline_s=1000)) == {}
-                assert node.stats().peers_lost == 1
-
-    asyncio.run(main())
-
-
 @contextlib.contextmanager
 def full() -> Iterator[str]:
     """A listener whose queue is full: a further connection gets no answer from the kernel."""
@@ -105,11 +90,14 @@ def full() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_a_connection_that_never_comes_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zmq_links, "CONNECT_TIMEOUT_S", 0.05)
+@pytest.mark.parametrize(
+    ("peer", "module", "timeout"), [(full, zmq_links, "CONNECT_TIMEOUT_S"), (mute, zmtp, "HANDSHAKE_TIMEOUT_S")]
+)
+def test_a_peer_is_lost_if_connect_or_handshake_times_out(monkeypatch, peer, module, timeout) -> None:
+    monkeypatch.setattr(module, timeout, 0.05)
 
     async def main() -> None:
-        with full() as address:
+        with peer() as address:
             async with transport() as node:
                 with pytest.raises(UnreachableError, match="nothing answers"):
                     await node.call(address, b"", timeout_s=1000)
@@ -163,8 +151,7 @@ def test_idle_connections_are_closed_and_opened_again(monkeypatch: pytest.Monkey
     monkeypatch.setattr(zmq_links, "TICK_S", 0.01)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 10)
+        source = Chunks.filled(1, 10)
         async with transport(source) as holder, transport() as reader:
             for _ in range(2):
                 assert await reader.call(holder.address, b"x", timeout_s=LONG_S) == b"x"
@@ -180,8 +167,7 @@ def test_idle_connections_are_closed_and_opened_again(monkeypatch: pytest.Monkey
 
 def test_reads_at_once_spread_over_a_bounded_number_of_connections() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(8, MIB)
+        source = Chunks.filled(8, MIB)
         async with transport(source) as holder, transport() as reader:
             reads = [collect(reader.read(holder.address, wants(range(8), MIB), deadline_s=LONG_S)) for _ in range(5)]
             assert [len(landings) for landings in await asyncio.gather(*reads)] == [8] * 5
@@ -197,8 +183,7 @@ def test_a_failure_of_our_own_ends_the_reads(
         raise ZeroDivisionError
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 10)
+        source = Chunks.filled(1, 10)
         async with two("zmq", source) as (holder, reader):
             monkeypatch.setattr(Assembly, "announce", fail)
             assert await collect(reader.read(holder.address, wants([0], 10), deadline_s=1000)) == {}
@@ -223,8 +208,7 @@ def test_opening_and_closing_leaves_nothing() -> None:
 
     async def main() -> None:
         for _ in range(5):
-            source = Chunks()
-            source.fill(4, MIB)
+            source = Chunks.filled(4, MIB)
             async with transport(source) as holder, transport() as reader:
                 await reader.call(holder.address, b"", timeout_s=LONG_S)
                 reading = reader.read(holder.address, wants(range(4), MIB), deadline_s=LONG_S)
@@ -237,8 +221,7 @@ def test_opening_and_closing_leaves_nothing() -> None:
 
 def test_the_loop_is_never_held_up_by_a_close() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(60, MIB)
+        source = Chunks.filled(60, MIB)
         async with transport(source) as holder:
             reader = await open_zmq("127.0.0.1", 0, None, echo)
             reading = reader.read(holder.address, wants(range(60), MIB), deadline_s=LONG_S)

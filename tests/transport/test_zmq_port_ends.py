@@ -86,8 +86,7 @@ def test_a_peer_that_reads_nothing_costs_references_until_it_ends(resets: bool) 
 @contextlib.asynccontextmanager
 async def stuck_reader() -> AsyncIterator[tuple[Chunks, Plain]]:
     """A reader that reads nothing of what it has asked for, as read 1, when its window is used up."""
-    source = Chunks()
-    source.fill(60, MIB)
+    source = Chunks.filled(60, MIB)
     async with transport(source) as node:
         with Plain(node.address, receive_bytes=4 * KIB) as plain:
             await plain.say(HELLO, frames(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB))))
@@ -191,8 +190,7 @@ def test_an_error_of_our_own_in_sending_ends_connections_and_not_the_node(
     monkeypatch.setattr(zmq_sending, "DIRECT_SEND_BYTES_MAX", 64 * KIB)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(8, MIB)
+        source = Chunks.filled(8, MIB)
         async with transport(source) as node, transport() as caller, transport() as other:
             reading = caller.read(node.address, wants(range(8), MIB), deadline_s=LONG_S)
             assert [landed async for landed in reading] == []  # and not at the deadline

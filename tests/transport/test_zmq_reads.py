@@ -297,8 +297,7 @@ def test_more_reads_than_a_peer_serves_on_two_connections(monkeypatch: pytest.Mo
     size = 300 * KIB
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, size)
+        source = Chunks.filled(1, size)
         async with two("zmq", source) as (holder, reader):
             found = await asyncio.gather(
                 *(collect(reader.read(holder.address, wants([0], size), deadline_s=LONG_S)) for _ in range(20))
@@ -362,8 +361,7 @@ def test_a_read_whose_list_has_no_room_is_refused(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(zmtp, "UNSENT_BYTES_MAX", 4 * KIB)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 10)
+        source = Chunks.filled(1, 10)
         async with transport(source) as holder, transport() as reader:
             into = memoryview(bytearray(1))
             many = [Want(key(number), into) for number in range(200)]
@@ -403,8 +401,7 @@ def test_a_connection_gets_no_more_than_its_share_of_a_turn(monkeypatch: pytest.
     monkeypatch.setattr(zmq_reads.ReadReceiver, "receive", counted)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(40, 4 * KIB)
+        source = Chunks.filled(40, 4 * KIB)
         async with transport(source) as holder, plain_peer(say_nothing) as silent, transport() as reader:
             cancel = reader.start(silent, wants([0], MIB), lease_s=LONG_S, landed=lambda _: None, ended=lambda: None)
             assert len(await collect(reader.read(holder.address, wants(range(40), 4 * KIB), deadline_s=LONG_S))) == 40
@@ -447,8 +444,7 @@ def test_frames_of_next_to_no_bytes_use_a_turn_up_as_well(said: bytes, monkeypat
 # --- names -------------------------------------------------------------------------------------------------------
 def test_a_host_may_be_a_name() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 10)
+        source = Chunks.filled(1, 10)
         async with transport(source) as holder, transport() as reader:
             port = holder.address.rsplit(":", 1)[1]
             assert len(await collect(reader.read(f"localhost:{port}", wants([0], 10), deadline_s=LONG_S))) == 1
@@ -467,8 +463,7 @@ def test_a_name_that_takes_long_holds_nobody_up(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(zmq_names, "NAMES_AT_ONCE_MAX", 2)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, MIB)
+        source = Chunks.filled(1, MIB)
         async with transport(source) as holder, transport() as reader, contextlib.AsyncExitStack() as stack:
             stack.callback(go_on.set)
             slow_reads = [reader.read("some.host:80", wants([0], 1), deadline_s=1000) for _ in range(2)]

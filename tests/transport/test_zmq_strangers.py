@@ -52,8 +52,7 @@ V = MESH_PROTOCOL_VERSION
 # --- strangers at the port ----------------------------------------------------------------------------------------
 def test_malformed_messages_are_counted_and_node_survives() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 10)
+        source = Chunks.filled(1, 10)
         bad: list[list[bytes | Message]] = [
             [b""],
             [b"\xc1", b""],
@@ -107,8 +106,7 @@ def test_oversized_message_closes_connection(parts: list[bytes]) -> None:
 
 def test_peer_cannot_cancel_another_peers_read() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(3, 64 * KIB)
+        source = Chunks.filled(3, 64 * KIB)
         async with transport(source) as node:
             with Stranger(zmq.DEALER, node.address) as reader, Stranger(zmq.DEALER, node.address) as thief:
                 await reader.say(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), 64 * KIB)))
@@ -142,8 +140,7 @@ def test_random_messages_at_the_port(rng: random.Random) -> None:
         return bytes(head)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(1, 1)
+        source = Chunks.filled(1, 1)
         async with transport(source) as node:
             with Stranger(zmq.DEALER, node.address) as stranger:
                 for _ in range(500):
@@ -277,8 +274,7 @@ def test_a_source_that_fails_ends_nothing(caplog: pytest.LogCaptureFixture) -> N
 # --- readers that are of no use -----------------------------------------------------------------------------------
 def test_a_reader_that_never_grants_gets_its_window_and_no_more() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(60, MIB)
+        source = Chunks.filled(60, MIB)
         async with transport(source) as node:
             with Stranger(zmq.DEALER, node.address) as greedy:
                 await greedy.say(*encode_read(1, READ_WINDOW_BYTES, LONG_S, wants(range(60), MIB)))
@@ -298,8 +294,7 @@ def test_a_reader_that_grants_nothing_is_dropped(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(ReadScheduler.sweep, "__defaults__", (0.05,))
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(3, MIB)
+        source = Chunks.filled(3, MIB)
         async with transport(source) as node:
             with Stranger(zmq.DEALER, node.address) as idle:
                 await idle.say(*encode_read(1, READ_WINDOW_BYTES_MIN, LONG_S, wants(range(3), MIB)))
@@ -316,8 +311,7 @@ def test_a_read_is_kept_no_longer_than_its_lease(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(zmq_serve, "SWEEP_INTERVAL_S", 0.01)
 
     async def main() -> None:
-        source = Chunks()
-        source.fill(3, MIB)
+        source = Chunks.filled(3, MIB)
         async with transport(source) as node:
             with Stranger(zmq.DEALER, node.address) as late:
                 await late.say(*encode_read(1, READ_WINDOW_BYTES_MIN, 0.05, wants(range(3), MIB)))
@@ -332,8 +326,7 @@ def test_a_read_is_kept_no_longer_than_its_lease(monkeypatch: pytest.MonkeyPatch
 
 def test_a_reader_that_disappears_is_forgotten() -> None:
     async def main() -> None:
-        source = Chunks()
-        source.fill(60, MIB)
+        source = Chunks.filled(60, MIB)
         handler = Endless()
         node = await open_zmq("127.0.0.1", 0, source, handler)
         with Stranger(zmq.DEALER, node.address) as reader:

@@ -12,11 +12,6 @@ from kvmesh.fetch.price import crossover_tokens
 from tests.mesh.cli.fakes import Cli
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 @pytest.mark.parametrize(
     ("model", "dtype", "kv_bytes"),
     [

@@ -20,11 +20,6 @@ SPACE_OF_TWO = {**SPACE, "layout": "x", "tensors": TENSORS}
 
 
 @pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
-@pytest.fixture
 def prompt(tmp_path: Path) -> Callable[..., list[str]]:
     """The arguments for a prompt with this number of chunks."""
 

@@ -9,16 +9,10 @@ import pytest
 from kvmesh.cli.model_config import kv_bytes_per_token
 from kvmesh.settings import parse_size
 from kvmesh.transport.errors import SettingsError
-from tests.mesh.cli.fakes import Cli
 from tests.support.cluster import Cluster
 
 LLAMA_8B = {"num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8, "hidden_size": 4096}
 DEEPSEEK_V3 = {"num_hidden_layers": 61, "num_attention_heads": 128, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
-
-
-@pytest.fixture
-def cli(capsys, monkeypatch):
-    return Cli(capsys, monkeypatch)
 
 
 def test_sizes_as_in_kubernetes():

@@ -20,11 +20,6 @@ COMMANDS = [
 ]  # fmt: skip
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 @pytest.mark.slow  # a fresh interpreter
 def test_help_imports_nothing_heavy():
     heavy = ("numpy", "torch", "zmq", "transformers", "asyncio", "msgspec", "psutil", "safetensors", "rich")

@@ -26,11 +26,6 @@ ROOM = {"memory": 4 * 4096}
 
 
 @pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
-@pytest.fixture
 def files(tmp_path: Path) -> Path:
     (tmp_path / "t.json").write_text(json.dumps(TOKENS))
     (tmp_path / "s.json").write_text(json.dumps(SPACE))

@@ -19,11 +19,6 @@ BOTH = (key_fingerprint(OLD), key_fingerprint(NEW))
 NODES: dict[str, Any] = {"nodes": [{"name": "a", "state": "alive", "epoch": 1}]}
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 def result(operation: Any, *nodes: NodeKeys, error: str = "") -> dict[str, Any]:
     return keys_document(KeysResult(operation, "" if operation == "list" else key_fingerprint(NEW), nodes, error))
 

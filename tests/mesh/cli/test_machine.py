@@ -19,11 +19,6 @@ FINDINGS = [
 PROBLEM = Finding("shared memory", "problem", "memfd_create fails: Operation not permitted", "allow it")
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 def test_doctor_prints_findings_as_text_and_json(cli: Cli, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checks, "examine", lambda *_: FINDINGS)
     for columns in (80, 120):

@@ -21,11 +21,6 @@ Given = list[NodeSettings]
 
 
 @pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
-@pytest.fixture
 def given(monkeypatch: pytest.MonkeyPatch) -> Iterator[Given]:
     """The settings of the processes. Each prints its ready line and ends."""
     found: Given = []

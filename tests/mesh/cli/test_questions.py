@@ -37,11 +37,6 @@ MAP = {
 FOUND = {"chunks": 6, "holders": [{"node": "n1", "run_chunks": 5, "tier": "ram"}]}
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 def test_names_that_two_processes_use_are_said_beside_the_table(cli: Cli):
     conflict = {"name": "n2", "address": "127.0.0.1:1", "other_address": "127.0.0.1:2"}
     cli.answer(FakeClusterClient({"nodes": {**NODES, "conflicts": [conflict]}}))

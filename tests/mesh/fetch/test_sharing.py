@@ -185,20 +185,6 @@ def test_a_lookup_counts_what_is_under_way_and_leaves_out_what_is_not_worth_it(a
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_a_fetch_into_a_full_arena_gives_what_fits(agents: LocalAgents) -> None:
-    agents.start("a")
-    b = agents.start("b", memory=4 * SPACE.chunk_bytes, join=("a",))
-    agents.wait_alive(b, "a")
-    chain = chain_of(SPACE, 4)
-    put(agents.mesh("a"), SPACE, chain)
-    mesh = agents.mesh("b")
-    other = chain_of(SPACE, 2, first=700)
-    mesh.put(SPACE, {key: tensor(SPACE, 9) for key in other}, pin=True)
-    agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
-    with mesh.get(SPACE, chain, deadline_s=5) as hit:
-        assert (hit.count, hit.reason) == (2, "arena full")
-
-
 def test_a_node_that_starts_again_empty_is_believed_to_be_empty(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)

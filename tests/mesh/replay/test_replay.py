@@ -172,11 +172,6 @@ def test_no_policy_beats_ours_by_more_than_chance() -> None:
     assert ours["ttft_s"]["p50"] <= 1.05 * min(one["ttft_s"]["p50"] for one in found.values())
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 def write(path: Path, trace: list[TracedRequest]) -> Path:
     path.write_text(
         "".join(

@@ -14,11 +14,11 @@ from kvmesh.tiers import peer_labels
 from tests.mesh.engines.vllm.pair import patient
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
-from tests.mesh.tiers.test_purge import cli, nodes, share
+from tests.mesh.tiers.test_purge import nodes, share
 from tests.support import content
 from tests.support.waiting import wait_until
 
-__all__ = ["cli", "nodes", "patient"]
+__all__ = ["nodes", "patient"]
 
 
 def outcome(node, **selection):

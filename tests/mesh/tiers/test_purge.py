@@ -26,11 +26,6 @@ from tests.support.agents import LocalAgents
 
 
 @pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
-@pytest.fixture
 def nodes(agents: LocalAgents) -> tuple[Node, Node]:
     a, b = Node(agents, "a", memory=64), Node(agents, "b", memory=64, join=("a",))
     agents.wait_alive(a.agent, "b")

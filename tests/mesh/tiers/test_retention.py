@@ -16,11 +16,6 @@ from tests.support import content
 from tests.support.agents import LocalAgents
 
 
-@pytest.fixture
-def cli(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(capsys, monkeypatch)
-
-
 @pytest.mark.parametrize(("share", "kept"), [(0.0, 0), (0.125, 8), (0.5, 12)])
 def test_the_share_holds_on_disk_and_pin_says_what_is_kept(agents: LocalAgents, cli: Cli, share, kept) -> None:
     node, keys = Node(agents, disk_write="asked", keep_share=share), chain(0, 12)

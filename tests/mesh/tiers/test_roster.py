@@ -4,9 +4,6 @@ import pytest
 
 import kvmesh
 from tests.mesh.tiers.support import Node, chain
-from tests.mesh.tiers.test_purge import cli
-
-__all__ = ["cli"]
 
 
 def started(agents, name, *others, disks=(16,)):
