@@ -35,6 +35,8 @@ FAILED_WITHIN_S = 25.0
 """From a crash or a cut until all say so, on a busy machine: two rounds of probes, and a suspicion nobody confirms."""
 DEADLINE_S = 1.0
 """Of a read."""
+LATE_S = 0.5
+"""How much later an answer may arrive here, on a busy machine."""
 CLOCK_LIBRARY = next(iter(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")), None)
 
 
@@ -192,8 +194,11 @@ def test_the_halves_of_a_mesh_go_on_alone_and_agree_after_healing(cluster: HostC
 
     def each_half_serves_itself() -> None:
         for agent, seed, count in ((left[0], 1, 4), (right[2], 2, 4), (left[1], 2, 0), (right[1], 1, 0)):
+            began = time.monotonic()
             found = get(agent, seed, 4, DEADLINE_S)
+            took_s = time.monotonic() - began
             assert found == count, f"{agent.name} got {found} of chain {seed}"
+            assert took_s <= DEADLINE_S + LATE_S, f"{agent.name} waited {took_s:.2f} s"
 
     hold(each_half_serves_itself, heals - time.monotonic(), every_s=0.2)
     for half, others in ((left, right), (right, left)):

@@ -7,6 +7,7 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -78,21 +79,24 @@ def test_200_chunks_of_a_mebibyte_put_on_a_are_read_on_b_byte_for_byte(cluster: 
         assert mesh.stats()["store"]["chunks"] == 200
 
 
-def test_a_holder_killed_in_mid_read_leaves_a_prefix_and_no_leases(cluster: Cluster) -> None:
+def test_a_holder_killed_in_mid_read_costs_no_more_than_the_deadline(cluster: Cluster) -> None:
     a, b, _ = start(cluster, "abc")
     chain, tensors = make(200)
     fill(a, chain, tensors)
     wait_until(lambda: holders(b, chain).get("a") == 200, 10, "b knows all that a holds")
     deadline_s = 10.0
     with kvmesh.connect(b.socket) as mesh:
+        began = time.monotonic()
         with mesh.get(SPACE, chain, deadline_s=deadline_s) as hit:
             landed = iter(hit)
             first = list(itertools.islice(landed, 3))
             a.pause()  # so that it cannot finish between here and its end
             a.kill()
             count, reason = hit.count, hit.reason
+            took_s = time.monotonic() - began
             assert count >= 3
             assert reason in ("miss", "deadline", "complete")
+            assert took_s <= deadline_s + 1
             everything = [*first, *landed]
             assert len(everything) == count
             assert all(torch.equal(got, want) for got, want in zip(everything, tensors, strict=False))

@@ -30,7 +30,7 @@ from tests.support.proxy import Proxy
 from tests.support.waiting import wait_until
 
 LATE_S = 1.0
-"""The margin for an agent's timers on busy cores."""
+"""How much later than its deadline a get may return here: two cores, shared by all that a test runs."""
 FAR_S = 60.0
 """A deadline that a get must not wait for. `Node.get` takes a sixth of it for a hang."""
 
@@ -59,11 +59,12 @@ class Node:
         return list(chain)
 
     def get(self, space: kvmesh.Namespace, chain: Sequence[bytes], deadline_s: float) -> Got:
-        """Get and verify a chain. The client itself raises if the agent hangs beyond the deadline."""
+        """What of a chain comes within the deadline; every chunk is checked, and so is the time."""
         began = time.monotonic()
         count, reason = content.get(self.mesh, space, chain, deadline_s)
         took_s = time.monotonic() - began
-        assert deadline_s != FAR_S or took_s <= FAR_S / 6, f"{self.name} hung for {took_s:.2f} s"
+        hang_s = FAR_S / 6 if deadline_s == FAR_S else deadline_s + LATE_S
+        assert took_s <= hang_s, f"{self.name} waited {took_s:.2f} s with a deadline of {deadline_s} s"
         return Got(count, reason, took_s)
 
     def holders(self, chain: Sequence[bytes]) -> dict[str, int]:
