@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import random
 from typing import Any
 
 import pytest
@@ -420,10 +419,10 @@ def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, s
 @pytest.mark.parametrize("kinds", MODELS.values(), ids=MODELS)
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("seed", range(settings.default.max_examples // 50))
-def test_any_schedule_gives_right_answers(
-    start: Start, shelf: Shelf, rng: random.Random, seed: int, kinds: tuple[Kind, ...], *, asynchronous: bool
-) -> None:
+def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous):
     """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
+    # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
+    monkeypatch.setattr("kvmesh.engines.vllm.lookups.ENGINE_SHARDINGS_S", 0.0)
     rng.seed(f"{rng.random()} {seed}")
     sizes = (1, 2, 4) if kinds is not HYBRID else (rng.choice((1, 2)),)  # states have no heads to be taken apart
     engines = [
