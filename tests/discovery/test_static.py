@@ -409,7 +409,7 @@ def test_events_carry_the_member() -> None:
 
 
 @pytest.mark.parametrize("end", ["leaves", "fails"])
-def test_when_the_newer_of_two_with_one_name_is_gone_the_older_counts_again(end: str) -> None:
+def test_older_node_gets_its_name_back_when_the_newer_one_is_gone(end: str) -> None:
     table = Table()  # no list: the older one came by itself, and its address is not pinged any more once it has moved
     older, newer = peer(epoch=10), peer(epoch=20, address="a:2")
     table.answering = {"a:1": older}

@@ -152,7 +152,7 @@ def test_a_dead_holders_share_goes_to_the_other() -> None:
     assert all(start.holder == 1 for at, start in world.starts if at > 0.02)
 
 
-def test_when_all_holders_are_dead_the_rest_is_a_miss() -> None:
+def test_remaining_chunks_miss_when_all_holders_die() -> None:
     world = World(64, [SimHolder(G, dies_at=0.01), SimHolder(G, dies_at=0.012)]).run()
     assert 0 < len(world.commits) < 64
     assert set(world.lost.values()) == {Reason.HOLDER_GONE}
