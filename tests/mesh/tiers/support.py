@@ -43,6 +43,7 @@ class Node:
         self.agent = self.agents.start(self.name, **self.settings | {"disks": tuple(disks), "memory": memory})
         self.mesh = self.agents.mesh(self.name)
         self.agents.wait_for(lambda: all(disk.state != "loading" for disk in self.agent.disk.disks))
+        self.agents.wait_for(lambda: not self.agent.held.provenance.opening)  # it is read after a disk's chunks
 
     def stop(self) -> None:
         self.mesh.close()
