@@ -35,8 +35,9 @@ def gemma3() -> Any:
 
 def gpt_oss() -> Any:
     """Windows of 128 tokens and full attention in turns, with attention sinks."""
+    # Each token uses all experts: rounding depends on the batch, and could flip a near tie between two of them.
     config = GptOssConfig(
-        **COMMON, hidden_size=256, intermediate_size=256, num_hidden_layers=4, num_local_experts=4,
+        **COMMON, hidden_size=256, intermediate_size=256, num_hidden_layers=4, num_local_experts=2,
         num_experts_per_tok=2, sliding_window=128, max_position_embeddings=8192,
     )  # fmt: skip
     return GptOssForCausalLM(config)
