@@ -193,7 +193,7 @@ def _processes() -> set[Resource]:
             if int(stat[19]) < born:
                 _older.add(name)
                 continue
-            if int(stat[1]) != us and marker not in _read(f"/proc/{name}/environ").split(b"\0"):
+            if int(stat[1]) != us and marker not in _environment(name):
                 continue
             command = _read(f"/proc/{name}/cmdline").replace(b"\0", b" ").decode(errors="replace").strip()
         except (FileNotFoundError, PermissionError, ProcessLookupError):
@@ -201,6 +201,19 @@ def _processes() -> set[Resource]:
         what = "ended but not waited for" if stat[0] == b"Z" else command
         found.add(Process("process", (name, stat[19]), f"pid {name}: {what}", int(name)))
     return found
+
+
+def _environment(pid: str) -> list[bytes]:
+    """The environment of a process. /proc shows it empty or truncated during an exec, so such a read is repeated."""
+    ends = time.monotonic() + SETTLE_S
+    while True:
+        before = _stat(pid)
+        environment = _read(f"/proc/{pid}/environ")
+        # See proc_pid_stat(5): vsize, startcode, env_start and env_end. An exec sets startcode last of these.
+        size, code, start, end = (int(before[index]) for index in (20, 23, 47, 48))
+        if not size or (code and len(environment) == end - start) or time.monotonic() >= ends:
+            return environment.split(b"\0")
+        time.sleep(0.001)
 
 
 def _read(path: str) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -162,6 +163,15 @@ def test_leak_plugin_passes_clean_tests(inner: pytest.Pytester, source: str) -> 
     inner.makepyfile(source)
     outcome = inner.runpytest_inprocess("-p", "tests.support.leak_plugin")
     outcome.assert_outcomes(passed=source.count("def test"))
+
+
+def test_an_orphan_is_found_while_it_execs() -> None:
+    pid = int(subprocess.check_output(["sh", "-c", f"{'env ' * 200} sleep 60 > /dev/null 2>&1 & echo $!"]))
+    try:
+        for _ in range(100):
+            assert pid in {one.pid for one in leaks.snapshot() if isinstance(one, leaks.Process)}
+    finally:
+        os.kill(pid, signal.SIGKILL)
 
 
 def test_a_failed_test_is_not_charged_twice(inner: pytest.Pytester) -> None:
