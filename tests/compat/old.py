@@ -1,4 +1,4 @@
-"""The source of the released commit, for tests that run it beside today's."""
+"""The source of the released commits, for tests that run them beside today's."""
 
 import io
 import subprocess
@@ -7,23 +7,24 @@ from pathlib import Path
 
 import pytest
 
-RELEASED = "50b9dfe"
+PROTOCOLS = {"50b9dfe": 11, "6e52cd7": 12}
+"""The agent protocol of each release that today's nodes must work with."""
 ROOT = Path(__file__).parents[2]
 
 
-def extract(folder, *paths):
-    """These paths of the released commit, in `folder`. Skips the test in a clone that lacks it."""
-    ran = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, *paths], capture_output=True)
+def extract(folder, *paths, commit="50b9dfe"):
+    """These paths of a released commit, in `folder`. Skips the test in a clone that lacks it."""
+    ran = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True)
     if ran.returncode:
-        pytest.skip(f"this clone lacks the commit {RELEASED}")
+        pytest.skip(f"this clone lacks the commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(ran.stdout)) as archive:
         archive.extractall(folder)
     return folder
 
 
-def environment(folder):
+def environment(folder, commit="50b9dfe"):
     """The variables with which Python imports the released kvmesh, if it does not run in this repository's root."""
-    extract(folder, "mesh", "transport", "discovery")
+    extract(folder, "mesh", "transport", "discovery", commit=commit)
     for old, new in (("mesh", "kvmesh"), ("transport", "kvmesh/transport"), ("discovery", "kvmesh/discovery")):
         (folder / old).rename(folder / new)
     return {"PYTHONPATH": str(folder)}

@@ -51,11 +51,14 @@ REFUSED = {
     "nixl-rails": [-1],
     "prefill-tokens": [-1],
     "body-memory": ["x"],
+    "quota": ["x", ["x"]],
+    "quota-by": ["x"],
 }
 TAKEN = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
 """Their values are used too late for this. `shell.use_settings` sees what they do."""
 SWITCHES = {
-    name: [True] for name in ("insecure", "gateway-tls", "http-loopback", "huge-pages", "control-all", "access-log")
+    name: [True]
+    for name in ("insecure", "gateway-tls", "http-loopback", "huge-pages", "control-all", "access-log", "cache-node")
 }
 """Help tells what they are in the file."""
 VALUES = {
@@ -67,6 +70,7 @@ VALUES = {
     "http-port": "off 0",
     "disk-write": "asked all",
     "log-format": "text json",
+    "quota-by": "tenant salt",
     "nixl-plugin": "ucx libfabric",
 }
 

@@ -1,4 +1,4 @@
-"""Real clients and agents of the released commit beside today's."""
+"""Real clients and agents of the released commits beside today's."""
 
 import itertools
 import json
@@ -54,11 +54,13 @@ def fetch(mesh, keys):
     assert content.get(mesh, SPACE, keys, 10)[0] == len(keys)
 
 
-def test_a_released_client_works_with_todays_agent(tmp_path, released):
+@pytest.mark.parametrize("commit", old.PROTOCOLS)
+def test_a_released_client_works_with_todays_agent(tmp_path, commit):
+    released = old.environment(tmp_path / "released", commit)
     with Cluster(tmp_path) as cluster:
         command = [sys.executable, "-c", CLIENT, cluster.agent("a").socket]
         printed = subprocess.check_output(command, env=os.environ | released, cwd=old.ROOT)
-    assert json.loads(printed) == [11, 4, 4, 4, 4, True, 4]
+    assert json.loads(printed) == [old.PROTOCOLS[commit], 4, 4, 4, 4, True, 4]
 
 
 def test_todays_client_and_agent_work_with_a_released_agent(tmp_path, released, caplog):
@@ -138,7 +140,9 @@ while True:
 """
 
 
-def test_all_agents_are_upgraded_under_load_and_no_engine_restarts(tmp_path, released):
+@pytest.mark.parametrize("commit", old.PROTOCOLS)
+def test_all_agents_are_upgraded_under_load_and_no_engine_restarts(tmp_path, commit):
+    released = old.environment(tmp_path / "released", commit)
     numbers, failures, is_over = itertools.count(), [], threading.Event()
 
     def complete(url, number):

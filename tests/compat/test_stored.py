@@ -1,6 +1,7 @@
-"""``disk-50b9dfe`` is a disk folder that an agent of that commit wrote. It is never written again.
+"""``disk-COMMIT`` and ``state-COMMIT`` are folders that an agent of that commit wrote. They are never written again.
 
-It has two chunks in each of the namespaces of `STORED`. An engine served the first one under the name "chat".
+Each disk has two chunks in each of the namespaces of `STORED`. An engine served the first one under the name "chat".
+The state folder has the label "late", for a prompt that the agent did not hold.
 """
 
 import shutil
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat import old
 from tests.mesh.conftest import agents
 from tests.mesh.tiers.support import Node, chain
 from tests.mesh.tiers.test_purge import SPACES
@@ -18,18 +20,26 @@ STORED = {"chat": "pinned, with the label handbook", "acme": "label: ticket 7", 
 CHAINS = {name: chain(0, 2, SPACES[name]) for name in STORED}
 
 
-@pytest.fixture
-def node(agents):
+@pytest.fixture(params=old.PROTOCOLS)
+def node(agents, request):
     made = Node(agents, disks=(12,))
     made.stop()
     shutil.rmtree(made.folders[0] / "kvmesh")
-    shutil.copytree(Path(__file__).with_name("disk-50b9dfe"), made.folders[0] / "kvmesh")
+    shutil.copytree(Path(__file__).with_name(f"disk-{request.param}"), made.folders[0] / "kvmesh")
     made.start()
     agents.wait_for(lambda: len(made.agent.journal.descriptions) == len(STORED))
     return made
 
 
-def test_a_disk_of_50b9dfe_opens_whole(node):
+def test_a_released_state_folder_opens_whole(agents):
+    shutil.copytree(Path(__file__).with_name("state-6e52cd7"), agents.directory, dirs_exist_ok=True)
+    node = Node(agents, disks=())
+    assert {one["label"] for one in node.mesh.map()["labels"]} == {"handbook", "ticket 7", "late"}
+    node.put(chain(9, 2))
+    assert node.mesh.purge(label="late")["chunks"] == 2
+
+
+def test_a_released_disk_opens_whole(node):
     assert (node.disk()["chunks"], node.disk()["pinned_chunks"]) == (8, 2)
     assert [node.get(keys, SPACES[name]) for name, keys in CHAINS.items()] == [2] * 4
 

@@ -49,6 +49,8 @@ def source(tmp_path: Path) -> Path:
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder)
+    setup = folder / "setup.py"
+    setup.write_text(re.sub(r'RELEASE = ".*"', 'RELEASE = "0.2.0"', setup.read_text()))
     run("git", "init", cwd=folder)
     run("git", "add", ".", cwd=folder)
     commit(folder)
