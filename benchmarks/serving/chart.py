@@ -18,7 +18,11 @@ from benchmarks.serving.sweep import Row
 
 WORKLOADS = {"chat": "Multi-turn chat", "agent": "Coding agents"}
 MEASURES = {"ttft_mean_ms": ("mean TTFT, ms", "{:.0f}"), "requests_per_s": ("requests/s", "{:.1f}")}
-ROWS = {name: label for name, label in SYSTEMS.items() if name not in DISAGGREGATING}
+ROWS = {
+    name: label
+    for name, label in SYSTEMS.items()
+    if name not in DISAGGREGATING and not name.startswith(("lmcache", "mooncake"))
+}
 TEXT, OUR_BAR, OTHER_BAR = "#747d87", "#2f81f7", "#8b949e"
 LABELS_WIDTH, VALUE_WIDTH, BAR_WIDTH, PANEL_WIDTH = 160, 38, 115, 165
 TOP, ROW_HEIGHT, CAPTION_CHARS = 46, 23, 120

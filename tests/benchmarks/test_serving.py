@@ -241,4 +241,4 @@ def test_a_bar_is_the_mean_of_the_seeds() -> None:
     root = ElementTree.fromstring(chart(report.document([*runs, step("kvmesh", 9.0, 9.0)])))
     widths = [float(bar.attrib["width"]) / BAR_WIDTH for bar in root.findall("{*}rect")]
     assert widths == pytest.approx([1, 1, 1, 0.75 / 2], abs=0.001)
-    assert [text.text for text in root.findall("{*}text")].count("not measured") == 4 * 8 - 4
+    assert [text.text for text in root.findall("{*}text")].count("not measured") == 4 * 5 - 4
