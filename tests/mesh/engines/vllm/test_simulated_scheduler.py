@@ -383,7 +383,7 @@ def test_locally_cached_tokens_are_counted_separately(start: Start, kinds: tuple
     request = b.ask(text(50))
     while request.state == "waiting":
         b.step()
-    assert b.planner.local_tokens(request, request.loaded_tokens) == 24, "the shelf says half of it"
+    assert b.planner.local_tokens(request, 48) == 24, "the shelf says half of it"
     b.run()
 
 
@@ -396,7 +396,7 @@ def test_landed_prefix_of_failed_load_is_reused(start: Start, shelf: Shelf, kind
     request = b.answer(text(50))
     assert request.all_token_ids == right
     assert [len(keys) for keys in shelf.gets][:2] == [6, 3]
-    assert request.loaded_tokens == 48 + 24
+    assert request.loaded_tokens == 24
     assert b.planner.take_counts()["short_loads"] == 1
 
 

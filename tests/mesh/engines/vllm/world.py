@@ -60,7 +60,8 @@ class Request:
     """Its blocks, for each group of layers."""
     state: str = "waiting"
     loaded_tokens: int = 0
-    """Over its whole life."""
+    """Those that have arrived and were used, over its whole life."""
+    load_from: int = 0
     offers: int = 0
 
     def __post_init__(self) -> None:
@@ -275,7 +276,7 @@ class Engine:
                 request.offers += 1
                 self._extend(request, computed + load, loads=True)
                 request.state, request.num_computed_tokens = "loading", computed + load
-                request.loaded_tokens += load
+                request.load_from = computed
                 with contextlib.suppress(OurError):  # the connector logs what a hook raises, and vLLM goes on
                     self.planner.update_state_after_alloc(request, request.rows, load)
                 return None
@@ -383,6 +384,7 @@ class Engine:
                 self._failed.remove(request_id)
                 self._free(request)
                 continue
+            request.loaded_tokens += request.num_computed_tokens - request.load_from
             good = request.num_computed_tokens // BLOCK
             self.pool.let_go([block for row in request.rows for block in row[good:]])
             request.rows = [row[:good] for row in request.rows]
