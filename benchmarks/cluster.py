@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -34,6 +33,7 @@ from kvmesh.cli.bench import GBIT_BYTES, MODELS
 from kvmesh.cli.traces import read_trace
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.replay import Machine, Replay
+from tests.support.ports import free_port
 
 TITLE = "cluster: pooled memory, hot prefixes, drains and large meshes"
 BASELINE = "the agent of KVMESH_BASELINE"
@@ -69,7 +69,7 @@ def hot(_rounds: int, readers: int = 8) -> list[Figure]:
     """All readers ask at once for a new prefix of 64 chunks. Each node sends 25 MB/s."""
     names, of = [f"n{number}" for number in range(readers + 1)], space(256 << 10)
     with ExitStack() as stack:
-        ports = {name: (port := _free_port(), stack.enter_context(throttled(port, LINK_BYTES_PER_S))) for name in names}
+        ports = {name: (port := free_port(), stack.enter_context(throttled(port, LINK_BYTES_PER_S))) for name in names}
         holder, *others = stack.enter_context(agents(names, memory="64MiB", transports=ZMQ_ONLY, mesh_ports=ports))
         pool = stack.enter_context(ThreadPoolExecutor(readers))
 
@@ -227,11 +227,6 @@ def _agent(name: str, *flags: str, python: str | None = None) -> Iterator[Proces
 
 def _served(agent: Agent) -> int:
     return int(agent.mesh.stats()["transport"]["bytes_served"])
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        return int(listening.getsockname()[1])
 
 
 SECTIONS = {"replay": replayed, "hot": hot, "rolling": rolling, "join": join, "journals": journals}

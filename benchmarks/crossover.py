@@ -19,10 +19,10 @@ import kvmesh
 from benchmarks.agents import ZMQ_ONLY, agents, range_of, wait_until_known
 from benchmarks.figures import Figure, Prepared, Skip, main, samples
 from benchmarks.link import throttled
-from benchmarks.wire_baselines import free_port
 from kvmesh.demo.model import NAME, download_model
 from kvmesh.fetch.price import crossover_tokens
 from kvmesh.transport.errors import SettingsError
+from tests.support.ports import free_port
 
 CHUNK_TOKENS = 256
 LENGTHS = (256, 512, 768, 1024, 1280, 1536)

@@ -27,7 +27,7 @@ import psutil  # type: ignore[import-untyped]
 from benchmarks.agents import Agent, agents, space
 from benchmarks.figures import Figure, Skip, in_turns, main, percentile
 from benchmarks.stub_engine import END
-from benchmarks.wire_baselines import FOLDER, free_port
+from benchmarks.wire_baselines import FOLDER
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys import descriptions
@@ -37,6 +37,7 @@ from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import PromptRouter
 from kvmesh.transport.limits import MIB
+from tests.support.ports import free_port
 
 TITLE: Final = "router: requests through kvmesh router and through nginx, to an engine that responds at once"
 SPACE: Final = replace(space(64 << 10), chunk_tokens=256, tensors={})

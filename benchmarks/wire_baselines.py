@@ -26,6 +26,7 @@ import numpy as np
 from benchmarks.cores import READING, SERVING, on
 from benchmarks.figures import Call, Skip
 from benchmarks.peers import pattern
+from tests.support.ports import free_port
 
 FOLDER = Path(__file__).parent.parent / ".venv" / "bench"
 """Where `make bench` puts the packages of the baselines: beside our own environment, not into it."""
@@ -213,13 +214,6 @@ def need_package(name: str) -> None:
         sys.path.append(str(FOLDER))
     if find_spec(name) is None:
         raise Skip(f"the package {name} is not installed, nor in {FOLDER}: make bench installs it where possible")
-
-
-def free_port() -> int:
-    """A port that nothing listens on now."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def _connect(port: int, process: subprocess.Popen[str]) -> socket.socket:

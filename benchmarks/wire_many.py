@@ -15,7 +15,7 @@ import kvmesh
 from benchmarks.agents import ZMQ_ONLY, agents, chunks, space, wait_until_known
 from benchmarks.figures import Figure, Prepared, rated, samples
 from benchmarks.link import throttled
-from benchmarks.wire_baselines import free_port
+from tests.support.ports import free_port
 
 MIB = 1 << 20
 LINK_BYTES_PER_S = 200e6

@@ -13,6 +13,7 @@ from kvmesh.cli.doctor import probe
 from kvmesh.discovery.gossip.wire.keyring import Keyring, generate_key
 from tests.cluster.views import nodes
 from tests.support.cluster import Cluster, Process
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # agents of their own
@@ -63,8 +64,8 @@ def test_a_key_that_only_this_side_has(cluster: Cluster) -> None:
 
 
 def test_the_node_that_was_asked_is_named_though_all_have_the_same_port(cluster: Cluster) -> None:
-    one = cluster.agent("one", flags=["--bind", "127.0.0.2"])
-    port = one.gossip_address.rpartition(":")[2]
+    port = str(free_port())
+    one = cluster.agent("one", flags=["--bind", "127.0.0.2", "--gossip-port", port])
     flags = ["--gossip-port", port, "--join", one.gossip_address]
     cluster.agent("two", flags=["--bind", "127.0.0.3", *flags])
     cluster.agent("lost", flags=["--bind", "127.0.0.4", "--advertise", "127.0.0.9", *flags])
@@ -78,8 +79,7 @@ def test_the_node_that_was_asked_is_named_though_all_have_the_same_port(cluster:
 
 
 def test_a_port_where_nobody_listens_and_a_name_that_nobody_has(cluster: Cluster) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    port = free_port()
     found = doctor(cluster, f"127.0.0.1:{port}")
     assert "connection refused" in found["gossip, TCP"][1]
     assert found["gossip, UDP"][1] == "connection refused"

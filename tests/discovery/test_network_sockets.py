@@ -28,6 +28,7 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, Ping
 from kvmesh.discovery.limits import STREAM_BACKLOG
 from tests.discovery.network_support import WAIT_S, Side, state_of
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 
 
@@ -122,7 +123,7 @@ def test_an_answer_of_icmp_on_a_connected_socket_is_counted() -> None:
     async def scene() -> None:
         a, udp, _ = moody_side()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as gone:
-            gone.bind(("127.0.0.1", 0))
+            gone.bind(("127.0.0.1", free_port()))
             udp.connect(gone.getsockname())  # only then Linux tells an unconnected sender what ICMP said
             target = endpoint_of(gone.getsockname())
         a.start()

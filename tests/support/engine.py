@@ -17,6 +17,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from tests.support.ports import free_port
+
 
 def tokens_of(document: dict[str, Any]) -> list[int]:
     """How the engine counts a request."""
@@ -59,7 +61,7 @@ class StubEngine:
         self.cancelled = asyncio.Event()
         app = web.Application(client_max_size=1 << 26)
         app.router.add_route("*", "/{path:.*}", self._handle)
-        self._server = TestServer(app)
+        self._server = TestServer(app, port=free_port())  # after `stop`, no other test's server gets this port
 
     def paths(self) -> list[str]:
         """What was asked for, in order."""

@@ -10,6 +10,8 @@ from typing import Any
 import msgspec
 import zmq
 
+from tests.support.ports import free_port
+
 END = struct.pack(">q", -1)
 
 
@@ -43,7 +45,7 @@ class Publisher:
         for socket in (self._socket, self._replay):
             socket.linger = 0
             socket.rcvtimeo = 10_000
-        self._socket.bind(f"tcp://127.0.0.1:{port or '*'}")
+        self._socket.bind(f"tcp://127.0.0.1:{port or free_port()}")
         self._replay.bind("tcp://127.0.0.1:*")
         self.url, self.replay_url = (one.last_endpoint.decode().rstrip("\0") for one in (self._socket, self._replay))
         self.port = int(self.url.rpartition(":")[2])

@@ -22,6 +22,7 @@ from kvmesh.transport.route_table import BACKEND_RETRY_S
 from kvmesh.transport.shm import shm_backend as shm
 from kvmesh.transport.shm.copies import ShmTransfer
 from kvmesh.transport.zmq.transport import open_zmq
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.arenas import MappedChunks
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, outcomes, wants
@@ -264,8 +265,8 @@ def test_a_holder_that_restarts_at_its_port_is_met_anew() -> None:
         source, other = Chunks.filled(), Chunks()
         other.add(0, bytes(100))
         async with nodes() as opened:
-            holder, reader = await opened.two(source)
-            port = int(holder.address.split(":")[1])
+            port = free_port()
+            holder, reader = await opened.open(source, port=port), await opened.open()
             assert await settled(reader, holder) == "shm"
             await read(reader, holder, source, 0, 1)
             await holder.close()

@@ -19,6 +19,7 @@ from kvmesh.transport.zmq import connection_pool as zmq_links
 from kvmesh.transport.zmq import zmtp
 from kvmesh.transport.zmq.assembly import Assembly
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, collect, echo, key, two, wants
 from tests.transport.strangers import bulk_links, transport
@@ -33,10 +34,10 @@ def test_only_loopback_is_listened_on(host: str) -> None:
 
 def test_a_port_in_use_is_named() -> None:
     async def main() -> None:
-        async with transport() as first:
-            port = int(first.address.rsplit(":", 1)[1])
-            with pytest.raises(SettingsError, match=f"port {port} on 127.0.0.1 is in use"):
-                await open_zmq("127.0.0.1", port, None, echo)
+        first = await open_zmq("127.0.0.1", port := free_port(), None, echo)
+        with pytest.raises(SettingsError, match=f"port {port} on 127.0.0.1 is in use"):
+            await open_zmq("127.0.0.1", port, None, echo)
+        await first.close()
         again = await open_zmq("localhost", port, None, echo)  # it is free after the close
         assert again.address == f"127.0.0.1:{port}"
         await again.close()

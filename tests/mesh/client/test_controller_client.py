@@ -16,6 +16,7 @@ from kvmesh.node.controller import open_controller
 from kvmesh.settings import ControllerSettings
 from kvmesh.transport.errors import AgentUnavailableError
 from tests.support.agents import LocalAgents
+from tests.support.ports import free_port
 
 
 @contextmanager
@@ -56,7 +57,7 @@ def test_a_controller_answers_every_question(tmp_path: Path) -> None:
 def test_a_controller_that_has_restarted_between_two_questions_is_asked_again(tmp_path: Path) -> None:
     """Nobody runs the client's loop meanwhile, so it hears of the lost connection only with the next question."""
     with ExitStack() as stack:
-        with controller(tmp_path) as address:
+        with controller(tmp_path, mesh_port=free_port()) as address:
             seen = stack.enter_context(controller_client.open_cluster_client(controller=address))
             assert seen.stats()["node"] == "c"
         with controller(tmp_path, mesh_port=int(address.rpartition(":")[2])):

@@ -18,6 +18,7 @@ from kvmesh.cli.doctor import checks
 from kvmesh.cli.doctor.checks import Addresses, Finding
 from kvmesh.node.host import Gpu, HostFacts
 from kvmesh.transport.errors import AgentUnavailableError, UnreachableError, VersionMismatchError
+from tests.support.ports import free_port
 
 GIB = 1 << 30
 UID = os.getuid()
@@ -208,7 +209,7 @@ def test_other_machines_are_told_of():
 
 def test_the_mesh_port():
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
+        taken.bind(("127.0.0.1", free_port()))
         taken.listen(1)
         port = taken.getsockname()[1]
         finding = checks.check_mesh_port("127.0.0.1", port, None)
@@ -224,7 +225,7 @@ def test_the_mesh_port():
 @pytest.mark.parametrize(("kind", "called"), [(socket.SOCK_DGRAM, "UDP"), (socket.SOCK_STREAM, "TCP")])
 def test_the_gossip_port(kind: socket.SocketKind, called: str):
     with socket.socket(type=kind) as taken:
-        taken.bind(("127.0.0.1", 0))
+        taken.bind(("127.0.0.1", free_port()))
         if kind == socket.SOCK_STREAM:
             taken.listen(1)
         port = taken.getsockname()[1]
