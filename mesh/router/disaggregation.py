@@ -2,9 +2,9 @@
 
 A request goes through a prefill engine only if it has many tokens that no node has cached. Both engines get it at once,
 so chunks travel while later ones are prefilled. The decode engine's request names the node to expect them from
-(`kvmesh.engines.vllm.handover`). If the prefill engine fails, or its response names other nodes, the router signals
-that node, which ends the wait. For engines and agents of older releases, a decode request whose response has not begun
-is also cancelled and sent again with the corrected parameters. Runs on the loop.
+(`kvmesh.engines.vllm.handover`). If the prefill engine fails, the router signals that node, which ends the wait. Then,
+or if the prefill engine's response names other nodes, a decode request whose response has not begun is cancelled and
+sent again with the corrected parameters. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class DisaggregatedRequest:
                     attempt.is_broken = True
                     if isinstance(error, UNREACHABLE):
                         engine.note(fault)
-        if not _is_expected(handover, expected):
+        if handover is None:  # a prefill that has succeeded signals its own end, after its last save
             self._signal(expected.node, expected.id)
         self.has_failed = handover is None
         if 400 <= attempt.status < 500:

@@ -19,7 +19,7 @@ from kvmesh.router.connections import open_session
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.health import FAILURES_MAX
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.loads import EngineLoads, ProcessId
 from kvmesh.routing.route import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine
@@ -31,7 +31,9 @@ PARAMS = "kv_transfer_params"
 
 def load(role, url, space=SPACE):
     engines = EngineLoads((url,))
-    engines.tell(1, 0.0, queue_tokens=0, rate=1000.0, serves={"m": namespace_to_json(space).decode()}, role=role)
+    engines.tell(
+        ProcessId(1, "id"), 0.0, queue_tokens=0, rate=1000.0, serves={"m": namespace_to_json(space).decode()}, role=role
+    )
     return engines.load(0.0, {})
 
 
@@ -185,6 +187,7 @@ def test_the_decoder_is_asked_again_if_the_handover_is_not_as_expected(fault):
         status, text, headers = await r.ask()
         assert (status, text) == (200, b"data: one\n\ndata: two\n\n")
         is_handed_over = fault.startswith("other")
+        assert bool(r.signals) != is_handed_over, "a signal would end the second request's wait, which has the same id"
         assert ("x-kvmesh-prefill-node" in headers) == is_handed_over
         assert r.got(r.d)[-1].get(PARAMS) == (json.loads(r.p.answer.text)[PARAMS] if is_handed_over else None)
 
@@ -241,7 +244,7 @@ def test_without_roles_only_a_forged_handover_is_removed():
 def test_roles_are_by_url_and_outlast_an_agent():
     engines = EngineLoads()
     for engine, role in enumerate(("prefill", "decode")):
-        engines.tell(engine, 0.0, queue_tokens=0, url=f"http://{role}", role=role)
+        engines.tell(ProcessId(engine, "id"), 0.0, queue_tokens=0, url=f"http://{role}", role=role)
     pool = EnginePool(None, ())
     for loads in ({"n": engines.load(0.0, {})}, {}, {"n": EngineLoads().load(0.0, {})}):
         pool.update_from_agents(loads)
