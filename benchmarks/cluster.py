@@ -28,6 +28,7 @@ from benchmarks import crowd
 from benchmarks.agents import ZMQ_ONLY, Agent, agents, chunks, space, wait_until_known
 from benchmarks.figures import Figure, Skip, main
 from benchmarks.link import throttled
+from benchmarks.tenants import tenant_hits, tenants
 from kvmesh.cli import replay as defaults
 from kvmesh.cli.bench import GBIT_BYTES, MODELS
 from kvmesh.cli.traces import read_trace
@@ -229,7 +230,15 @@ def _served(agent: Agent) -> int:
     return int(agent.mesh.stats()["transport"]["bytes_served"])
 
 
-SECTIONS = {"replay": replayed, "hot": hot, "rolling": rolling, "join": join, "journals": journals}
+SECTIONS = {
+    "replay": replayed,
+    "hot": hot,
+    "rolling": rolling,
+    "join": join,
+    "journals": journals,
+    "tenants": tenants,
+    "tenant-hits": tenant_hits,
+}
 
 if __name__ == "__main__":
     main(SECTIONS, title=TITLE)  # it takes too long for `python -m benchmarks`

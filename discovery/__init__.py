@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from kvmesh.discovery.gossip.membership import GossipMembership
     from kvmesh.discovery.head import HEAD_BYTES, Head, node_id
     from kvmesh.discovery.journal.follower import FollowerCounters
-    from kvmesh.discovery.journal.holdings import Record, Totals
     from kvmesh.discovery.journal.index import Run
     from kvmesh.discovery.journal.journal import Journal
     from kvmesh.discovery.journal.map import ClusterMap, MapSummary, NamespaceSummary, NodeSummary
+    from kvmesh.discovery.journal.tally import Record, Totals
     from kvmesh.discovery.membership import Conflict, Member, Membership, MemberState
     from kvmesh.discovery.messages import Identity
     from kvmesh.discovery.packing import TIERS
@@ -29,7 +29,7 @@ _HOMES = {
     "kvmesh.discovery.gossip.membership": ("GossipMembership",),
     "kvmesh.discovery.head": ("HEAD_BYTES", "Head", "node_id"),
     "kvmesh.discovery.journal.follower": ("FollowerCounters",),
-    "kvmesh.discovery.journal.holdings": ("Record", "Totals"),
+    "kvmesh.discovery.journal.tally": ("Record", "Totals"),
     "kvmesh.discovery.journal.journal": ("Journal",),
     "kvmesh.discovery.journal.index": ("Run",),
     "kvmesh.discovery.journal.map": ("ClusterMap", "MapSummary", "NamespaceSummary", "NodeSummary"),

@@ -46,8 +46,8 @@ from kvmesh.discovery.journal.follower import Follower, FollowerCounters, Mode
 from kvmesh.discovery.journal.journal import Journal
 from kvmesh.discovery.journal.map import ClusterMap
 from kvmesh.discovery.journal.pacing import SMALL_SNAPSHOT_COPIES, PollPacer, SnapshotQueue
-from kvmesh.discovery.journal.publisher import JournalRequest, Publisher
-from kvmesh.discovery.limits import LONG_POLL_S, SLOW_POLL_FEATURE, SLOW_POLL_S
+from kvmesh.discovery.journal.publisher import Publisher
+from kvmesh.discovery.limits import LONG_POLL_S, SETS_FEATURE, SLOW_POLL_FEATURE, SLOW_POLL_S
 from kvmesh.discovery.membership import (
     HeadReceived,
     MemberChanged,
@@ -57,7 +57,17 @@ from kvmesh.discovery.membership import (
     Membership,
     MemberState,
 )
-from kvmesh.discovery.messages import Busy, Entries, EntriesRequest, Leave, MeshPing, SlowEntriesRequest
+from kvmesh.discovery.messages import (
+    Busy,
+    Entries,
+    EntriesRequest,
+    JournalRequest,
+    Leave,
+    LinksRequest,
+    MeshPing,
+    SlowEntriesRequest,
+    SnapshotRequest,
+)
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import CALLS_SERVED_MAX, KEY_BYTES
 
@@ -135,6 +145,8 @@ class Core:
         """The newest head of each omitted node. Its answers may have told a newer one than gossip."""
         self._long_polls: dict[int, EntriesRequest] = {}
         """By token, oldest first."""
+        self._wants_links: set[int] = set()
+        """The long polls that came in a `LinksRequest`."""
         self._poll_ends = _Alarms[int]()
         self._gather_until = NEVER
         """When to answer all long polls with the entries that were collected."""
@@ -164,6 +176,7 @@ class Core:
                 return self._tick(now)
             case RequestCancelled(token):
                 self._long_polls.pop(token, None)
+                self._wants_links.discard(token)
                 self._poll_ends.set(token, NEVER)
                 return []
             case RequestReceived(token, message):
@@ -206,6 +219,8 @@ class Core:
             return [Refuse(token, "this node is stopping")]
         if isinstance(message, (MeshPing, Leave)):
             return self._member_event(event, now)
+        wants_links = isinstance(message, LinksRequest)
+        message = message.request if isinstance(message, LinksRequest) else message
         assert isinstance(message, JournalRequest)
         if self.publisher is None:
             return [Refuse(token, "this process has no journal")]
@@ -218,6 +233,8 @@ class Core:
         if (answer is None or (few and now < next_at)) and len(self._long_polls) < LONG_POLLS_MAX:
             assert isinstance(message, EntriesRequest)
             self._long_polls[token] = message
+            if wants_links:
+                self._wants_links.add(token)
             self._poll_ends.set(token, now + (SLOW_POLL_S if isinstance(message, SlowEntriesRequest) else LONG_POLL_S))
             if answer is not None:
                 self._gather_until = min(self._gather_until, next_at)
@@ -225,7 +242,7 @@ class Core:
         if answer is None:
             return [Reply(token, self.publisher.nothing_new())]
         self._count_round(now)
-        return [Reply(token, answer)]
+        return [Reply(token, self.publisher.with_links(answer) if wants_links else answer)]
 
     def _gather(self, now: float) -> None:
         """Answer the long polls soon after the first change, then at intervals while changes go on."""
@@ -258,7 +275,9 @@ class Core:
             assert self.publisher is not None
             request = self._long_polls.pop(token)
             self._poll_ends.set(token, NEVER)
-            actions.append(Reply(token, self.publisher.answer(request, now) or self.publisher.nothing_new()))
+            answer = self.publisher.answer(request, now) or self.publisher.nothing_new()
+            actions.append(Reply(token, self.publisher.with_links(answer) if token in self._wants_links else answer))
+            self._wants_links.discard(token)
         return actions
 
     # --- members and followers -----------------------------------------------------------------------------------
@@ -319,7 +338,12 @@ class Core:
 
     def _send(self, call: CallFollowedNode) -> list[Action]:
         member = self.membership.member(call.tag.owner)
-        return [] if member is None else [SendCall(call.tag, member.address, call.message, call.timeout_s)]
+        if member is None:
+            return []
+        message = call.message
+        if isinstance(message, EntriesRequest | SnapshotRequest) and member.has_feature(SETS_FEATURE):
+            message = LinksRequest(message)
+        return [SendCall(call.tag, member.address, message, call.timeout_s)]
 
     def _on_member(self, event: object, now: float) -> list[Action]:
         match event:

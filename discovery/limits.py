@@ -6,7 +6,9 @@ from kvmesh.transport.limits import KIB
 
 NAMESPACE_ID_BYTES: Final = 16
 SPACES_MAX: Final = 1024
-"""Namespaces that one agent describes to its peers. There may be more: each tenant has its own."""
+"""Namespaces in a cache, or in one page of descriptions or of a snapshot."""
+LINK_BYTES: Final = NAMESPACE_ID_BYTES + 8
+"""The id of a salted namespace's base, and the tag of its tenant and salt."""
 NAME_BYTES_MAX: Final = 128
 PING_INTERVAL_S: Final = 1.0
 PING_TIMEOUT_S: Final = 0.5
@@ -20,10 +22,12 @@ SLOW_POLL_S: Final = 20.0
 FEATURES: Final = "features"
 """In a member's meta: what it takes beyond the mesh protocol's version, separated by commas."""
 SLOW_POLL_FEATURE: Final = "poll"
+SETS_FEATURE: Final = "sets"
+"""The node takes the links of salted namespaces, and prefetches a whole set of namespaces."""
 SNAPSHOT_PAGE_ENTRIES_MAX: Final = 16_384
 """Chunks in one page of a snapshot: at most 1 MiB."""
-DESCRIPTIONS_MAX: Final = SPACES_MAX
-"""Namespaces that one journal describes."""
+DESCRIPTIONS_MAX: Final = 8192
+"""Namespaces that one journal describes at a time: at TP 8 with tails, those of 512 models, adapters or tenants."""
 DESCRIPTION_BYTES_MAX: Final = 2 * KIB
 MAP_ENTRIES_MAX: Final = 10_000_000
 """Chunks in one map, over all nodes. Beyond it whole nodes are left out, and the map is not complete."""

@@ -8,6 +8,7 @@
     FingerprintsRequest    Fingerprints | Stale
     DescriptionsRequest    Descriptions | Stale
     SnapshotRequest        SnapshotPage | Stale | Busy
+    LinksRequest           LinkedAnswer, or the answer to the request in it
 
 Plain values: no I/O, no clock. `kvmesh.transport.codec` encodes them.
 """
@@ -21,14 +22,16 @@ import msgspec
 from kvmesh.discovery.head import HEAD_BYTES
 from kvmesh.discovery.limits import (
     DESCRIPTION_BYTES_MAX,
-    DESCRIPTIONS_MAX,
     JOURNAL_BATCH_ENTRIES_MAX,
     JOURNAL_BUCKETS,
+    LINK_BYTES,
     META_CHARS_MAX,
     META_ITEMS_MAX,
     NAME_BYTES_MAX,
     NAMESPACE_ID_BYTES,
     PEERS_TOLD_MAX,
+    SNAPSHOT_PAGE_ENTRIES_MAX,
+    SPACES_MAX,
 )
 from kvmesh.discovery.packing import PackedEntries
 from kvmesh.transport.codec import Decoder, WireMessage
@@ -150,8 +153,8 @@ class Descriptions(WireMessage, frozen=True, tag=12):
 
     head: HeadBytes
     resume_after: Annotated[bytes, msgspec.Meta(max_length=NAMESPACE_ID_BYTES)]
-    namespace_ids: Annotated[bytes, msgspec.Meta(max_length=NAMESPACE_ID_BYTES * DESCRIPTIONS_MAX)]
-    texts: Annotated[list[Description], msgspec.Meta(max_length=DESCRIPTIONS_MAX)]
+    namespace_ids: Annotated[bytes, msgspec.Meta(max_length=NAMESPACE_ID_BYTES * SPACES_MAX)]
+    texts: Annotated[list[Description], msgspec.Meta(max_length=SPACES_MAX)]
 
 
 class SnapshotRequest(WireMessage, frozen=True, tag=13):
@@ -176,10 +179,25 @@ class SlowEntriesRequest(EntriesRequest, frozen=True, tag=15):
     """An `EntriesRequest` that stays open for `SLOW_POLL_S`. Only for nodes that have `SLOW_POLL_FEATURE`."""
 
 
-Request = (
-    MeshPing | Leave | EntriesRequest | SlowEntriesRequest | FingerprintsRequest | DescriptionsRequest | SnapshotRequest
-)
-Answer = MeshPong | LeaveAck | Entries | Stale | Busy | Fingerprints | Descriptions | SnapshotPage
+class LinksRequest(WireMessage, frozen=True, tag=16):
+    """`request`, of a follower that takes links. Only for nodes that have `SETS_FEATURE`."""
+
+    request: EntriesRequest | SlowEntriesRequest | SnapshotRequest
+
+
+class LinkedAnswer(WireMessage, frozen=True, tag=17):
+    """`answer`, with the links of the salted namespaces in it (`kvmesh.discovery.journal.tally`)."""
+
+    answer: Entries | SnapshotPage
+    links: Annotated[
+        dict[bytes, Annotated[bytes, msgspec.Meta(min_length=LINK_BYTES, max_length=LINK_BYTES)]],
+        msgspec.Meta(max_length=SNAPSHOT_PAGE_ENTRIES_MAX),
+    ]
+
+
+JournalRequest = EntriesRequest | SlowEntriesRequest | FingerprintsRequest | DescriptionsRequest | SnapshotRequest
+Request = MeshPing | Leave | JournalRequest | LinksRequest
+Answer = MeshPong | LeaveAck | Entries | Stale | Busy | Fingerprints | Descriptions | SnapshotPage | LinkedAnswer
 
 decode_request = Decoder[Request](Request, "discovery").decode
 decode_answer = Decoder[Answer](Answer, "discovery").decode

@@ -52,6 +52,7 @@ from kvmesh.discovery.messages import (
     EntriesRequest,
     Fingerprints,
     FingerprintsRequest,
+    LinkedAnswer,
     Request,
     SlowEntriesRequest,
     SnapshotPage,
@@ -286,6 +287,11 @@ class Follower:
     # --- answers -------------------------------------------------------------------------------------------------
 
     def _on_answer(self, answer: Answer, now: float) -> list[Action]:
+        if isinstance(answer, LinkedAnswer):
+            actions = self._on_answer(answer.answer, now)
+            for namespace_id, link in answer.links.items():
+                self._replica.holdings.tally.link(namespace_id, link)
+            return actions
         if not isinstance(answer, (Entries, Stale, Busy, Fingerprints, Descriptions, SnapshotPage)):
             return self._refuse(now)
         head = Head.from_bytes(answer.head)
@@ -380,8 +386,10 @@ class Follower:
         return self._next_part(head, now)
 
     def _take_descriptions(self, answer: Descriptions, head: Head, now: float) -> list[Action]:
-        for namespace_id, text in unpack_descriptions(answer, self._described_upto or b""):
-            self._replica.descriptions.set(namespace_id, text)
+        table, after, last = self._replica.descriptions, self._described_upto or b"", answer.resume_after
+        removed = {one: b"" for one in table.past(after) if not last or one <= last}
+        for namespace_id, text in (removed | dict(unpack_descriptions(answer, after))).items():
+            table.set(namespace_id, text)
         self._described_upto = answer.resume_after or None
         return self._next_part(head, now)
 

@@ -5,8 +5,7 @@ common index. So both compute the fingerprint in the same way. Two sets are equa
 
     fingerprint = xor over all (key, tier) of XXH3-64(key, seed=bit of the tier)   (any order; its own inverse)
 
-A chunk may have a copy on several tiers. It leaves the node with its last copy. Chunks are counted by their records,
-which gives all totals without a scan.
+A chunk may have a copy on several tiers. It leaves the node with its last copy.
 
 Plain data: no clock, no I/O, one thread.
 """
@@ -16,13 +15,13 @@ from __future__ import annotations
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 import xxhash
 
 from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.journal.index import ChunkIndex, HolderMasks, Run
+from kvmesh.discovery.journal.tally import Record, Tally
 from kvmesh.discovery.limits import JOURNAL_BUCKETS
 from kvmesh.discovery.packing import ALL_TIERS, SHARED_TIERS, TIERS
 
@@ -30,33 +29,6 @@ _TIER_BITS_IN: Final = [
     tuple(1 << bit for bit in range(len(TIERS)) if mask >> bit & 1) for mask in range(ALL_TIERS + 1)
 ]
 _hash = xxhash.xxh3_64_intdigest
-
-
-class Record(NamedTuple):
-    """A chunk on one node, without its key."""
-
-    namespace_id: bytes
-    size_bytes: int
-    tiers: int
-    """A mask: `kvmesh.discovery.packing.TIER_BITS`."""
-
-
-@dataclass(slots=True)
-class Totals:
-    """A sum over chunks. `tiers` has (chunks, bytes) for each tier: a chunk on two of them counts in both."""
-
-    chunks: int = 0
-    size_bytes: int = 0
-    tiers: dict[str, tuple[int, int]] = field(default_factory=dict)
-
-    def add(self, record: Record, times: int) -> None:
-        """Count `times` chunks of this record."""
-        self.chunks += times
-        self.size_bytes += times * record.size_bytes
-        for bit, tier in enumerate(TIERS):
-            if record.tiers >> bit & 1:
-                chunks, size_bytes = self.tiers.get(tier, (0, 0))
-                self.tiers[tier] = (chunks + times, size_bytes + times * record.size_bytes)
 
 
 class Holdings:
@@ -67,7 +39,7 @@ class Holdings:
         self._index = index or ChunkIndex()
         self._node = self._index.join(name)
         self._fingerprints = [0] * JOURNAL_BUCKETS
-        self._tally: dict[Record, int] = {}
+        self.tally = Tally()
         self._chunks = 0
         self.count = 0
         """Copies: a chunk on two tiers counts twice."""
@@ -121,10 +93,6 @@ class Holdings:
         """As `ChunkIndex.runs`. Only for an index that has no other nodes."""
         return self._index.runs(keys, start, (), in_gpu=in_gpu)
 
-    def tally(self) -> dict[Record, int]:
-        """How many chunks have each record. All totals follow from this."""
-        return self._tally
-
     def admit(self, keys: Iterable[bytes], namespace_id: bytes, size_bytes: int, tiers: int) -> int:
         """Add a copy of each on the tiers (a mask). Returns how many copies are new."""
         return self._change(keys, HolderMasks(namespace_id, size_bytes, 0, 0, 0), tiers, 0)
@@ -143,6 +111,7 @@ class Holdings:
     def close(self) -> None:
         """The node is gone. Do not use this object afterwards."""
         self._index.leave(self._node, self._chunks)
+        self.tally.rank_in(None)
 
     def _record(self, copies: HolderMasks) -> Record | None:
         tiers = copies.tiers(self._node)
@@ -207,10 +176,6 @@ class Holdings:
         self._chunks += new
         self._index.entries += new
         if after.tiers:
-            self._tally[after] = self._tally.get(after, 0) + times
+            self.tally.count(after, times)
         if before.tiers:
-            left = self._tally[before] - times
-            if left:
-                self._tally[before] = left
-            else:
-                del self._tally[before]
+            self.tally.count(before, -times)

@@ -10,13 +10,14 @@ An admit of a copy that is held, or an evict of one that is not, makes no entry.
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Mapping, Sequence
 from typing import Final
 
 import xxhash
 
 from kvmesh.discovery.head import Head, node_id
-from kvmesh.discovery.journal.holdings import Holdings, Record
+from kvmesh.discovery.journal.holdings import Holdings
+from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, DESCRIPTIONS_MAX, NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import (
     ADMIT,
@@ -44,6 +45,8 @@ class Journal:
         self.epoch = epoch
         self.on_change: list[Callable[[], None]] = []
         """Called after each entry, on the same thread."""
+        self.link_of: Callable[[bytes], bytes] = lambda _namespace_id: b""
+        """Returns the link of a salted namespace to its base, and nothing for any other namespace."""
         self._node_id = node_id(name)
         self._ring: list[Entry] = []
         """Entry `seq` is at ``(seq - 1) % ring_entries``: a list, since a deque is slow to read in its middle."""
@@ -79,6 +82,7 @@ class Journal:
             if held is None or not held.tiers & bit:
                 new.append(key)
         self.holdings.admit(new, namespace_id, size_bytes, bit)
+        self.holdings.tally.link(namespace_id, self.link_of(namespace_id))
         header = EntryHeader(ADMIT, bit, namespace_id, size_bytes)
         for key in new:
             self._append(Entry(header, key))
@@ -93,10 +97,10 @@ class Journal:
         return True
 
     def describe(self, namespace_id: bytes, description: bytes) -> bool:
-        """Describe a namespace for people who look at the map: at most 2 KiB of JSON.
+        """Describe a namespace in at most 2 KiB of JSON; an empty description removes it.
 
-        False when this description is recorded already, or when `DESCRIPTIONS_MAX` namespaces have one. Sharing needs
-        no description.
+        False when nothing changes, or when `DESCRIPTIONS_MAX` namespaces have one. Engines of equal tensor-parallel
+        size share without descriptions.
         """
         if not self.descriptions.set(namespace_id, description):
             return False
@@ -163,9 +167,18 @@ class DescriptionTable:
         """The description, or None."""
         return self._texts.get(namespace_id)
 
+    def items(self) -> ItemsView[bytes, bytes]:
+        """Each namespace id with its description."""
+        return self._texts.items()
+
     def set(self, namespace_id: bytes, text: bytes) -> bool:
-        """Record a description. False when it is recorded already or too long, or when the table is full."""
+        """Record a description; an empty one removes it. False when it is known or too long, or the table is full."""
         old = self._texts.get(namespace_id)
+        if not text:
+            if old is not None:
+                self.fingerprint ^= xxhash.xxh3_64_intdigest(namespace_id + old)
+                del self._texts[namespace_id], self._order[bisect.bisect_left(self._order, namespace_id)]
+            return old is not None
         full = old is None and len(self._texts) >= DESCRIPTIONS_MAX
         if old == text or full or len(text) > DESCRIPTION_BYTES_MAX or len(namespace_id) != NAMESPACE_ID_BYTES:
             return False

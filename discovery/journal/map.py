@@ -17,11 +17,13 @@ from itertools import islice
 from random import Random
 
 from kvmesh.discovery.journal.departures import Departure, DepartureCause, DepartureLog
-from kvmesh.discovery.journal.holdings import Holdings, Record, Totals
+from kvmesh.discovery.journal.holdings import Holdings
 from kvmesh.discovery.journal.index import ChunkIndex, Run
 from kvmesh.discovery.journal.journal import DescriptionTable, Journal
-from kvmesh.discovery.limits import MAP_ENTRIES_MAX
+from kvmesh.discovery.journal.tally import Record, Totals
+from kvmesh.discovery.limits import MAP_ENTRIES_MAX, NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import ALL_TIERS, SHARED_TIERS, TIERS
+from kvmesh.discovery.ranking import Ranking
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,8 @@ class NamespaceSummary:
     totals: Totals
     held: Mapping[str, int] = field(default_factory=dict)
     """Chunks by node."""
+    tag: str = ""
+    """Of a salted namespace: the tag of its tenant and salt. `description` is then that of its base."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +73,7 @@ class JournalReplica:
         self._name = name
         self._map = cluster
         self.holdings = Holdings(name, cluster.index)
+        self.holdings.tally.rank_in(cluster.sizes)
         self.descriptions = DescriptionTable()
         self.epoch = 0
         self.seq = 0
@@ -81,6 +86,7 @@ class JournalReplica:
         """Forget everything: the node has restarted with this epoch."""
         self.holdings.close()
         self.holdings = Holdings(self._name, self._map.index)
+        self.holdings.tally.rank_in(self._map.sizes)
         self.descriptions = DescriptionTable()
         self.epoch, self.seq, self.synced, self.refused = epoch, 0, False, 0
 
@@ -122,13 +128,6 @@ class JournalReplica:
             self.admit(keys, *record)
 
 
-@dataclass(slots=True)
-class _NamespaceSum:
-    description: bytes = b""
-    held: Counter[str] = field(default_factory=Counter)
-    totals: Totals = field(default_factory=Totals)
-
-
 class ClusterMap:
     """The replicas of all nodes, by node and by chunk."""
 
@@ -141,6 +140,8 @@ class ClusterMap:
         self.index = ChunkIndex()
         """The holdings of all replicas, by chunk."""
         self.index.departures = departures
+        self.sizes = Ranking[bytes]()
+        """The held namespaces, by their size over all nodes."""
         self._replicas: dict[str, JournalReplica] = {}
         self.omitted: set[str] = set()
         """Nodes that are not followed because the map is full."""
@@ -150,6 +151,7 @@ class ClusterMap:
     def attach(self, journal: Journal) -> None:
         """Add this process's own journal. It does not count towards the bound."""
         self._own = journal
+        journal.holdings.tally.rank_in(self.sizes)
         journal.holdings.log_departures(self.index.departures)
 
     def open(self, node: str) -> JournalReplica:
@@ -253,26 +255,50 @@ class ClusterMap:
         found.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, TIERS.index(run.tier)))
         return found
 
-    def summary(self) -> MapSummary:
-        """Totals by node and by namespace. The cost grows with nodes and namespaces, not with chunks."""
-        journals: dict[str, Journal | JournalReplica] = {} if self._own is None else {self._own.name: self._own}
-        journals |= self._replicas
-        nodes = []
-        spaces: dict[bytes, _NamespaceSum] = {}
-        for name, journal in journals.items():
-            totals = Totals()
-            for record, times in journal.holdings.tally().items():
-                totals.add(record, times)
-                space = spaces.setdefault(record.namespace_id, _NamespaceSum())
-                space.description = space.description or journal.descriptions.get(record.namespace_id) or b""
-                space.held[name] += times
-                space.totals.add(record, times)
-            complete = isinstance(journal, Journal) or journal.is_complete
-            fingerprint = journal.holdings.fingerprint
-            nodes.append(NodeSummary(name, complete, journal.epoch, journal.seq, fingerprint, totals))
-        nodes.sort(key=lambda node: node.name)
-        namespaces = [
-            NamespaceSummary(namespace_id, space.description, len(space.held), space.totals, space.held)
-            for namespace_id, space in sorted(spaces.items())
-        ]
+    def summary(self, namespace_ids: Iterable[bytes] | None = None) -> MapSummary:
+        """Totals by node, and those of these namespaces. The default is all of them, which is too slow for an event
+        loop if there is a salt for each user."""
+        journals, nodes = self._journals(), []
+        for name, journal in sorted(journals.items()):
+            complete, held = isinstance(journal, Journal) or journal.is_complete, journal.holdings
+            totals = Totals.of([held.tally.total])
+            nodes.append(NodeSummary(name, complete, journal.epoch, journal.seq, held.fingerprint, totals))
+        ids = sorted(self.sizes.sizes if namespace_ids is None else namespace_ids)
+        namespaces = [_namespace_summary(namespace_id, journals) for namespace_id in ids]
         return MapSummary(self.complete, sum(node.totals.chunks for node in nodes), nodes, namespaces)
+
+    def described(self) -> dict[bytes, tuple[bytes, bytes]]:
+        """By id, each described namespace of which some node holds chunks, with any salt or none: its description, and
+        the id of one such held namespace. The cost does not grow with the salts."""
+        found: dict[bytes, tuple[bytes, bytes]] = {}
+        for journal in self._journals().values():
+            tally = journal.holdings.tally
+            for base, text in journal.descriptions.items():
+                if base not in found and base not in tally.links and (example := tally.example(base)):
+                    found[base] = text, example
+        return found
+
+    def base_of(self, namespace_id: bytes) -> bytes:
+        """The id of a held namespace without its salt; the same id if no node has linked it."""
+        links = (journal.holdings.tally.links.get(namespace_id) for journal in self._journals().values())
+        return next(filter(None, links), namespace_id)[:NAMESPACE_ID_BYTES]
+
+    def chunks_by_node(self, base: bytes) -> Counter[str]:
+        """How many chunks of a namespace each of its holders has, with any salt or none."""
+        return +Counter({name: one.holdings.tally.with_salts(base)[0] for name, one in self._journals().items()})
+
+    def _journals(self) -> dict[str, Journal | JournalReplica]:
+        return {**({} if self._own is None else {self._own.name: self._own}), **self._replicas}
+
+
+def _namespace_summary(namespace_id: bytes, journals: Mapping[str, Journal | JournalReplica]) -> NamespaceSummary:
+    description, link, held = b"", b"", {}
+    for name, journal in journals.items():
+        tally = journal.holdings.tally
+        if counts := tally.by_namespace.get(namespace_id):
+            held[name] = counts
+            if not description:
+                link = tally.links.get(namespace_id, b"")
+                description = journal.descriptions.get(link[:NAMESPACE_ID_BYTES] or namespace_id) or b""
+    chunks, tag = {name: counts[0] for name, counts in held.items()}, link[NAMESPACE_ID_BYTES:].hex()
+    return NamespaceSummary(namespace_id, description, len(held), Totals.of(held.values()), chunks, tag)

@@ -12,8 +12,9 @@ from __future__ import annotations
 from typing import Final
 
 from kvmesh.discovery.journal.journal import Journal
-from kvmesh.discovery.limits import SNAPSHOT_PAGE_ENTRIES_MAX
+from kvmesh.discovery.limits import SNAPSHOT_PAGE_ENTRIES_MAX, SPACES_MAX
 from kvmesh.discovery.messages import (
+    Answer,
     Busy,
     Descriptions,
     DescriptionsRequest,
@@ -21,11 +22,13 @@ from kvmesh.discovery.messages import (
     EntriesRequest,
     Fingerprints,
     FingerprintsRequest,
+    JournalRequest,
+    LinkedAnswer,
     SnapshotPage,
     SnapshotRequest,
     Stale,
 )
-from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, pack
+from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, namespace_ids, pack
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MIB
 
@@ -36,9 +39,6 @@ SNAPSHOT_IDLE_S: Final = 5.0
 SNAPSHOT_RETRY_S: Final = 0.5
 """When a follower that found no room for its snapshot is to try again."""
 DESCRIPTIONS_PAGE_BYTES_MAX: Final = 1 * MIB
-
-
-JournalRequest = EntriesRequest | FingerprintsRequest | DescriptionsRequest | SnapshotRequest
 
 
 class Publisher:
@@ -71,6 +71,13 @@ class Publisher:
             case SnapshotRequest():
                 return self._page(request, now)
 
+    def with_links(self, answer: Answer) -> Answer:
+        """`answer` for a follower that has sent a `LinksRequest`."""
+        known = self._journal.holdings.tally.links
+        if not known or not isinstance(answer, Entries | SnapshotPage):
+            return answer
+        return LinkedAnswer(answer, {one: known[one] for one in namespace_ids(answer.packed) if one in known})
+
     def nothing_new(self) -> Entries:
         """The answer at the end of a long poll."""
         head = self._journal.head
@@ -101,7 +108,7 @@ class Publisher:
         texts: list[bytes] = []
         size_bytes = 0
         waiting = table.past(request.after)
-        for namespace_id in waiting:
+        for namespace_id in waiting[:SPACES_MAX]:
             text = table.get(namespace_id) or b""
             size_bytes += len(text)
             if ids and size_bytes > DESCRIPTIONS_PAGE_BYTES_MAX:
@@ -120,6 +127,7 @@ class Publisher:
         pairs: list[tuple[EntryHeader, bytes]] = []
         resume_after = b""
         room = self._page_entries
+        spaces: set[bytes] = set()
         for number in request.buckets:
             if request.after and number < request.after[0]:
                 continue
@@ -131,7 +139,9 @@ class Publisher:
             for key in keys:
                 namespace_id, size_bytes, tiers = bucket[key]
                 pairs.append((EntryHeader(HELD, tiers, namespace_id, size_bytes), key))
-            room -= len(keys)
+                spaces.add(namespace_id)
+            # A namespace costs the follower's loop several times as much as a chunk.
+            room = room - len(keys) if len(spaces) < SPACES_MAX else 0
             if resume_after:
                 break
         if not resume_after:

@@ -13,8 +13,8 @@ import bisect
 from collections.abc import Iterable
 from itertools import pairwise
 
-from kvmesh.discovery.journal.holdings import Record
 from kvmesh.discovery.journal.map import JournalReplica
+from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.messages import Descriptions, SnapshotPage
 from kvmesh.discovery.packing import HELD, unpack

@@ -146,6 +146,8 @@ def _print_map(document: Document) -> None:
     if spaces:
         print_line("")
         print_table(SPACE_COLUMNS, spaces)
+    if (rest := document.get("unlisted")) and rest["namespaces"]:
+        print_line(f"and {counted(rest['namespaces'], 'smaller namespace')} with {human_bytes(rest['bytes'])}")
     if nodes:
         tiers = sorted({tier for node in nodes for tier in node["tiers"]})
         name = Column("node", lambda node: node["name"], name=True)

@@ -16,6 +16,7 @@ import select
 import socket
 import threading
 import time
+import uuid
 import weakref
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -80,7 +81,12 @@ forget_in_child: weakref.WeakSet[SupportsForget] = weakref.WeakSet()
 parent was killed, and would keep all that the parent had reserved."""
 
 
+_process_id = uuid.uuid4().hex
+
+
 def _forget_all() -> None:
+    global _process_id
+    _process_id = uuid.uuid4().hex
     for one in list(forget_in_child):
         one.forget()
 
@@ -234,7 +240,7 @@ class AgentSocket:
             raise
 
     def _greet(self, version: int, timeout_s: float) -> tuple[protocol.Welcome, int]:
-        self._write(protocol.frame(protocol.Hello(0, version, os.getpid())))
+        self._write(protocol.request_frame(protocol.Hello(0, version, os.getpid(), _process_id), version))
         fds: list[int] = []
         try:
             _wait(self._socket, select.POLLIN, timeout_s)

@@ -15,6 +15,7 @@ from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.connection import AgentSocket, Mappings
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
@@ -51,6 +52,7 @@ class EngineClient(ClusterClient):
         open_requests: int = 0,
         serves_all: bool = True,
         role: Role = "both",
+        namespaces: NamespaceSet | None = None,
     ) -> None:
         """Report this engine's load, for `route`. Reports expire in 10 s: repeat it often, and after large changes.
 
@@ -59,6 +61,7 @@ class EngineClient(ClusterClient):
         engine's URL, if the agent has no `--engine`. `open_requests`: requests that wait, prefill or decode.
         `serves_all`: false if a hit needs other chunks than a prompt's chain in each shard of `serves`, as with hybrid
         models; `warm` then skips nothing. `role`: "prefill", "decode" or "both", for `kvmesh router`.
+        `namespaces`: all that a hit needs, which routers price and prefetch; by default the shards of `serves`.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
             raise CallerError(f"open_requests is {open_requests!r}: use an integer, 0 or more")
@@ -69,7 +72,7 @@ class EngineClient(ClusterClient):
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
         report = protocol.LoadReport(
-            0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all), role
+            0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all), role, namespaces
         )
         with self._connection() as connection:
             connection.send(report)
@@ -133,18 +136,23 @@ class EngineClient(ClusterClient):
 
     def _end_handover(self, node: str, handover_id: str, end: PrefillEnd) -> None:
         """Tell the agent `node` that a prefill has ended. Decode engines behind an older agent have their timeouts."""
-        if self._has_signals():
+        if self._speaks(protocol.SIGNALS_VERSION):
             self._ask(queries.EndHandoverQuery(node, handover_id, end))
 
     def _handover_signals(self, node: str, cursor: int, wait_s: float) -> queries.Signals:
         """See `SignalsQuery`."""
-        if not self._has_signals():
+        if not self._speaks(protocol.SIGNALS_VERSION):
             return queries.Signals("unsupported")
         return msgspec.convert(self._ask(queries.SignalsQuery(node, cursor, wait_s)), queries.Signals)
 
-    def _has_signals(self) -> bool:
+    def _model_spaces(self, model: str, revision: str) -> list[dict[str, Any]]:
+        """See `ModelSpacesQuery`. An older agent lists the namespaces of all models."""
+        query = queries.ModelSpacesQuery(model, revision) if self._speaks(protocol.SETS_VERSION) else queries.MapQuery()
+        return list(self._ask(query)["namespaces"])
+
+    def _speaks(self, version: int) -> bool:
         with self._connection() as connection:
-            return connection.welcome.version >= protocol.SIGNALS_VERSION
+            return connection.welcome.version >= version
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",

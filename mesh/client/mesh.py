@@ -249,12 +249,14 @@ class Mesh(EngineClient):
         decides: bool = False,
         each: bool = False,
         node: str = "",
+        shards: int = 0,
     ) -> Lookup:
         """Estimate the result of the same `get` from the local cluster index, without querying peers or moving data.
 
         `decides`: you will get no more than this finds, so count the other chunks as misses, with their reasons.
         `each`: also report for each chunk whether any node has it, and its fetch time.
         `node`: estimate for a get on this other node, whose own chunks need no fetch.
+        `shards`: with `each`, you add up the times of this many gets that run together; by default, one for each shard.
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
@@ -271,6 +273,7 @@ class Mesh(EngineClient):
                 decides=decides,
                 each=each,
                 node=node,
+                shards=shards,
             )
             found = self._call(connection, request, protocol.LookupReply)
         return Lookup(found.local, found.chunks, tuple(one < math.inf for one in found.fetch_s), tuple(found.fetch_s))

@@ -87,10 +87,7 @@ class Disk:
         self.counts: Counter[str] = Counter()
         self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
         """Called with chunks that were added to the disk (True) or removed from it (False)."""
-        self.spaces = SpaceDescriptions(
-            lambda spaces: self.writer.submit(self._try, self.volume.save_spaces, spaces),
-            lambda: {chunk.space_id.hex() for chunk in self.index.hottest()},
-        )
+        self.spaces = SpaceDescriptions(lambda spaces: self.writer.submit(self._try, self.volume.save_spaces, spaces))
         self._is_loaded = self._is_closed = self._waits = False
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()

@@ -1,12 +1,12 @@
 """The descriptions of the namespaces on one disk, saved so that they can be published again after a restart.
 
-The file is replaced as a whole, and there may be a namespace for each user. So it is written only after growing by a
+The file is replaced as a whole, and there may be a namespace for each tenant. So it is written only after growing by a
 fraction, which keeps the amortized cost constant. A crash loses only display names: a purge uses `provenance`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Container
 from typing import Any, Final
 
 from kvmesh.discovery.limits import SPACES_MAX
@@ -15,26 +15,28 @@ UNSAVED_SHARE_MAX: Final = 1 / 8
 
 
 class SpaceDescriptions:
-    """`save` writes the file soon. `held()`: the ids of the namespaces of which the disk has chunks."""
+    """`save` writes the file soon."""
 
-    def __init__(self, save: Callable[[dict[str, Any]], object], held: Callable[[], Collection[str]]) -> None:
+    def __init__(self, save: Callable[[dict[str, Any]], object]) -> None:
         self.by_id: dict[str, Any] = {}
-        self._save, self._held = save, held
+        self._save = save
+        self._size_max = 2 * SPACES_MAX
         self._unsaved = 0
         self._is_loaded = False
 
     def loaded(self, found: dict[str, Any]) -> None:
         """Merge the descriptions that were read from the file."""
         self.by_id, self._is_loaded = found | self.by_id, True
+        self._size_max += len(found)  # the agent does not know these yet
         self.flush()
 
-    def add(self, space_id: str, description: Any) -> None:
-        """Remember the published description of a namespace."""
+    def add(self, space_id: str, description: Any, known: Container[bytes]) -> None:
+        """Remember the published description of a namespace. Those that are not among `known` may be dropped."""
         if self.by_id.get(space_id) == description:
             return
-        if len(self.by_id) >= 2 * SPACES_MAX:
-            held = self._held()
-            self.by_id = dict([one for one in self.by_id.items() if one[0] in held][-SPACES_MAX:])
+        if len(self.by_id) >= self._size_max:
+            self.by_id = {name: one for name, one in self.by_id.items() if bytes.fromhex(name) in known}
+            self._size_max = 2 * max(SPACES_MAX, len(self.by_id))
         self.by_id[space_id] = description
         self._unsaved += 1
         if not description["tenant"] or self._unsaved > UNSAVED_SHARE_MAX * len(self.by_id):

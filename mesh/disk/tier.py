@@ -17,7 +17,7 @@ import functools
 import itertools
 import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -149,10 +149,10 @@ class DiskTier:
         self._store.touch(keys)  # so that loading the missing chunks does not evict the others
         return asyncio.gather(*tasks, return_exceptions=True)
 
-    def describe(self, space_id: str, description: Any) -> None:
+    def describe(self, space_id: str, description: Any, known: Container[bytes]) -> None:
         """Save a namespace's description on each disk, so that it can be published after a restart."""
         for disk in self.disks:
-            disk.spaces.add(space_id, description)
+            disk.spaces.add(space_id, description, known)
 
     # --- what happens in memory ------------------------------------------------------------------------------------
     def admitted(self, chunk: Chunk) -> None:

@@ -2,11 +2,13 @@
 
 A `Mesh` connects again by itself, so an agent may be restarted at any time. But a request must not pay for an agent
 that is gone or hangs. After a failure the engine goes on without the mesh, and asks again after an interval. Each
-further failure doubles the interval, up to a bound. Any thread may use a link.
+further failure doubles the interval, up to a bound. The loss of the agent and its return are each logged once. Any
+thread may use a link.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
@@ -53,7 +55,12 @@ class AgentLink:
     """
 
     def __init__(
-        self, connect: Callable[[], Mesh], *, mesh: Mesh | None = None, clock: Callable[[], float] = time.monotonic
+        self,
+        connect: Callable[[], Mesh],
+        *,
+        mesh: Mesh | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        log: logging.Logger | None = None,
     ) -> None:
         self._connect = connect
         self._mesh = mesh
@@ -62,6 +69,8 @@ class AgentLink:
         self._interval_s = ENGINE_RECONNECT_INTERVAL_MIN_S
         self._retry_at = 0.0
         self._reason = ""
+        self._is_lost = False
+        self._log = log or logging.getLogger(__name__)
         self._closed = False
         forget_in_child.add(self)
 
@@ -78,6 +87,8 @@ class AgentLink:
         """
         mesh = self._connected()
         try:
+            if self._is_lost:
+                self._confirm_return(mesh)
             yield mesh
         except AgentUnavailableError as error:
             with self._lock:
@@ -138,7 +149,20 @@ class AgentLink:
                 raise AgentUnavailableError("this engine has closed its connection to the agent")
             return mesh
 
+    def _confirm_return(self, mesh: Mesh) -> None:
+        """Only a reply proves that the agent is back, and not every use waits for one."""
+        mesh.changes(())
+        with self._lock:
+            if self._is_lost:
+                self._is_lost = False
+                self._log.info("kvmesh has reached its agent, and shares this engine's KV cache")
+
     def _postpone(self, reason: str) -> None:
+        if not self._is_lost and not self._closed:
+            self._is_lost = True
+            self._log.warning(
+                "kvmesh shares nothing until its agent responds; the engine prefills as usual: %s", reason
+            )
         self._reason = reason
         self._retry_at = self._clock() + self._interval_s
         self._interval_s = min(self._interval_s * 2, ENGINE_RECONNECT_INTERVAL_MAX_S)

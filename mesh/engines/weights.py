@@ -63,7 +63,7 @@ class RevisionReader(Generic[T]):
         began_s = time.monotonic()
         try:
             self.value = read()
-            self._log.info("kvmesh has read the weights in %.1f s, and starts sharing", time.monotonic() - began_s)
+            self._log.info("kvmesh has read the weights in %.1f s", time.monotonic() - began_s)
         except UnsupportedModelError as error:
             self._log.warning("kvmesh does not share this engine's KV cache: %s", error)
         except Exception as error:  # noqa: BLE001 - the kind depends on what the engine can load

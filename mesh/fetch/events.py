@@ -28,6 +28,8 @@ class FetchRequest(msgspec.Struct, frozen=True):
     prefill_tokens_per_s: float | None = None
     """How fast the engine that asks computes. None: fetching is not compared with computing."""
     part: Slice | None = None
+    shards: int = 1
+    """For an estimate: the caller adds up the times of so many reads, which run together as one load."""
 
     @classmethod
     def of(

@@ -23,11 +23,12 @@ from kvmesh.discovery import Run
 from kvmesh.fetch.driver import FetchDriver, NamedHolders
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.flights import Flight, FlightTable
-from kvmesh.fetch.price import Stretch, chunks_worth_fetching, fetch_s
+from kvmesh.fetch.price import Stretch, chunks_worth_fetching, chunks_worth_loading, fetch_s, prefix_costs_s
 from kvmesh.fetch.read import Reader, ReadRegistry
 from kvmesh.fetch.relay import Referrals
 from kvmesh.fetch.survey import NO_SURVEY, HolderMap, Reach, Survey, Surveyor
-from kvmesh.keys.namespace import part_key, with_parents
+from kvmesh.keys.namespace import Namespace, part_key, with_parents
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.arena import Arena
 from kvmesh.store.extents import page_aligned
@@ -144,6 +145,29 @@ class Fetcher:
         flights = self.fetch(None, missing, request).values()
         return sum(not flight.is_done for flight in flights)  # one that is done already was refused
 
+    def prefetch_set(
+        self,
+        chains: Sequence[tuple[Namespace, Sequence[bytes], AttentionWindow]],
+        within_s: float,
+        tokens_per_s: float | None,
+    ) -> int:
+        """`prefetch` for one prompt in all namespaces of an engine, under one price: the same prefix in each."""
+        deadline, chunk_tokens, times = self._clock() + within_s, chains[0][0].chunk_tokens, []
+        if len(self._fetches) + len(chains) > FETCHES_MAX:
+            return 0
+        full = [page_aligned(space.chunk_bytes) for space, _, window in chains if window.reach is None] or [1]
+        length = min(self._store.room_bytes() // sum(full), *(len(keys) for _, keys, _ in chains))
+        for space, keys, window in chains:
+            request = msgspec.structs.replace(FetchRequest.of(space, deadline), shards=len(full))
+            times.append((window, self.fetch_times(keys, range(length), request)))
+        count = chunks_worth_loading(prefix_costs_s(times, length, chunk_tokens), chunk_tokens, tokens_per_s, within_s)
+        return sum(
+            self.prefetch(
+                keys[window.needed_chunks(count, chunk_tokens).start : count], FetchRequest.of(space, deadline)
+            )
+            for space, keys, window in chains
+        )
+
     def estimate(self, keys: Sequence[bytes], request: FetchRequest, node: str = "") -> Estimate:
         """What a get of `keys` would give now. Leases and fetches nothing.
 
@@ -192,14 +216,17 @@ class Fetcher:
         """For each of `keys`, the seconds that it adds to a fetch; infinite if no reachable node has it. `missing` and
         `node`: as in `estimate`."""
         times, stored, now = [0.0] * len(keys), _stored(keys, request), self._clock()
-        sent_s = fetch_s(request.size_bytes, self._surveyor.bytes_per_s(node, now), 0.0) if node else 0.0
+        sent_s = (
+            fetch_s(request.size_bytes, self._surveyor.bytes_per_s(node, now, request.shards), 0.0) if node else 0.0
+        )
         remote = []
         for index in missing:
             if self._store.get(keys[index]) or self._store.get(stored[index]) or stored[index] in self.flights:
                 times[index] = sent_s
             else:
                 remote.append(index)
-        for index, rate in zip(remote, self._surveyor.rates([keys[index] for index in remote], now), strict=True):
+        rates = self._surveyor.rates([keys[index] for index in remote], now, request.shards)
+        for index, rate in zip(remote, rates, strict=True):
             times[index] = math.inf if rate == 0 else fetch_s(request.size_bytes, rate, 0.0)
         return times
 
@@ -224,7 +251,7 @@ class Fetcher:
         """Which nodes hold `keys`, and how many of them, from the front, are worth fetching."""
         if not keys or self.is_closed or self.is_full:
             return NO_SURVEY, 0
-        survey = self._surveyor.survey(keys, now)
+        survey = self._surveyor.survey(keys, now, request.shards)
         return survey, chunks_worth_fetching(
             survey.stretches,
             chunk_bytes=request.size_bytes,

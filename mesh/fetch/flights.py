@@ -76,6 +76,10 @@ class FlightTable:
         """The flight whose chunk will be stored under `key`."""
         return self._by_key.get(key)
 
+    def namespaces(self) -> set[bytes]:
+        """The ids of the namespaces of all flights."""
+        return {flight.request.space_id for flight in self._by_key.values()}
+
     def offers(self, keys: Sequence[bytes]) -> list[asyncio.Future[None]]:
         """What a peer that reads these chunks has to wait for."""
         flights = map(self._by_key.get, keys if self._by_key else ())

@@ -12,8 +12,12 @@ engine's prefill rate is unknown, fetching is not compared with computing. Pure 
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from kvmesh.keys.namespace_set import AttentionWindow
 
 DEADLINE_OPTIMISM: Final = 2.0
 """How much faster than measured a holder may be, before chunks count as too late for a deadline. A chunk that is not
@@ -89,10 +93,29 @@ def chunks_worth_fetching(
     return best
 
 
+def prefix_costs_s(
+    times: Sequence[tuple[AttentionWindow, Sequence[float]]], chunks: int, chunk_tokens: int, first: int = 0
+) -> list[float]:
+    """For each prefix length, from one chunk on: the time to fetch what it needs in all namespaces of a set.
+
+    The workers fetch concurrently, and mostly over one link, so their times add up. `times`: each namespace's fetch
+    time per chunk, from chunk `first` on.
+    """
+    costs_s = [0.0] * chunks
+    for window, fetch_s in times:
+        if window.reach is None:
+            own = list(itertools.accumulate(fetch_s[:chunks]))
+        else:
+            starts = (window.needed_chunks(first + end, chunk_tokens).start - first for end in range(1, chunks + 1))
+            own = [sum(fetch_s[max(start, 0) : end]) for end, start in enumerate(starts, 1)]
+        costs_s = [before + more for before, more in zip(costs_s, own, strict=True)]
+    return costs_s
+
+
 def chunks_worth_loading(
     costs_s: Sequence[float], chunk_tokens: int, prefill_tokens_per_s: float | None, deadline_s: float
 ) -> int:
-    """The same for a prefix that needs chunks of several namespaces, as with tensor parallelism or hybrid models.
+    """`chunks_worth_fetching` for a prefix that needs chunks of several namespaces.
 
     ``costs_s[n - 1]``: how long it takes to fetch everything that a prefix of n chunks needs; infinite if some of it is
     missing.

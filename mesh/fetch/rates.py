@@ -170,10 +170,10 @@ class Rates:
         pace = state.pace(now) if state is not None else None
         return None if pace is None else 1.0 / pace
 
-    def one_more(self, path: PeerPath, now: float) -> float | None:
-        """The rate that one more read can expect beside the open ones."""
+    def one_more(self, path: PeerPath, now: float, reads: int = 1) -> float | None:
+        """The rate that one more load, with all its `reads` together, can expect beside the open reads."""
         rate = self.bytes_per_s(path, now)
-        return None if rate is None else rate / (1 + self._paths[path].active)
+        return None if rate is None else rate / (1 + self._paths[path].active / reads)
 
     def rtt_s(self, path: PeerPath, pinged_s: float | None) -> float:
         """The round trip: the shorter one of what reads took to answer and what membership measured (`pinged_s`), since

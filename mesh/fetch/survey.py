@@ -61,7 +61,7 @@ NO_SURVEY: Final = Survey(0, [], [], 0.0)
 
 
 class Surveyor:
-    """Makes surveys for one node."""
+    """Makes surveys for one node. `shards`: see `FetchRequest`."""
 
     def __init__(
         self,
@@ -79,9 +79,9 @@ class Surveyor:
         self._shuffle = shuffle
         self._node = node
 
-    def survey(self, keys: Sequence[bytes], now: float) -> Survey:
+    def survey(self, keys: Sequence[bytes], now: float, shards: int = 1) -> Survey:
         """The holders of the chain `keys`, from its front to the first chunk that none of them has."""
-        holders = self._walk(keys, now)
+        holders = self._walk(keys, now, shards)
         if not holders:
             return NO_SURVEY
         if len(holders) == 1 and not holders[0].on_disk:  # its one run begins at the front
@@ -94,7 +94,7 @@ class Surveyor:
         at = 0
         spans = [span for holder in holders for span in (*holder.spans, *holder.on_disk)]
         for edge in sorted({edge for span in spans for edge in (span.start, span.stop)} - {0}):
-            rates = [self._rate_at(holder, at, now) for holder in holders if holder.has(at)]
+            rates = [self._rate_at(holder, at, now, shards) for holder in holders if holder.has(at)]
             if not rates:
                 break
             known = [rate for rate in rates if rate is not None]
@@ -102,7 +102,7 @@ class Surveyor:
             at = edge
         return Survey(at, holders, stretches, min(holder.rtt_s for holder in holders if holder.has(0)))
 
-    def rates(self, keys: Sequence[bytes], now: float) -> list[float | None]:
+    def rates(self, keys: Sequence[bytes], now: float, shards: int = 1) -> list[float | None]:
         """For each of `keys`, the bandwidth of its reachable holders together: 0 without any, None if it is unknown."""
         found: list[float | None] = []
         left_out = {self._node}
@@ -110,7 +110,7 @@ class Surveyor:
             runs = self._map.runs(keys, len(found), exclude=left_out)
             left_out.update(run.node for run in runs if self._reach(run.node) is None)
             runs = [Run(run.node, run.fast_chunks, "ram", 0) if run.fast_chunks else run for run in runs]
-            held = [(run.run_chunks, holder.bytes_per_s) for run in runs if (holder := self._holder(run, now))]
+            held = [(run.run_chunks, holder.bytes_per_s) for run in runs if (holder := self._holder(run, now, shards))]
             known = [rate for _, rate in held if rate is not None]
             rate = sum(sorted(known)[-PLAN_HOLDERS_MAX:]) if len(known) == len(held) else None
             found += [rate] * min((chunks for chunks, _ in held), default=1)
@@ -127,27 +127,27 @@ class Surveyor:
             found += [True] * chunks or [False]
         return found
 
-    def bytes_per_s(self, node: str, now: float) -> float | None:
+    def bytes_per_s(self, node: str, now: float, shards: int = 1) -> float | None:
         """The measured bandwidth from a node's memory."""
-        holder = self._holder(Run(node, 0, "ram", 0), now)
+        holder = self._holder(Run(node, 0, "ram", 0), now, shards)
         return None if holder is None else holder.bytes_per_s
 
-    def _holder(self, run: Run, now: float) -> Holder | None:
+    def _holder(self, run: Run, now: float, shards: int = 1) -> Holder | None:
         """The node of a run, with the measured rates of the path to it; None if it cannot be reached."""
         reached = self._reach(run.node)
         if reached is None:
             return None
         address, pinged_s = reached
         path = PeerPath.of(run.node, self._backend_of(address), run.tier)
-        rate, rtt_s = self._rates.one_more(path, now), self._rates.rtt_s(path, pinged_s)
+        rate, rtt_s = self._rates.one_more(path, now, shards), self._rates.rtt_s(path, pinged_s)
         return Holder([], rate, rtt_s, run.node, address, run.tier)
 
-    def _rate_at(self, holder: Holder, index: int, now: float) -> float | None:
+    def _rate_at(self, holder: Holder, index: int, now: float, shards: int = 1) -> float | None:
         """The measured bandwidth from the tier on which a holder has the chunk at `index`."""
         tier = "disk" if any(index in span for span in holder.on_disk) else "ram"
-        return self._rates.one_more(PeerPath.of(holder.name, self._backend_of(holder.address), tier), now)
+        return self._rates.one_more(PeerPath.of(holder.name, self._backend_of(holder.address), tier), now, shards)
 
-    def _walk(self, keys: Sequence[bytes], now: float) -> list[Holder]:
+    def _walk(self, keys: Sequence[bytes], now: float, shards: int = 1) -> list[Holder]:
         """All reachable holders along the chain; those of longer runs first, equals in random order."""
         holders: dict[str, Holder] = {}
         unreachable: set[str] = set()
@@ -160,7 +160,7 @@ class Surveyor:
             for run in runs:
                 holder = holders.get(run.node)
                 if holder is None:
-                    holder = self._holder(run, now)
+                    holder = self._holder(run, now, shards)
                     if holder is None:
                         unreachable.add(run.node)
                         continue

@@ -52,10 +52,11 @@ def mismatch_notes(space: Namespace, descriptions: Iterable[bytes]) -> list[str]
     return list(notes)
 
 
-def description_fields(description: bytes) -> dict[str, Any]:
-    """The fields of a namespace in a journal. Empty if they cannot be read: they come from a peer."""
+def description_fields(description: bytes, tag: str = "") -> dict[str, Any]:
+    """The fields of a namespace in a journal. Empty if they cannot be read: they come from a peer. With `tag`, those
+    of a salted namespace whose base has this description."""
     try:
-        return msgspec.json.decode(description, type=dict[str, Any])
+        return msgspec.json.decode(description, type=dict[str, Any]) | ({"tenant": tag} if tag else {})
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return {}
 

@@ -29,17 +29,17 @@ from typing import Any, Final
 import msgspec
 
 from kvmesh.discovery import Journal
-from kvmesh.discovery.limits import SPACES_MAX
+from kvmesh.discovery.limits import SETS_FEATURE
 from kvmesh.disk import OWN_DISK
 from kvmesh.disk.disk import DISK_END_S, Disk
 from kvmesh.disk.tier import DiskTier, WithDisk
 from kvmesh.disk.volume import FOLDER
 from kvmesh.fetch.directory import Directory
-from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.relay import Referrals, RelayTable
-from kvmesh.keys.descriptions import describe, mismatch_notes, namespace_from_json
+from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.quotas import parse_quotas
 from kvmesh.kv_events.gpu_cache import GpuChange
 from kvmesh.kv_events.gpu_events import EngineEvents
@@ -51,12 +51,12 @@ from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, epoch_now, open_node
 from kvmesh.node.spill import Spiller
 from kvmesh.protocol.blobs import unpack_keys
-from kvmesh.protocol.queries import PrefetchQuery
+from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
-from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.loads import EngineLoads, ProcessId
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
@@ -69,6 +69,7 @@ from kvmesh.store.inspector import Inspector
 from kvmesh.store.quotas import QuotaOrder, TenantShares, memory_order
 from kvmesh.store.source import StoreSource
 from kvmesh.store.store import Store
+from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.fact_log import FactLog
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
@@ -100,8 +101,7 @@ class Agent:
         self.journal = Journal(settings.name, self.epoch)
         self._unwritten: list[tuple[Chunk, bool]] = []
         """Chunks that are not in the journal yet, and whether they were admitted or evicted."""
-        self._described: set[bytes] = set()
-        self._gpu_fallbacks: dict[int, str] = {}
+        self._gpu_fallbacks: dict[ProcessId, str] = {}
         self._refused_clients = Counter(version=0, user=0)
         by_salt = settings.quota_by == "salt"
         quotas = parse_quotas(settings.quotas, by_salt=by_salt)
@@ -133,9 +133,11 @@ class Agent:
             DiskUser(settings.name, self.epoch, len(disks)),
             Labels(self.store),
             self.store.retention.labels,
-            lambda: {chunk.space_id for chunk in self.held.copies()},
+            self.tenants.recount,
         )
         self.held = HeldChunks(self.store, self.disk, self._provenance)
+        save = functools.partial(self.disk.describe, known=self._provenance.origins)
+        self.catalog = NamespaceCatalog(self.journal, self.held, save)
         self.inspector = Inspector(self.store, arena)
         self.leases = ClientLeaseTable(self.store)
         self.engines = EngineLoads(tuple(parse_url(url, flag="--engine") for url in settings.engines))
@@ -174,7 +176,7 @@ class Agent:
             "engine_events": self.engine_events.stats(),
             "gpu": {
                 "fallback_engines": len(self._gpu_fallbacks),
-                "fallbacks": [{"pid": pid, "error": error} for pid, error in self._gpu_fallbacks.items()],
+                "fallbacks": [{"pid": one.pid, "error": error} for one, error in self._gpu_fallbacks.items()],
             },
             "gets": self.usage.stats(),
             **({"disk": self.disk.stats()} if self.disk.disks else {}),
@@ -208,7 +210,7 @@ class Agent:
             misses=self._misses,
             held=self.held,
             tenants=self.tenants,
-            on_space=self._describe,
+            catalog=self.catalog,
             gpu_fallbacks=self._gpu_fallbacks,
             refused_clients=self._refused_clients,
         )
@@ -224,11 +226,15 @@ class Agent:
         self.node.fault = lambda: self.listener.fault
 
     async def sweep(self) -> None:
-        """Remove expired chunks and leases. Never returns."""
+        """Remove expired chunks and leases, and unused namespaces. Never returns."""
         while True:
             await asyncio.sleep(EXPIRY_SWEEP_S)
             self.leases.expire(time.monotonic())
             self.held.sweep(time.monotonic())
+            peers = filter(None, map(self.node.discovery.member, self.node.discovery.agents()))
+            has_old_peers = not all(one.has_feature(SETS_FEATURE) for one in peers)
+            self.catalog.sweep(self.fetcher.flights.namespaces(), has_old_peers=has_old_peers)
+            self._provenance.compact(time.monotonic())
 
     async def leave(self) -> None:
         """Handle a stop signal: drain to peers, unless a disk is usable, which gets the cache when the agent closes."""
@@ -247,8 +253,7 @@ class Agent:
             file = FactLog(disk.path / FOLDER / "provenance", disk.writer)
             await self._provenance.open(file, disk.index.order.chunks)
             for space_id, description in list(disk.spaces.by_id.items()):
-                self._tell_space(bytes.fromhex(space_id), description)
-                self._provenance.described(bytes.fromhex(space_id), description)
+                self.catalog.restore(bytes.fromhex(space_id), description)
             if self._shares is not None and isinstance(disk.index.order, QuotaOrder):  # tenants are known by now
                 disk.index.order.limit(self._shares, disk.size_bytes)
 
@@ -276,7 +281,7 @@ class Agent:
             referrals=Referrals(node.discovery, node.transport.call, node.transport.backend),
             named=self._directory,
         )
-        self._misses = MissReasons(node.discovery, self._directory.named)
+        self._misses = MissReasons(node.discovery, self._directory.named, self.catalog.base_of)
         self.held.on_delete = self.fetcher.cancel
         self.held.peers = PeerLabels(self.store.retention, node.discovery, node.transport.call)
         self.fetcher.reads.on_peer_read = self.held.peers.reading
@@ -285,20 +290,21 @@ class Agent:
         labels = self._provenance.shown
         relays = RelayTable(self.held.get, lambda: self.store.lease_count(self._source) > 0)
         adopter = self.adopter = Adopter(
-            self.store, self._order, self.held, self.fetcher, self._directory, self._adopt_space
+            self.store, self._order, self.held, self.fetcher, self._directory, self.catalog.adopt
         )
         self.leaving = Leaving(
             self.store,
             self.fetcher,
             adopter,
-            lambda: Drain(node.discovery, node.transport.call, self.held, self.journal.descriptions),
+            lambda: Drain(node.discovery, node.transport.call, self.held, self.catalog.description),
             lambda: [chunk for disk in self.disk.disks for chunk in disk.index.hottest()],
         )
         self.leaving.on_draining = self.held.handovers.drain
-        self.spiller = Spiller(self.store, self.held, node.discovery, node.transport.call, self.journal.descriptions)
+        self.spiller = Spiller(self.store, self.held, node.discovery, node.transport.call, self.catalog.description)
         return LocalNode(
             held=self.held,
             journal=self.journal,
+            catalog=self.catalog,
             fetcher=self.fetcher,
             labels=labels,
             engines=self.engines,
@@ -329,21 +335,14 @@ class Agent:
         from_disk = self.disk.bring(keys)
         return asyncio.gather(*coming, *filter(None, [from_disk])) if coming else from_disk
 
-    def _adopt_space(self, space_id: bytes, text: bytes) -> None:
-        """Publish a namespace whose description came with a drain or spill offer."""
-        if self.journal.descriptions.get(space_id) is None:
-            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, KeyError):
-                description = msgspec.json.decode(text, type=dict[str, Any])
-                self._tell_space(space_id, description)
-                self.disk.describe(space_id.hex(), description)
-
-    def _prefetch(self, query: PrefetchQuery) -> int:
-        space = namespace_from_json(query.space)
-        self._describe(space)
-        deadline = time.monotonic() + PREFETCH_DEADLINE_DEFAULT_S
-        return self.fetcher.prefetch(
-            unpack_keys(query.keys), FetchRequest.of(space, deadline, query.prefill_tokens_per_s)
-        )
+    def _prefetch(self, query: PrefetchQuery | PrefetchSetQuery) -> int:
+        asked = query.chains if isinstance(query, PrefetchSetQuery) else [(query.space, query.keys, AttentionWindow())]
+        chains = [(namespace_from_json(space), unpack_keys(keys), window) for space, keys, window in asked]
+        if isinstance(query, PrefetchQuery) and chains[0][0].shard[1] > 1:
+            return 0  # an older router has priced one shard, which is useless alone
+        for space, _, _ in chains:
+            self.catalog.add(space)
+        return self.fetcher.prefetch_set(chains, PREFETCH_DEADLINE_DEFAULT_S, query.prefill_tokens_per_s)
 
     def _paths(self) -> list[dict[str, Any]]:
         """The measured bandwidth of peers and of this node's disks, with the transport backend that really carried the
@@ -356,6 +355,7 @@ class Agent:
 
     def _add_change(self, chunk: Chunk, *, admitted: bool) -> None:
         """Queue an admission or eviction for the journal. The write is deferred, so that waiting gets run first."""
+        self.tenants.recount(chunk.space_id)
         (self.held.admitted if admitted else self.disk.evicted)(chunk)
         if admitted:
             self.spiller.admitted(chunk)
@@ -376,6 +376,8 @@ class Agent:
 
     def _on_disk(self, chunks: Sequence[Chunk], admitted: bool) -> None:
         """Journal that chunks were added to a disk or removed from it."""
+        for space_id in {chunk.space_id for chunk in chunks}:
+            self.tenants.recount(space_id)
         if admitted:
             for (space_id, size_bytes), alike in itertools.groupby(chunks, lambda one: (one.space_id, one.size_bytes)):
                 self.journal.admit_all([chunk.key for chunk in alike], space_id, size_bytes, "disk")
@@ -388,29 +390,10 @@ class Agent:
         """A chunk was stored in the GPU of an engine, or removed."""
         key, space, is_here = change
         if is_here:
-            self._describe(space)
+            self.catalog.add(space)
             self.journal.admit(key, space.id_bytes, space.chunk_bytes, "gpu")
         else:
             self.journal.evict(key, "gpu")
-
-    def _tell_space(self, space_id: bytes, description: dict[str, Any]) -> None:
-        """Publish a namespace's description. Per-tenant ones may fill only half the table, to leave room for models."""
-        if not description["tenant"] or len(self.journal.descriptions) < SPACES_MAX // 2:
-            self.journal.describe(space_id, msgspec.json.encode(description))
-
-    def _describe(self, space: Namespace) -> list[str]:
-        """Publish the fields of a namespace. Returns notes on those that differ on peers and so prevent hits."""
-        self._provenance.opened(space)
-        if space.digest in self._described:
-            return []
-        if len(self._described) >= SPACES_MAX:
-            self._described.clear()  # describing a namespace twice does no harm
-        self._described.add(space.digest)
-        description = describe(space)
-        self._tell_space(space.id_bytes, description)
-        self.disk.describe(space.id, description)
-        theirs = [known.description for known in self.node.discovery.map.summary().namespaces]
-        return mismatch_notes(space, theirs)
 
 
 def _space_in(path: Path | None) -> Namespace | None:

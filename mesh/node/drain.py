@@ -15,19 +15,18 @@ import itertools
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 
 from kvmesh.discovery import Discovery
-from kvmesh.discovery.journal.journal import DescriptionTable
+from kvmesh.discovery.membership import Member
 from kvmesh.node.offers import ANSWER_S, continues, facts_of
 from kvmesh.protocol.queries import (
     ADOPTED_CHUNKS_MAX,
     DRAIN_FEATURE,
-    LABELS_FEATURE,
     AdoptAnswer,
     AdoptQuery,
     Call,
@@ -53,7 +52,7 @@ VERIFY_SHARE, VERIFY_S_MAX = 0.1, 5.0
 class _Peer:
     address: str
     free_bytes: int
-    stores_labels: bool
+    member: Member | None
     full_from_s: float = math.inf
     """The peer has no room for chunks that have been idle this long or longer."""
 
@@ -70,12 +69,14 @@ class _Batch:
 class Drain:
     """One drain. Call `find_peers`, then `run`."""
 
-    def __init__(self, discovery: Discovery, call: Call, held: HeldChunks, descriptions: DescriptionTable) -> None:
+    def __init__(
+        self, discovery: Discovery, call: Call, held: HeldChunks, description_of: Callable[[bytes], bytes]
+    ) -> None:
         self.is_done = False
         self._discovery = discovery
         self._call = call
         self._held = held
-        self._descriptions = descriptions
+        self._description_of = description_of
         self._peers: dict[str, _Peer] = {}
         self._old_peers: set[str] = set()
         """Agents of a release that cannot adopt. Chunks that they already hold do not count as lost."""
@@ -103,9 +104,7 @@ class Drain:
                 return
             answer = await ask_peer(self._call, address, query, AdoptAnswer, min(within_s, PROBE_S))
             if answer is not None and not answer.is_stopping:
-                self._peers[name] = _Peer(
-                    address, answer.free_bytes, bool(member and member.has_feature(LABELS_FEATURE))
-                )
+                self._peers[name] = _Peer(address, answer.free_bytes, member)
 
         await asyncio.gather(*(probe(*one) for one in self._discovery.agents().items() if one[0] != own))
         return bool(self._peers)
@@ -287,11 +286,11 @@ class Drain:
             )
         return AdoptQuery(
             node=self._discovery.identity.name,
-            facts=facts_of(self._held, chunks, stores_labels=peer.stores_labels),
+            facts=facts_of(self._held, chunks, peer.member),
             chunks=offered,
             parent=bytes(first.parent),
             space_id=first.space_id,
-            description=self._descriptions.get(first.space_id) or b"",
+            description=self._description_of(first.space_id),
             chunk_bytes=first.size_bytes,
             within_s=within_s,
         )

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Hashable, Sequence
 from typing import Final
 
 import msgspec
 
 from kvmesh.discovery import Run
+from kvmesh.discovery.limits import SETS_FEATURE
+from kvmesh.discovery.membership import Member
 from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
-from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, AdoptQuery
+from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, LABELS_FEATURE, AdoptQuery
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.label_table import label_set
 from kvmesh.tiers.held_chunks import HeldChunks
@@ -33,16 +34,18 @@ def continues(batch: Sequence[Chunk], chunk: Chunk, bytes_max: float = BATCH_BYT
     return is_next and count < ADOPTED_CHUNKS_MAX and (count + 1) * chunk.size_bytes <= bytes_max
 
 
-def facts_of(held: HeldChunks, chunks: Sequence[Chunk], *, stores_labels: bool = True) -> list[bytes]:
-    """The provenance that the receiver needs to purge these chunks. `stores_labels`: it has `LABELS_FEATURE`."""
+def facts_of(held: HeldChunks, chunks: Sequence[Chunk], receiver: Member | None) -> list[bytes]:
+    """The provenance that the receiver needs to purge these chunks, in the form that its release takes."""
+    stores_labels = receiver is not None and receiver.has_feature(LABELS_FEATURE)
     keys = [bytes(chunk.key) for chunk in chunks]
     names = held.provenance.shown.by_label(keys)
     facts: list[object] = [(Named if stores_labels else Labelled)(*one) for one in names.items()]
     if not stores_labels:  # an older peer takes display names as labels, so mark chunks with more labels as unknown
         told = {key: label_set(name) for name, named in names.items() for key in named}
         facts.append(Labelled("", [key for key in keys if held.retention.labels.sets.get(key, 0) & ~told.get(key, 0)]))
-    with contextlib.suppress(KeyError):
-        facts.append(held.provenance.origins[chunks[0].space_id])
+    if (origin := held.provenance.origins.get(chunks[0].space_id)) is not None:
+        takes_links = receiver is not None and receiver.has_feature(SETS_FEATURE)
+        facts.append(origin if takes_links else msgspec.structs.replace(origin, base=b"", tag=""))
     return list(map(msgspec.json.encode, facts))
 
 

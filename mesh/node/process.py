@@ -30,7 +30,7 @@ from kvmesh.discovery import Discovery, Gossip, Identity, Journal
 from kvmesh.discovery.gossip.network import known_members, open_network
 from kvmesh.discovery.gossip.swim.profile import PROFILES
 from kvmesh.discovery.gossip.wire.keyring import Keyring
-from kvmesh.discovery.limits import FEATURES, SLOW_POLL_FEATURE
+from kvmesh.discovery.limits import FEATURES, SETS_FEATURE, SLOW_POLL_FEATURE
 from kvmesh.node.addresses import address_towards, advertised_address, bind_address, join_host_port, watch_address
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
@@ -183,7 +183,15 @@ async def open_node(
     host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
     meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__, PURGE_FEATURE: "1"}
     meta[FEATURES] = ",".join(
-        (SLOW_POLL_FEATURE, RELAY_FEATURE, DRAIN_FEATURE, HANDOVER_FEATURE, LABELS_FEATURE, SIGNALS_FEATURE)
+        (
+            SLOW_POLL_FEATURE,
+            RELAY_FEATURE,
+            DRAIN_FEATURE,
+            HANDOVER_FEATURE,
+            LABELS_FEATURE,
+            SIGNALS_FEATURE,
+            SETS_FEATURE,
+        )
     )
     if isinstance(settings, AgentSettings):
         meta[DISKS_META] = str(len(settings.disks))

@@ -11,13 +11,12 @@ import contextlib
 import logging
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 
 from kvmesh.discovery import Discovery
-from kvmesh.discovery.journal.journal import DescriptionTable
 from kvmesh.node.offers import ANSWER_S, BATCH_BYTES, continues, facts_of
 from kvmesh.protocol.queries import AdoptAnswer, Call, OfferedChunk, SpillQuery, ask_peer, cache_bytes_of
 from kvmesh.store.chunk import Chunk
@@ -41,12 +40,12 @@ class Spiller:
     """The offers of one node, one at a time. It is idle without a live cache node."""
 
     def __init__(
-        self, store: Store, held: HeldChunks, discovery: Discovery, call: Call, descriptions: DescriptionTable
+        self, store: Store, held: HeldChunks, discovery: Discovery, call: Call, description_of: Callable[[bytes], bytes]
     ) -> None:
         self.counts: Counter[str] = Counter(spilled=0, unspilled=0)
         """Chunks that cache nodes have taken, and last copies that were evicted before that."""
         self._store, self._held, self._discovery = store, held, discovery
-        self._call, self._descriptions = call, descriptions
+        self._call, self._description_of = call, description_of
         self._planner = SpillPlanner(store, self._is_safe, self._has)
         self._sizes: dict[str, int] = {}
         """The capacity in bytes of each live cache node."""
@@ -114,7 +113,7 @@ class Spiller:
         if (member := self._discovery.member(node)) is None:
             return False
         now, first, served = time.monotonic(), chunks[0], tuple(self._held.provenance.served)
-        facts, told = facts_of(self._held, chunks), (member.epoch, hash(served))
+        facts, told = facts_of(self._held, chunks, member), (member.epoch, hash(served))
         if self._knows_served.get(node) != told:
             facts += map(msgspec.json.encode, served)
         query = SpillQuery(
@@ -123,7 +122,7 @@ class Spiller:
             chunks=[OfferedChunk(bytes(one.key), idle_s=min(max(0.0, now - one.used_s), now)) for one in chunks],
             parent=bytes(first.parent),
             space_id=first.space_id,
-            description=self._descriptions.get(first.space_id) or b"",
+            description=self._description_of(first.space_id),
             chunk_bytes=first.size_bytes,
             within_s=OFFER_S - ANSWER_S,
         )

@@ -27,6 +27,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESSION_SPACES_MAX
 from kvmesh.protocol.frames import LENGTH, framed
 from kvmesh.protocol.handover import Role
@@ -45,6 +46,8 @@ LABELS_VERSION: Final = 12
 """Has added the `label` of `ReserveRequest` and `RequestReport`."""
 SIGNALS_VERSION: Final = 12
 """Has added the queries `EndHandoverQuery` and `SignalsQuery`."""
+SETS_VERSION: Final = 13
+"""Has added `Hello.process`, `LookupRequest.shards`, `LoadReport.namespaces` and `ModelSpacesQuery`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -70,6 +73,8 @@ class Hello(Message, frozen=True, tag="hello"):
 
     version: int
     pid: int
+    process: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """A random id of the client's process. Processes in different containers often have the same `pid`."""
 
 
 class OpenSpaceRequest(Message, frozen=True, tag="open"):
@@ -192,6 +197,8 @@ class LookupRequest(Message, frozen=True, tag="lookup"):
     """Reply for each chunk separately, too."""
     node: str = ""
     """The node that will get the chunks, if it is another one."""
+    shards: Count = 0
+    """See `Mesh.lookup`."""
 
 
 class PinRequest(Message, frozen=True, tag="pin"):
@@ -231,6 +238,7 @@ class LoadReport(Message, frozen=True, tag="load"):
     open_requests: Count = 0
     serves_all: bool = False
     role: Role = "both"
+    namespaces: NamespaceSet | None = None
 
 
 class RequestReport(Message, frozen=True, tag="request"):
@@ -388,6 +396,15 @@ _requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 _replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 _anything = msgspec.msgpack.Decoder(list[Any])
 
+_ADDED: Final[dict[type[Message], list[tuple[int, str]]]] = {
+    ReserveRequest: [(LABELS_VERSION, "label")],
+    RequestReport: [(LABELS_VERSION, "label")],
+    Hello: [(SETS_VERSION, "process")],
+    LookupRequest: [(SETS_VERSION, "shards")],
+    LoadReport: [(SETS_VERSION, "namespaces")],
+}
+"""The first field that each version has appended to a request, the oldest version first."""
+
 # The errors that an agent can raise in a client. Any other arrives as KVMeshError.
 _ERRORS: dict[str, type[KVMeshError]] = {
     error.__name__: error
@@ -404,8 +421,10 @@ def request_frame(request: Message, version: int = AGENT_PROTOCOL_VERSION) -> by
     """The same for a client, on a connection of `version`. Raises `CallerError` for what the agent would not take."""
     data = frame(request)
     check_fields(request, memoryview(data)[LENGTH.size :], _requests)
-    if version < LABELS_VERSION and isinstance(request, ReserveRequest | RequestReport):
-        return framed(_encoder.encode([request.__struct_config__.tag, *msgspec.structs.astuple(request)[:-1]]))
+    for since, field in _ADDED.get(type(request), ()):
+        if version < since:
+            known = msgspec.structs.astuple(request)[: request.__struct_fields__.index(field)]
+            return framed(_encoder.encode([request.__struct_config__.tag, *known]))
     return data
 
 
@@ -425,11 +444,10 @@ class OpenSpaces(dict[bytes, Namespace]):
     """The namespaces that are open on one connection, by their `id_bytes`, the oldest first. Client and agent each keep
     this list, and by this one rule both lists are always equal."""
 
-    def add(self, space: Namespace) -> None:
-        """A namespace was opened. Beyond `SESSION_SPACES_MAX` the oldest one is closed."""
-        if space.id_bytes not in self and len(self) >= SESSION_SPACES_MAX:
-            del self[next(iter(self))]
+    def add(self, space: Namespace) -> Namespace | None:
+        """A namespace was opened. Beyond `SESSION_SPACES_MAX` the oldest one is closed, and returned."""
         self[space.id_bytes] = space
+        return self.pop(next(iter(self))) if len(self) > SESSION_SPACES_MAX else None
 
 
 def decode_request(body: bytes) -> Request:

@@ -14,6 +14,7 @@ import msgspec
 from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
+from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.handover import HandoverId, PrefillEnd
 from kvmesh.protocol.messages import check_fields, plain
@@ -150,6 +151,20 @@ class PrefetchQuery(_Query, frozen=True, tag="prefetch"):
     space: bytes
     keys: bytes
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+
+class PrefetchSetQuery(_Query, frozen=True, tag="prefetch_set"):
+    """The same for all namespaces of the engine, each with its keys. Only for agents that have `SETS_FEATURE`."""
+
+    chains: Annotated[list[tuple[bytes, bytes, AttentionWindow]], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
+    prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+
+class ModelSpacesQuery(_Query, frozen=True, tag="model_spaces"):
+    """The layouts and shards in which the cluster holds chunks of a model. Only a client sends it, to its agent."""
+
+    model: str
+    revision: str
 
 
 class StatsQuery(_Query, frozen=True, tag="stats"):
@@ -391,6 +406,8 @@ ClusterQuery = (
     | EngineQuery
     | PeersRateQuery
     | PrefetchQuery
+    | PrefetchSetQuery
+    | ModelSpacesQuery
     | StatsQuery
     | ChangesQuery
     | KeysQuery

@@ -67,7 +67,7 @@ class AgentReports:
 
     def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:
         """What this agent knows of the chunks of a chain, or of a label."""
-        chunks = self.local.inspect(self._discovery.map, chain, label, self.load().prefill_tokens_per_s)
+        chunks = self.local.inspect(chain, label, self.load().prefill_tokens_per_s)
         return {"node": self._discovery.identity.name, "chunks": chunks}
 
     def changes(self, keys: Sequence[bytes], epoch: int, seq: int) -> dict[str, Any]:

@@ -6,15 +6,18 @@ They are hints, made from this process's cluster index: only a node itself knows
 
 from __future__ import annotations
 
+import functools
 import random
 import statistics
 import time
-from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
+import msgspec
+
 from kvmesh.discovery import Discovery, Member, MemberState
 from kvmesh.discovery.gossip.meta import public_key_text
+from kvmesh.discovery.limits import DESCRIPTIONS_MAX
 from kvmesh.fetch.directory import ASK_TIMEOUT_S
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
@@ -29,6 +32,9 @@ from kvmesh.routing.route import RouteQueryHandler
 from kvmesh.transport.errors import CallerError
 
 RATE_PEERS_MAX: Final = 5
+LARGEST_LISTED: Final = 128
+KINDS_LISTED_MAX: Final = 1024
+"""*map* lists the largest namespaces, and one of each kind that these lack. Both together fit a frame."""
 
 ChainQuery = queries.LocateQuery | queries.RouteQuery | queries.ExplainQuery
 
@@ -68,7 +74,7 @@ class ClusterViews:
 
     def nodes(self) -> dict[str, Any]:
         """Every member, this process first."""
-        held = {node.name: node.totals for node in self._discovery.map.summary().nodes}
+        held = {node.name: node.totals for node in self._discovery.map.summary(()).nodes}
         own, now = self._discovery.identity.name, time.monotonic()
         paths = {} if self._own is None else self._own.paths()
         found = []
@@ -106,7 +112,12 @@ class ClusterViews:
 
     def map(self) -> dict[str, Any]:
         """Totals by namespace and by node."""
-        summary = self._discovery.map.summary()
+        cluster = self._discovery.map
+        summary = cluster.summary(cluster.sizes.largest(LARGEST_LISTED))
+        spaces, listed = summary.namespaces, {_kind(space.description) for space in summary.namespaces}
+        examples = {_kind(text): example for text, example in cluster.described().values()}
+        lacking = [example for kind, example in examples.items() if kind not in listed][:KINDS_LISTED_MAX]
+        spaces += cluster.summary(set(lacking) - {space.namespace_id for space in spaces}).namespaces
         return {
             "complete": summary.complete,
             "entries": summary.entries,
@@ -115,14 +126,20 @@ class ClusterViews:
             "namespaces": [
                 {
                     "model": "",
-                    **descriptions.description_fields(space.description),
+                    **descriptions.description_fields(space.description, space.tag),
                     "id": space.namespace_id.hex(),
                     "nodes": space.nodes,
                     "chunks": space.totals.chunks,
                     "bytes": space.totals.size_bytes,
                 }
-                for space in summary.namespaces
+                for space in spaces
             ],
+            "unlisted": {
+                "namespaces": len(cluster.sizes.sizes) - len(spaces),
+                "chunks": summary.entries - sum(space.totals.chunks for space in spaces),
+                "bytes": sum(one.totals.size_bytes for one in summary.nodes)
+                - sum(one.totals.size_bytes for one in spaces),
+            },
             "nodes": [
                 {
                     "name": node.name,
@@ -140,6 +157,13 @@ class ClusterViews:
                 for node in summary.nodes
             ],
         }
+
+    def model_spaces(self, model: str, revision: str) -> dict[str, Any]:
+        """The kinds of namespaces in which the cluster holds chunks of these weights."""
+        kinds = map(
+            descriptions.description_fields, {_kind(one) for one, _ in self._discovery.map.described().values()}
+        )
+        return {"namespaces": [one for one in kinds if (one.get("model"), one.get("revision")) == (model, revision)]}
 
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
         """The holders of the chain's prefix, best first. `shared_chunks`, if it is less than `run_chunks`: the other
@@ -182,12 +206,17 @@ class ClusterViews:
 
     async def peers_rate(self, space_id: bytes) -> dict[str, Any]:
         """The median prefill throughput of the peers that hold the most chunks of a namespace."""
-        spaces = self._discovery.map.summary().namespaces
-        held = next((Counter(space.held) for space in spaces if space.namespace_id == space_id), Counter())
+        held = self._discovery.map.chunks_by_node(self._local.catalog.base_of(space_id) if self._local else space_id)
         del held[self._discovery.identity.name]
         loads = await self.route.loads([name for name, _ in held.most_common(RATE_PEERS_MAX)]) if held else {}
         rates = [load.prefill_tokens_per_s for load in loads.values() if load.prefill_tokens_per_s]
         return {"prefill_tokens_per_s": statistics.median(rates) if rates else None}
+
+
+@functools.lru_cache(DESCRIPTIONS_MAX)
+def _kind(description: bytes) -> bytes:
+    """A description without its tenant: model, layout and shard."""
+    return msgspec.json.encode(descriptions.description_fields(description) | {"tenant": ""})
 
 
 def head_age_s(member: Member, now: float) -> float | None:

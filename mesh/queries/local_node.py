@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
-from kvmesh.discovery import ClusterMap, Journal
+from kvmesh.discovery import Journal
 from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
-from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery
+from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery, PrefetchSetQuery
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads
+from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.tiers.labels import Labels
 from kvmesh.tiers.purge import NodePurger
@@ -28,12 +30,13 @@ class LocalNode(NamedTuple):
 
     held: HeldChunks
     journal: Journal
+    catalog: NamespaceCatalog
     fetcher: Fetcher
     labels: Labels
     engines: EngineLoads
     usage: Usage
     misses: MissReasons
-    prefetch: Callable[[PrefetchQuery], int]
+    prefetch: Callable[[PrefetchQuery | PrefetchSetQuery], int]
     """Starts to fetch a chain. Returns how many chunks are on their way."""
     paths: Callable[[], list[dict[str, Any]]]
     """The measured bandwidth to peers and disks (`Rates.document`)."""
@@ -46,22 +49,17 @@ class LocalNode(NamedTuple):
     roster: Roster
     tenants: Tenants
 
-    def inspect(
-        self, cluster: ClusterMap, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None
-    ) -> list[dict[str, Any]]:
+    def inspect(self, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None) -> list[dict[str, Any]]:
         """A row for each chunk of `chain`, or of those with the label. `prefill_tokens_per_s`: the engines' prefill
         throughput, to estimate the time that a chunk's reads have saved."""
-        spaces = {
-            space.namespace_id: descriptions.description_fields(space.description)
-            for space in cluster.summary().namespaces
-        }
+        fields_of = functools.cache(lambda one: descriptions.description_fields(self.catalog.description(one)))
         now, rows = time.time(), []
         keys = chain or (self.held.labelled(label) if label else [])
         for key, known in zip(keys, self.labels.of(keys), strict=True):
             chunk, tier = self.held.get(key), "ram" if self.held.is_in_memory(key) else "disk"
             row: dict[str, Any] = {"key": key.hex(), "label": known, "tier": None}
             if chunk is not None:
-                fields = spaces.get(chunk.space_id, {})
+                fields = fields_of(chunk.space_id)
                 tokens = fields.get("chunk_tokens") or 0
                 row |= {
                     "tier": tier,

@@ -18,7 +18,8 @@ import msgspec
 
 from kvmesh.discovery import Discovery
 from kvmesh.discovery.journal.departures import DepartureCause
-from kvmesh.keys.descriptions import description_fields, differing_fields
+from kvmesh.keys.descriptions import description_fields, differing_fields, mismatch_notes
+from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.reasons import Reason
 
 SPACES_FRESH_S: Final = 1.0
@@ -59,13 +60,20 @@ class Miss(msgspec.Struct):
 class MissReasons:
     """Finds the reasons, from the discovery of one process."""
 
-    def __init__(self, discovery: Discovery, named: Callable[[bytes], str | None] | None = None) -> None:
-        """`named`: the source node of a handed-over chunk, which the index may not show yet (`Directory.named`)."""
+    def __init__(
+        self,
+        discovery: Discovery,
+        named: Callable[[bytes], str | None] | None = None,
+        base_of: Callable[[bytes], bytes] | None = None,
+    ) -> None:
+        """`named`: the source node of a handed-over chunk, which the index may not show yet (`Directory.named`).
+        `base_of`: the id of a namespace without its salt."""
+        self._base_of = base_of or discovery.map.base_of
         self._named = named or (lambda _key: None)
         self._discovery = discovery
         self._map = discovery.map
-        self._spaces: dict[bytes, tuple[int, dict[str, Any]]] = {}
-        """By namespace: how many nodes hold chunks of it, and its fields."""
+        self._spaces: list[dict[str, Any]] = []
+        """The fields of the held namespaces, without salts."""
         self._spaces_until_s = 0.0
         """When `_spaces` must be made anew."""
 
@@ -97,6 +105,10 @@ class MissReasons:
             index += chunks
         return found
 
+    def notes(self, space: Namespace) -> list[str]:
+        """Why a namespace will not find the chunks that peers hold of its model: see `mismatch_notes`."""
+        return mismatch_notes(space, (text for text, _ in self._map.described().values()))
+
     def _first(self, keys: Sequence[bytes], start: int, reason: Reason) -> Miss | None:
         """The first miss. None: the chunk was never stored, as far as this node knows."""
         departed = self._departed(keys, start)
@@ -118,19 +130,12 @@ class MissReasons:
 
     def _differing(self, space_id: bytes, description: bytes) -> dict[str, Any]:
         """The fields that differ from the most similar known namespace, if no peer holds a chunk of this one."""
-        now = time.monotonic()
+        now, base, journal = time.monotonic(), self._base_of(space_id), self._discovery.journal
+        if self._map.chunks_by_node(base).keys() - {self._discovery.identity.name}:
+            return {}
         if now >= self._spaces_until_s:
             self._spaces_until_s = now + SPACES_FRESH_S
-            spaces = self._map.summary().namespaces
-            self._spaces = {
-                space.namespace_id: (space.nodes, description_fields(space.description)) for space in spaces
-            }
-        journal, held_here = self._discovery.journal, False
-        if journal is not None:
-            description = description or journal.descriptions.get(space_id) or b""
-            held_here = any(one.namespace_id == space_id for one in journal.holdings.tally())
-        if self._spaces.get(space_id, (0, {}))[0] > held_here:
-            return {}
-        mine = description_fields(description)
-        found = [differing_fields(mine, theirs) for _, theirs in self._spaces.values()]
+            self._spaces = [description_fields(text) for text, _ in self._map.described().values()]
+        mine = description_fields((journal and journal.descriptions.get(base)) or description)
+        found = [differing_fields(mine, theirs) for theirs in self._spaces]
         return min(filter(None, found), key=len, default={})

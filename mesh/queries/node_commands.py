@@ -32,7 +32,7 @@ Command = (
     | queries.SignalsQuery
 )
 """The commands that may have to wait, and so run asynchronously."""
-ImmediateCommand = queries.PrefetchQuery | queries.LabelsQuery | queries.RelayQuery
+ImmediateCommand = queries.PrefetchQuery | queries.PrefetchSetQuery | queries.LabelsQuery | queries.RelayQuery
 
 
 class NodeCommands:
@@ -45,7 +45,7 @@ class NodeCommands:
         """The response to a command that needs no other node."""
         local = self._agent()
         match query:
-            case queries.PrefetchQuery():
+            case queries.PrefetchQuery() | queries.PrefetchSetQuery():
                 return {"chunks": local.prefetch(query)}
             case queries.LabelsQuery():
                 return local.held.peers.answer(query)

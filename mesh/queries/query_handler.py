@@ -73,6 +73,8 @@ class QueryHandler:
                 document = views.nodes()
             case queries.MapQuery():
                 document = views.map()
+            case queries.ModelSpacesQuery():
+                document = views.model_spaces(query.model, query.revision)
             case queries.LocateQuery():
                 document = views.locate(unpack_keys(query.keys))
             case queries.ExplainQuery():

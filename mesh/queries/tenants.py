@@ -6,13 +6,12 @@ table here is bounded, and what does not fit counts as `OTHERS`. Runs on the age
 
 from __future__ import annotations
 
-import heapq
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Final
 
 import msgspec
 
+from kvmesh.discovery.ranking import Ranking
 from kvmesh.keys.quotas import Quotas
 from kvmesh.store.store import Store
 from kvmesh.tiers.provenance import Origin
@@ -42,12 +41,15 @@ class TenantUsage(msgspec.Struct):
     prompt_tokens: dict[str, int] = {}
     """The prompt tokens of the tenant's requests, by source."""
 
-    def add(self, other: TenantUsage) -> None:
+    def add(self, other: TenantUsage, times: int = 1) -> None:
         """Add the counters of `other` to this row."""
-        self.held_bytes += other.held_bytes
-        self.disk_bytes += other.disk_bytes
-        self.evicted_chunks += other.evicted_chunks
-        self.prompt_tokens = Counter(self.prompt_tokens) + Counter(other.prompt_tokens)
+        self.held_bytes += times * other.held_bytes
+        self.disk_bytes += times * other.disk_bytes
+        self.evicted_chunks += times * other.evicted_chunks
+        tokens = dict(self.prompt_tokens)
+        for source, count in other.prompt_tokens.items():
+            tokens[source] = tokens.get(source, 0) + times * count
+        self.prompt_tokens = {source: count for source, count in tokens.items() if count}
 
 
 class Tenants:
@@ -62,7 +64,12 @@ class Tenants:
         by_salt: bool,
     ) -> None:
         self._origin_of, self._tiers, self._quotas, self._by_salt = origin_of, tiers, quotas, by_salt
-        self._counted = {tag: TenantUsage(tag) for tag in (OTHERS, *(quotas.shares if quotas else ()))}
+        self._counted = {tag: TenantUsage(tag) for tag in (quotas.shares if quotas else ())}
+        self._total = TenantUsage(OTHERS)
+        self._spaces: dict[bytes, tuple[str, int, int]] = {}
+        """By held namespace: its tenant, and its bytes in memory and on disk, as last counted."""
+        self._sizes = Ranking[str]()
+        self._in_memory = Ranking[str]()
         self._labelled = set(self._counted)
         self._labelled_max = len(self._labelled) + LABELLED_MAX
 
@@ -72,32 +79,51 @@ class Tenants:
         tag = None if origin is None else origin.salt if self._by_salt else origin.tenant
         return UNKNOWN_TENANT if tag is None else tag[:16] or NO_TENANT
 
+    def recount(self, space_id: bytes) -> None:
+        """A namespace's chunks or its tenant have changed."""
+        if (old := self._spaces.pop(space_id, None)) is not None:
+            self._add_bytes(old[0], -old[1], -old[2])
+        in_memory, *on_disks = [store.space_bytes.get(space_id, 0) for store in self._tiers()]
+        if in_memory or any(on_disks):
+            new = self._spaces[space_id] = self.of(space_id), in_memory, sum(on_disks)
+            self._add_bytes(*new)
+
     def count_eviction(self, space_id: bytes) -> None:
         """A chunk was evicted from memory."""
         self._counters(self.of(space_id)).evicted_chunks += 1
+        self._total.evicted_chunks += 1
 
     def count_request(self, space_id: bytes, tokens: Mapping[str, int]) -> None:
         """Count a request for its namespace's tenant. `tokens`: its prompt tokens, by source."""
-        own = self._counters(self.of(space_id)).prompt_tokens
-        for source, count in tokens.items():
-            own[source] = own.get(source, 0) + count
+        for own in (self._counters(self.of(space_id)).prompt_tokens, self._total.prompt_tokens):
+            for source, count in tokens.items():
+                own[source] = own.get(source, 0) + count
 
     def largest(self) -> list[TenantUsage]:
         """The rows for *top*."""
-        return largest(self._rows().values())
+        return largest(self._rows({*self._sizes.largest(ROWS_MAX), *self._largest_counted(ROWS_MAX)}))
 
     def labelled(self) -> list[TenantUsage]:
         """The rows for metrics. A tenant never moves between them, so their counters only grow."""
-        rows = self._rows()
-        for tag in rows:
+        for tag in self._sizes.largest(self._labelled_max):
             self._label(tag)
-        return _folded(rows.values(), self._labelled)
+        return self._rows(self._labelled)
+
+    def _add_bytes(self, tag: str, in_memory: int, on_disk: int) -> None:
+        self._sizes.add(tag, in_memory + on_disk)
+        self._in_memory.add(tag, in_memory)
+        self._total.held_bytes += in_memory
+        self._total.disk_bytes += on_disk
+
+    def _largest_counted(self, count: int) -> list[str]:
+        sizes, rows = self._sizes.sizes, self._counted
+        return sorted(rows, key=lambda tag: (sizes.get(tag, 0), sum(rows[tag].prompt_tokens.values())))[-count:]
 
     def _counters(self, tag: str) -> TenantUsage:
         if (row := self._counted.get(tag)) is None:
             if len(self._counted) >= COUNTED_MAX:
-                kept = {one.tag for one in heapq.nlargest(COUNTED_MAX // 2, self._rows().values(), key=_size)}
-                self._counted = {one.tag: one for one in _folded(self._counted.values(), kept | self._labelled)}
+                kept = {*self._largest_counted(COUNTED_MAX // 2), *self._labelled}
+                self._counted = {name: one for name, one in self._counted.items() if name in kept}
             row = self._counted[tag] = TenantUsage(tag)
             self._label(tag)
         return row
@@ -106,18 +132,19 @@ class Tenants:
         if len(self._labelled) < self._labelled_max:
             self._labelled.add(tag)
 
-    def _rows(self) -> dict[str, TenantUsage]:
-        rows = {tag: msgspec.structs.replace(one) for tag, one in self._counted.items()}
-        for number, store in enumerate(self._tiers()):
-            for space_id, size_bytes in store.space_bytes.items():
-                row = rows.get(tag := self.of(space_id)) or rows.setdefault(tag, TenantUsage(tag))
-                row.held_bytes += 0 if number else size_bytes
-                row.disk_bytes += size_bytes if number else 0
-        for tag, row in rows.items():
-            if self._quotas is not None and tag != OTHERS:
+    def _rows(self, tags: Iterable[str]) -> list[TenantUsage]:
+        """The rows of these tenants, and one for all others."""
+        rows, others = [], msgspec.structs.replace(self._total)
+        for tag in sorted(tags):
+            row = msgspec.structs.replace(self._counted.get(tag) or TenantUsage(tag))
+            row.held_bytes = self._in_memory.sizes.get(tag, 0)
+            row.disk_bytes = self._sizes.sizes.get(tag, 0) - row.held_bytes
+            if self._quotas is not None:
                 row.name = self._quotas.names.get(tag, "")
                 row.quota = self._quotas.shares.get(tag, self._quotas.other_share)
-        return rows
+            rows.append(row)
+            others.add(row, -1)
+        return rows if others == TenantUsage(OTHERS) else [*rows, others]
 
 
 def largest(rows: Iterable[TenantUsage]) -> list[TenantUsage]:

@@ -16,7 +16,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from kvmesh.keys import descriptions
+from kvmesh.discovery.limits import SETS_FEATURE
+from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol import queries
@@ -30,7 +31,7 @@ from kvmesh.routing.loads import LOAD_FRESH_S
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq
-from kvmesh.transport.errors import PeerError, SettingsError
+from kvmesh.transport.errors import KVMeshError, SettingsError
 from kvmesh.web.malformed import new_protocol
 
 PREFETCH_TIMEOUT_S: Final = 1.0
@@ -66,7 +67,7 @@ class RouterTasks:
     def prefetch(self, node: str, prompt: ChunkedPrompt) -> None:
         """Have the chosen node prefetch the chunks that its engine will load."""
         if prompt.space is not None and len(self._tasks) < PREFETCHES_MAX:
-            self._spawn(self._prefetch(node, descriptions.namespace_to_json(prompt.space), pack_keys(prompt.keys)))
+            self._spawn(self._prefetch(node, prompt))
 
     def signal_failure(self, node: str, handover_id: str) -> None:
         """End the wait of the decode engine that expects this handover from `node`."""
@@ -75,13 +76,20 @@ class RouterTasks:
     async def _signal(self, query: queries.EndHandoverQuery) -> None:
         await ask_prefill_node(self._node.discovery, self._node.transport.call, query)
 
-    async def _prefetch(self, node: str, space: bytes, keys: bytes) -> None:
-        route = self._node.discovery.reach(node)
-        if route is not None and (load := self._engines.loads.get(node)) is not None:
-            query = queries.PrefetchQuery(space, keys, load.prefill_tokens_per_s)
-            with suppress(PeerError):
-                request = queries.CALL_PREFIX + queries.encode(query)
-                await self._node.transport.call(route[0], request, timeout_s=PREFETCH_TIMEOUT_S)
+    async def _prefetch(self, node: str, prompt: ChunkedPrompt) -> None:
+        member, load = self._node.discovery.member(node), self._engines.loads.get(node)
+        if member is None or load is None:
+            return
+        with suppress(KVMeshError):
+            chains = [(namespace_to_json(space), pack_keys(keys), window) for space, keys, window in prompt.chains()]
+            query: queries.ClusterQuery
+            if chains and member.has_feature(SETS_FEATURE):
+                query = queries.PrefetchSetQuery(chains, load.prefill_tokens_per_s)
+            elif len(chains) == 1:
+                query = queries.PrefetchQuery(*chains[0][:2], load.prefill_tokens_per_s)
+            else:
+                return
+            await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)
 
     async def _follow(self) -> None:
         while True:

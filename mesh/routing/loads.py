@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
 
 ENGINES_MAX: Final = 64
@@ -33,6 +34,16 @@ LOAD_TIMEOUT_S: Final = 0.25
 SILENT_S: Final = 5.0
 
 Positive = Annotated[float, msgspec.Meta(gt=0)]
+
+
+class ProcessId(NamedTuple):
+    """A client of an agent. Its PID is only for display, since processes in different containers often share one."""
+
+    pid: int
+    token: str = ""
+    """Random. Older clients send none."""
+    url: str = ""
+    """Tells the load reports of older clients apart."""
 
 
 class AgentEndpoints(NamedTuple):
@@ -69,6 +80,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     """By URL, if the node has several engines that report theirs. `serves` is left out where it equals the node's."""
     is_draining: bool = False
     """The agent neither stores nor fetches chunks any more."""
+    sets: tuple[NamespaceSet, ...] = ()
+    """The namespaces of each engine configuration. Older nodes neither send nor read it."""
 
     def of(self, url: str) -> NodeLoad:
         """The load of the engine at `url`; that of the node, if its engines cannot be told apart."""
@@ -88,6 +101,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
             self.serves, self.serves_with_lookahead = self.serves | self.serves_with_lookahead, {}
         for own in self.by_engine.values():
             own.paths, own.is_draining, own.serves = self.paths, self.is_draining, own.serves or self.serves
+            own.sets = self.sets
             own.prefill_tokens_per_s = own.prefill_tokens_per_s or self.prefill_tokens_per_s
 
     def encode(self) -> bytes:
@@ -97,7 +111,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
         sent.serves = {name: one for name, one in self.serves.items() if name not in newer}
         sent.serves_with_lookahead = newer
         sent.by_engine = {
-            url: msgspec.structs.replace(own, paths={}, serves={} if own.serves == self.serves else own.serves)
+            url: msgspec.structs.replace(own, paths={}, sets=(), serves={} if own.serves == self.serves else own.serves)
             for url, own in self.by_engine.items()
         }
         return msgspec.json.encode(sent)
@@ -109,18 +123,19 @@ class EngineLoads:
     def __init__(self, urls: tuple[str, ...] = ()) -> None:
         self.urls = urls
         """The URLs at which they take requests (``--engine``)."""
-        self._queues: dict[int, tuple[tuple[float, int], float]] = {}  # process → tokens and requests, time
-        self._rates: dict[int, tuple[float, float]] = {}  # process → tokens a second, time
-        self._serves: dict[int, tuple[dict[str, str], float]] = {}
-        self._told_urls: dict[int, tuple[str, float]] = {}
-        self._serves_all: dict[int, tuple[bool, float]] = {}
-        self._roles: dict[int, tuple[str, float]] = {}
-        self._ended: set[int] = set()
+        self._queues: dict[ProcessId, tuple[tuple[float, int], float]] = {}  # process → tokens and requests, time
+        self._rates: dict[ProcessId, tuple[float, float]] = {}  # process → tokens a second, time
+        self._serves: dict[ProcessId, tuple[dict[str, str], float]] = {}
+        self._told_urls: dict[ProcessId, tuple[str, float]] = {}
+        self._serves_all: dict[ProcessId, tuple[bool, float]] = {}
+        self._roles: dict[ProcessId, tuple[str, float]] = {}
+        self._sets: dict[ProcessId, tuple[NamespaceSet, float]] = {}
+        self._ended: set[ProcessId] = set()
         """Processes that have no connection any more."""
 
     def tell(
         self,
-        engine: int,
+        engine: ProcessId,
         now: float,
         *,
         queue_tokens: float | None = None,
@@ -130,18 +145,21 @@ class EngineLoads:
         url: str = "",
         serves_all: bool = False,
         role: str | None = None,
+        namespaces: NamespaceSet | None = None,
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
         where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
         queue = None if queue_tokens is None else (queue_tokens, open_requests)
-        tables: tuple[tuple[dict[int, tuple[Any, float]], Any], ...] = (
+        tables: tuple[tuple[dict[ProcessId, tuple[Any, float]], Any], ...] = (
             (self._queues, queue),
             (self._rates, rate),
             (self._serves, serves or None),
             (self._told_urls, url or None),
             (self._serves_all, serves_all if serves else None),
             (self._roles, role),
+            (self._sets, namespaces),
         )
+        engine = engine if engine.token else engine._replace(url=url)
         self._ended.discard(engine)
         for table, value in tables:
             if value is not None:
@@ -150,16 +168,15 @@ class EngineLoads:
                 if len(table) > ENGINES_MAX:
                     del table[next(iter(table))]
 
-    def tell_rate(self, engine: int, now: float, rate: float | None) -> float | None:
+    def tell_rate(self, engine: ProcessId, now: float, rate: float | None) -> float | None:
         """Record the prefill rate that comes with a call, which may be any number. Returns it if it is one."""
         rate = rate if rate and 0 < rate < math.inf else None  # NaN is neither
         self.tell(engine, now, rate=rate)
         return rate
 
-    def ended(self, engine: int) -> None:
+    def ended(self, engine: ProcessId) -> None:
         """A process has closed its last connection. Its models count only as long as no other one serves them."""
-        if engine in self._serves:
-            self._ended.add(engine)
+        self._ended.update(one for one in self._serves if one._replace(url="") == engine)
 
     def load(self, now: float, paths: Mapping[str, float], *, is_draining: bool = False) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
@@ -179,11 +196,12 @@ class EngineLoads:
             roles=roles,
             by_engine=self._by_engine(now),
             is_draining=is_draining,
+            sets=tuple({one: None for engine, (one, _) in reversed(self._sets.items()) if engine not in self._ended}),
         )
 
     def _by_engine(self, now: float) -> dict[str, NodeLoad]:
         """The ranks of a data-parallel server are processes with one URL."""
-        ranks: dict[str, list[int]] = {}
+        ranks: dict[str, list[ProcessId]] = {}
         for engine, (_, at) in self._queues.items():
             if now - at < QUEUE_KEPT_S and engine not in self._ended:
                 ranks.setdefault(self._told_urls.get(engine, ("",))[0], []).append(engine)
@@ -193,7 +211,7 @@ class EngineLoads:
             if url and len(ranks) > 1
         }
 
-    def _mean_load(self, engines: Collection[int], now: float) -> NodeLoad:
+    def _mean_load(self, engines: Collection[ProcessId], now: float) -> NodeLoad:
         queues = [queue for one, (queue, at) in self._queues.items() if one in engines and now - at < QUEUE_KEPT_S]
         rates = [rate for one, (rate, at) in self._rates.items() if one in engines and now - at < RATE_KEPT_S]
         return NodeLoad(
@@ -236,7 +254,7 @@ class EngineLoads:
             if all(running[one][name] == space and self._serves_all[one][0] for one in rivals if name in running[one])
         }
 
-    def _fresh(self, now: float) -> dict[int, dict[str, str]]:
+    def _fresh(self, now: float) -> dict[ProcessId, dict[str, str]]:
         fresh = {engine: served for engine, (served, at) in self._serves.items() if now - at < SERVED_KEPT_S}
         self._ended &= fresh.keys()
         return fresh

@@ -136,7 +136,7 @@ class NodeSelector:
     ) -> list[Cost]:
         """The cost of `prompt` on each candidate, in their order. `runs`: the nodes from which others can read its
         first chunks (`ClusterMap.runs`). `in_gpu`: the same, with chunks that only the engines of a node can use."""
-        keys, tokens, chunk_tokens, _, _ = prompt
+        keys, tokens, chunk_tokens, *_ = prompt
         longest = max((run.run_chunks for run in runs), default=0)
         held = {run.node: (run.run_chunks - run.disk_chunks, run.run_chunks) for run in (*runs, *in_gpu)}
         sent_to, sent_chunks = self._sent_run(keys, now)
@@ -194,10 +194,11 @@ class NodeSelector:
             holders = sources.get(end) or next((some for stop, some in sources.items() if stop > end), [])
             rates = [min(paths[name], rate_max) for name, rate_max in holders if name in paths]
             rate = max(rates or [min(BYTES_PER_S_ASSUMED, rate_max) for _, rate_max in holders] or [0.0])
+            size_bytes = chunks * prompt.chunk_bytes + (0 if read or fetched else prompt.window_bytes)
             if end <= disk_end and disk_rate >= rate:
-                read, reading_s = read + chunks, reading_s + chunks * prompt.chunk_bytes / disk_rate
+                read, reading_s = read + chunks, reading_s + size_bytes / disk_rate
             else:
-                fetching_s += fetch_s(chunks * prompt.chunk_bytes, rate, 0.0 if fetched else RTT_S)
+                fetching_s += fetch_s(size_bytes, rate, 0.0 if fetched else RTT_S)
                 fetched, measured = fetched + chunks, measured and bool(rates)
             computing_s = prefill_s((end - have) * prompt.chunk_tokens, one.prefill_tokens_per_s)
             if (saved_s := PRICE_SHARE * computing_s - reading_s - fetching_s) > best_saved_s:
@@ -241,7 +242,7 @@ def _fetch_plan(prompt: ChunkedPrompt, one: Candidate, have: int, sources: Sourc
             rate = measured
     if chunks <= 0 or not holders:
         return _NO_LOAD
-    fetching_s = fetch_s(chunks * prompt.chunk_bytes, rate or BYTES_PER_S_ASSUMED, RTT_S)
+    fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, rate or BYTES_PER_S_ASSUMED, RTT_S)
     if PRICE_SHARE * prefill_s(chunks * prompt.chunk_tokens, one.prefill_tokens_per_s) <= fetching_s:
         return _NO_LOAD
     return LoadPlan(0, 0.0, chunks, fetching_s, rate > 0)

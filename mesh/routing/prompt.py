@@ -7,11 +7,14 @@ prompt, a router can compute the keys. If an engine reports nothing, the load al
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
+
+import numpy as np
 
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import AttentionWindow, NamespaceSet
 from kvmesh.keys.prompts import extend, start_of, with_salt
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.transport.errors import NamespaceError
@@ -53,8 +56,13 @@ class ChunkedPrompt(NamedTuple):
     tokens: int
     chunk_tokens: int = CHUNK_TOKENS_DEFAULT
     chunk_bytes: int = 1
+    """Of one chunk, in all namespaces that a hit needs from its first chunk on."""
     space: Namespace | None = None
     """The namespace of the keys, if it is known."""
+    window_bytes: int = 0
+    """What a hit needs beyond that, for sliding windows and recurrent states."""
+    chains: Callable[[], list[tuple[Namespace, list[bytes], AttentionWindow]]] = list
+    """Returns the keys in all namespaces of the engine; none if its agent cannot prefetch them all."""
 
 
 def description_of(model: str, serves: Mapping[str, str]) -> str:
@@ -64,17 +72,44 @@ def description_of(model: str, serves: Mapping[str, str]) -> str:
     return next(iter(serves.values()))
 
 
-def prompt_of(request: InferenceRequest, description: str, length: int) -> ChunkedPrompt:
-    """The prompt of `length` tokens, for engines whose chunks are in the namespace `description`."""
+def prompt_of(
+    request: InferenceRequest, description: str, length: int, sets: tuple[NamespaceSet, ...] = ()
+) -> ChunkedPrompt:
+    """The prompt of `length` tokens, for engines that report the namespace `description`, on a node with `sets`."""
     find = _space_of if len(request.salt) <= SALT_CHARS_KEPT else _space_of.__wrapped__
     space = find(description, request.salt) if description and request.tokens is not None else None
     if space is not None:
         try:
             keys, _ = extend(space, start_of(space, request.salt), request.tokens or ())
-            return ChunkedPrompt(keys, length, space.chunk_tokens, space.chunk_bytes, space)
+            whole = _set_of(description, sets)
+            chunk_bytes, window_bytes = whole.hit_bytes(len(keys))
+            chains = functools.partial(_chains, request, space, whole)
+            return ChunkedPrompt(keys, length, space.chunk_tokens, chunk_bytes, space, window_bytes, chains)
         except NamespaceError:  # some numbers are not tokens, or there are too many
             pass
     return ChunkedPrompt((), length)
+
+
+def with_set(
+    prompt: ChunkedPrompt, base: bytes, description: str, sets: tuple[NamespaceSet, ...]
+) -> ChunkedPrompt | None:
+    """`prompt` with the bytes of its whole set, if `description` is its namespace, whose unsalted id is `base`."""
+    if (space := _space_of(description, "")) is None or space.id_bytes != base:
+        return None
+    chunk_bytes, window_bytes = _set_of(description, sets).hit_bytes(len(prompt.keys))
+    return prompt._replace(chunk_bytes=chunk_bytes, window_bytes=window_bytes)
+
+
+def _chains(
+    request: InferenceRequest, first: Namespace, whole: NamespaceSet
+) -> list[tuple[Namespace, list[bytes], AttentionWindow]]:
+    tokens, spaces = np.array(request.tokens, "<u4"), whole.spaces(first) if whole.is_local else []
+    return [(space, extend(space, start_of(space, request.salt), tokens)[0], window) for space, window in spaces]
+
+
+@functools.lru_cache(SPACES_KEPT)
+def _set_of(description: str, sets: tuple[NamespaceSet, ...]) -> NamespaceSet:
+    return NamespaceSet.among(sets, descriptions.namespace_from_json(description.encode()))
 
 
 @functools.lru_cache(SPACES_KEPT)

@@ -23,7 +23,7 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
 from kvmesh.routing.node_selector import SENT_KEYS_MAX, Candidate, Cost, NodeSelector
-from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of
+from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of, with_set
 
 PREFILL_TOKENS_PER_S_ASSUMED: Final = 12_000.0
 """If no engine has reported a rate: that of Llama 3.3 70B on two H100, as in `kvmesh replay`."""
@@ -120,8 +120,8 @@ class PromptRouter:
 
 def loads_of(nodes: Collection[str], reported: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:
     """The loads of `nodes`. One that has reported none is assumed to serve what the others do."""
-    serves = next((reported[node].serves for node in nodes if node in reported and reported[node].serves), {})
-    return {node: reported.get(node) or AssumedLoad(serves=serves) for node in nodes}
+    like = next((reported[node] for node in nodes if node in reported and reported[node].serves), NodeLoad())
+    return {node: reported.get(node) or AssumedLoad(serves=like.serves, sets=like.sets) for node in nodes}
 
 
 def prompt_maker(request: InferenceRequest, length: int) -> Callable[[NodeLoad], ChunkedPrompt]:
@@ -130,7 +130,7 @@ def prompt_maker(request: InferenceRequest, length: int) -> Callable[[NodeLoad],
 
     def prompt_for(load: NodeLoad) -> ChunkedPrompt:
         if (description := description_of(request.model, load.serves)) not in made:
-            made[description] = prompt_of(request, description, length)
+            made[description] = prompt_of(request, description, length, load.sets)
         return made[description]
 
     return prompt_for
@@ -177,6 +177,10 @@ class RouteQueryHandler:
         prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
         loads = await self.loads(query.nodes)
         loads = {name: loads[name] for name in _decoding(loads, loads)}
+        if keys and (held := next(iter(self._discovery.map.holders(keys[0]).values()), None)):
+            base = self._discovery.map.base_of(held.namespace_id)
+            whole = (with_set(prompt, base, one, load.sets) for load in loads.values() for one in load.serves.values())
+            prompt = next(filter(None, whole), prompt)
         running = {name: load.open_requests for name, load in loads.items()}
         return self._document([(prompt, loads)], NOTHING, running, will_send=query.will_send)[1] if loads else NOBODY
 

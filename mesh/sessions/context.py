@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
-from kvmesh.keys.namespace import Namespace
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
-from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.loads import EngineLoads, ProcessId
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
 from kvmesh.store.store import Store
+from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
 
 
@@ -40,15 +40,14 @@ class AgentContext:
     misses: MissReasons
     held: HeldChunks
     tenants: Tenants
-    on_space: Callable[[Namespace], list[str]]
-    """Called for each namespace that a session opens. Returns what will keep its chunks from being found."""
-    connections: Counter[int] = field(default_factory=Counter)
+    catalog: NamespaceCatalog
+    connections: Counter[ProcessId] = field(default_factory=Counter)
     """By the client's process."""
-    gpu_fallbacks: dict[int, str] = field(default_factory=dict)
+    gpu_fallbacks: dict[ProcessId, str] = field(default_factory=dict)
     """By the client's process: why it copies to and from its GPU as pageable."""
     numbers: Iterator[int] = field(default_factory=itertools.count)
     """For the next sessions."""
-    engine_pids: set[int] = field(default_factory=set)
+    engine_processes: set[ProcessId] = field(default_factory=set)
     """The connected processes that are engines."""
     refused_clients: Counter[str] = field(default_factory=Counter)
     """Connections, by reason."""

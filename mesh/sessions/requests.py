@@ -17,6 +17,7 @@ from kvmesh.protocol.messages import RequestReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
 from kvmesh.queries.usage import GetRecord
+from kvmesh.routing.loads import ProcessId
 from kvmesh.sessions.arguments import chain_of, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.store.store import Store
@@ -24,7 +25,7 @@ from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 
-def count_request(context: AgentContext, engine: int, space: Namespace | None, report: RequestReport) -> int:
+def count_request(context: AgentContext, engine: ProcessId, space: Namespace | None, report: RequestReport) -> int:
     """Count the report of the process `engine`. Returns how many chunks of the prompt were not computed."""
     now = time.monotonic()
     cached = report.engine_tokens + report.loaded_tokens
@@ -50,7 +51,7 @@ def count_request(context: AgentContext, engine: int, space: Namespace | None, r
     kind = "warm" if report.is_warm_up else "handover" if is_handed_over else "request"
     record = GetRecord(
         kind=kind,
-        engine=engine,
+        engine=engine.pid,
         model="" if space is None else space.model,
         at=now,
         took_s=report.load_s,

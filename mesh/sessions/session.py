@@ -28,6 +28,7 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.queries.misses import Miss
+from kvmesh.routing.loads import ProcessId
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, get_record, lease_local, progress_message
@@ -72,7 +73,7 @@ class Session(asyncio.Protocol):
         self._reader = FrameReader()
         self._transport: asyncio.Transport
         self._welcomed = False
-        self._engine = 0
+        self._engine = ProcessId(0)
         """The client's process, which may have several connections."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._gets: set[PendingGet] = set()
@@ -94,15 +95,17 @@ class Session(asyncio.Protocol):
         self._context.leases.end_session(self._number)
         self._context.store.drop_owner(self)
         self._scratch(0)
+        for space_id in self._spaces:
+            self._context.catalog.closed(space_id)
         if self._welcomed:
             self._context.connections[self._engine] -= 1
             if not self._context.connections[self._engine]:
                 del self._context.connections[self._engine]
                 self._context.gpu_fallbacks.pop(self._engine, None)
                 self._context.engines.ended(self._engine)
-                if self._engine in self._context.engine_pids:
-                    self._context.engine_pids.remove(self._engine)
-                    log.info("the engine with pid %d has disconnected", self._engine)
+                if self._engine in self._context.engine_processes:
+                    self._context.engine_processes.remove(self._engine)
+                    log.info("the engine with pid %d has disconnected", self._engine.pid)
         self._on_gone(self)
 
     def data_received(self, data: bytes) -> None:
@@ -133,7 +136,7 @@ class Session(asyncio.Protocol):
         self._hello_timer.cancel()
         hello = protocol.decode_request(body)
         assert isinstance(hello, protocol.Hello)
-        self._engine = hello.pid
+        self._engine = ProcessId(hello.pid, hello.process)
         send_welcome(context, self._transport.get_extra_info("socket").fileno(), version, self._number)
         self._welcomed = True
         context.connections[self._engine] += 1
@@ -233,6 +236,7 @@ class Session(asyncio.Protocol):
                     url=request.url,
                     serves_all=request.serves_all,
                     role=request.role,
+                    namespaces=request.namespaces,
                 )
                 return None
             case protocol.RequestReport():
@@ -255,8 +259,12 @@ class Session(asyncio.Protocol):
                 f"a chunk of this namespace has {space.chunk_bytes} bytes, but the host memory cache of agent "
                 f"{self._context.node!r} has only {self._context.arena.size_bytes}: start the agent with more --memory"
             )
-        self._spaces.add(space)
-        return self._context.on_space(space)
+        catalog = self._context.catalog
+        if space.id_bytes not in self._spaces:
+            catalog.opened(space.id_bytes)
+        if (oldest := self._spaces.add(space)) is not None:
+            catalog.closed(oldest.id_bytes)
+        return [] if (base := catalog.add(space)) is None else self._context.misses.notes(base)
 
     def _space(self, space_id: bytes) -> Namespace:
         space = self._spaces.get(space_id)
@@ -288,7 +296,7 @@ class Session(asyncio.Protocol):
     def _commit(self, request: protocol.CommitRequest) -> int:
         keys = unpack_keys(request.keys)
         sums = unpack_checksums(request.checksums, len(keys))
-        store, made = self._context.store, (time.time(), f"process {self._engine}")
+        store, made = self._context.store, (time.time(), f"process {self._engine.pid}")
         stored = sum(store.commit(self, key, sum_, *made) is not None for key, sum_ in zip(keys, sums, strict=True))
         store.touch(keys)
         return stored
@@ -312,6 +320,8 @@ class Session(asyncio.Protocol):
         keys = chain_of(request.keys)
         now = time.monotonic()
         wanted = self._fetch_request(request, space, now, slice_of(space, request.part))
+        if request.each:
+            wanted = replace(wanted, shards=request.shards or space.shard[1])
         node = "" if request.node == self._context.node else request.node
         found = self._context.fetcher.estimate(keys, wanted, node)
         if request.decides:
@@ -319,7 +329,7 @@ class Session(asyncio.Protocol):
             self._context.held.served(keys[found.chunks :], ())  # a get asks for the others
             misses = self._context.misses.find(keys, found.chunks, found.reason, wanted.space_id)
             found_by = get_record(
-                "lookup", self._engine, space, now, chunks=len(keys), found=found.chunks, misses=misses
+                "lookup", self._engine.pid, space, now, chunks=len(keys), found=found.chunks, misses=misses
             )
             self._context.usage.count_lookup(found_by)
         local = found.missing[0] if found.missing else len(keys)
@@ -329,9 +339,9 @@ class Session(asyncio.Protocol):
 
     def _note_engine(self) -> None:
         """Commands connect too. Only engines report a load or a request."""
-        if self._engine not in self._context.engine_pids:
-            self._context.engine_pids.add(self._engine)
-            log.info("the engine with pid %d has connected", self._engine)
+        if self._engine not in self._context.engine_processes:
+            self._context.engine_processes.add(self._engine)
+            log.info("the engine with pid %d has connected", self._engine.pid)
 
     def _fetch_request(
         self, request: ChainRequest, space: Namespace, now: float, part: Slice | None = None
@@ -441,7 +451,7 @@ class Session(asyncio.Protocol):
             return
         got = get_record(
             "get",
-            self._engine,
+            self._engine.pid,
             space,
             began_s,
             chunks=len(keys),

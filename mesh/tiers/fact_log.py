@@ -7,9 +7,11 @@ Runs on the agent's loop; a thread does the encoding and the I/O.
 from __future__ import annotations
 
 import asyncio
+import io
+import itertools
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
@@ -36,7 +38,7 @@ class FactLog:
         self._replaces = False
         self.saving: asyncio.Task[None] | None = None
 
-    async def read(self) -> tuple[int, list[bytes]]:
+    async def read(self) -> tuple[int, Iterable[bytes]]:
         """The file's format version and lines. The version is 0 if the file is missing or unreadable."""
         try:
             text = await asyncio.get_running_loop().run_in_executor(self._threads, self._read)
@@ -45,7 +47,7 @@ class FactLog:
                 log.warning("cannot read %s (%s): a purge may find chunks of unknown owner", self.path, error.strerror)
             return 0, []
         version = next((version for version, head in HEADS.items() if text.startswith(head)), 0)
-        return version, text.splitlines()[1:] if version else []
+        return version, itertools.islice(io.BytesIO(text), 1, None) if version else []
 
     def write(self, facts: Sequence[object], *, replaces: bool = False) -> None:
         """Append `facts` in the background, or replace the file with them. Do not mutate them afterwards."""

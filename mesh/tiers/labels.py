@@ -15,6 +15,7 @@ from kvmesh.store.store import Store
 
 LABELLED_CHUNKS_MAX: Final = 65_536
 """Only the most recently labelled chunks are remembered."""
+LISTED_MAX: Final = 1000
 
 
 class Labels:
@@ -24,6 +25,9 @@ class Labels:
         self._store = store
         self._labels: OrderedDict[bytes, tuple[str, bool]] = OrderedDict()
         """By chunk key: the label, and whether the labelled document ends with this chunk."""
+
+    def __len__(self) -> int:
+        return len(self._labels)
 
     def tell(self, chain: Sequence[bytes], label: str) -> None:
         """Give a label to a document, in place of the one that it has."""
@@ -39,10 +43,12 @@ class Labels:
             self._labels.popitem(last=False)
 
     def summary(self) -> list[dict[str, Any]]:
-        """For each label, how many chunks have it, and how many of them are in this node's memory."""
+        """For the largest labels, how many chunks have it, and how many of them are in this node's memory."""
         held = Counter(label for key, (label, _) in self._labels.items() if self._store.get(key) is not None)
         chunks = Counter(label for label, _ in self._labels.values() if label)
-        return [{"label": label, "chunks": count, "held": held[label]} for label, count in chunks.most_common()]
+        return [
+            {"label": label, "chunks": count, "held": held[label]} for label, count in chunks.most_common(LISTED_MAX)
+        ]
 
     def by_label(self, keys: Iterable[bytes] | None = None) -> dict[str, list[bytes]]:
         """The labelled chunks among `keys` (by default all), grouped by label."""

@@ -6,21 +6,23 @@
 - The agents that may come back with chunks on their disks (`roster`).
 
 All this is saved beside each disk's chunks, with the display names. Facts that are not about this node's own chunks are
-also saved in the state folder. Runs on the agent's loop.
+also saved in the state folder. Display names change with each labelled request and no purge needs them, so they are
+written only when a file is compacted. Runs on the agent's loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, Final
 
 import msgspec
 
-from kvmesh.keys.descriptions import tag_of
-from kvmesh.keys.namespace import Namespace, unsalted
+from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
 from kvmesh.tiers.fact_log import FactLog
@@ -28,11 +30,14 @@ from kvmesh.tiers.labels import Labels
 
 LABELLED_MAX: Final = 500_000
 """Pairs of a late label and a chunk, of some 150 bytes each. Beyond it the oldest labels are dropped."""
-ORIGINS_MAX: Final = 100_000
 SERVED_MAX: Final = 4096
 AGENTS_MAX: Final = 4096
-REWRITE_LINES: Final = 50_000
-"""The files are compacted after this many appended lines."""
+APPENDED_MIN: Final = 1000
+"""The files are compacted when more facts and keys were appended than this, and than they had before."""
+STALE_S: Final = 60.0
+"""They are also compacted this long after a display name has changed, or a namespace was forgotten."""
+LEARNED_AT_ONCE: Final = 2000
+"""Facts and keys of a file that are applied before the loop does other work."""
 
 
 class Labelled(msgspec.Struct, tag="label"):
@@ -54,7 +59,7 @@ class DiskUser(msgspec.Struct, tag="user", frozen=True):
     disks: int
 
 
-class Origin(msgspec.Struct, tag="namespace"):
+class Origin(msgspec.Struct, tag="namespace", omit_defaults=True, gc=False):
     """What a purge must know of a namespace."""
 
     id: bytes
@@ -65,6 +70,15 @@ class Origin(msgspec.Struct, tag="namespace"):
     """The tenant's tag (`tag_of`); empty without a tenant."""
     salt: str | None
     """The salt's tag. None: only a description is known, whose tag stands for tenant and salt together."""
+    base: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)] = b""
+    """Of a salted namespace: the id of the same one without the salt. Older releases did not record it."""
+    tag: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")] = ""
+    """With `base`: the tag of tenant and salt together, as in a description."""
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether there is nothing more to learn of the namespace."""
+        return self.salt == "" or bool(self.base)
 
 
 class Served(msgspec.Struct, tag="served", frozen=True):
@@ -80,29 +94,29 @@ _decoder: msgspec.json.Decoder[Fact] = msgspec.json.Decoder(Fact)
 
 
 class Provenance:
-    """The facts of the agent `user`. `spaces()`: the ids of the namespaces of which it has chunks."""
+    """The facts of the agent `user`. `on_origin` gets the id of each namespace whose origin is new."""
 
-    def __init__(
-        self, user: DiskUser, shown: Labels, table: LabelTable, spaces: Callable[[], Collection[bytes]]
-    ) -> None:
+    def __init__(self, user: DiskUser, shown: Labels, table: LabelTable, on_origin: Callable[[bytes], None]) -> None:
         self.shown = shown
         self.late_labels: OrderedDict[str, dict[bytes, None]] = OrderedDict()
         self.origins: dict[bytes, Origin] = {}
+        self.bases: Counter[bytes] = Counter()
+        """By base: how many of `origins` have it."""
         self.served: dict[Served, None] = {}
         self.agents: dict[str, KnownAgent] = {}
         self.logs: dict[FactLog, bool] = {}
         """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
         """The files that are still being read."""
-        self._user, self._table, self._spaces = user, table, spaces
+        self._user, self._table, self._on_origin = user, table, on_origin
         self._earlier_users: Counter[DiskUser] = Counter()
-        self._pairs = self._lines = 0
-        self._origins_max = ORIGINS_MAX
+        self._pairs = self._appended = self._compacted = 0
+        self._rewrite_at = math.inf
 
     def name(self, chain: Sequence[bytes], label: str) -> None:
         """Give a prompt its display name."""
         self.shown.tell(chain, label)
-        self._log(Named(label, list(map(bytes, chain))))
+        self._rewrite_later()
 
     def add_late(self, keys: Iterable[bytes], label: str) -> None:
         """Record a late label: other nodes may have these chunks without it."""
@@ -122,18 +136,27 @@ class Provenance:
             if len(self.agents) > AGENTS_MAX:
                 del self.agents[min(self.agents.values(), key=lambda one: (not one.is_gone, one.epoch)).name]
 
-    def opened(self, space: Namespace) -> None:
-        """Record the origin of a namespace, before its chunks arrive."""
-        known = self.origins.get(space.id_bytes)
-        if known is None or known.salt is None:
-            tenant, salt = map(tag_of, unsalted(space.tenant))
-            self._add_origin(Origin(space.id_bytes, space.model, space.revision, space.layout[:16], tenant, salt))
+    def add_origin(self, origin: Origin) -> None:
+        """Record the origin of a namespace before its chunks arrive, unless as much is known."""
+        known = self.origins.get(origin.id)
+        if known is None or (origin.is_whole, origin.salt is not None) > (known.is_whole, known.salt is not None):
+            self.origins[origin.id] = origin
+            self.bases[origin.base] += 1
+            self._on_origin(origin.id)
+            self._log(origin)
+
+    def drop_origin(self, space_id: bytes) -> None:
+        """Forget a namespace that nothing uses."""
+        base = self.origins.pop(space_id).base
+        self.bases[base] -= 1
+        if not self.bases[base]:
+            del self.bases[base]
+        self._rewrite_later()
 
     def described(self, space_id: bytes, description: Mapping[str, Any]) -> None:
         """Derive a namespace's origin from its description on a disk, which is all that older releases saved."""
         model, revision, layout, tag = (str(description.get(one)) for one in ("model", "revision", "layout", "tenant"))
-        if space_id not in self.origins:
-            self._add_origin(Origin(space_id, model, revision, layout[:16], tag, None if tag else ""))
+        self.add_origin(Origin(space_id, model, revision, layout[:16], tag, None if tag else ""))
 
     def serves(self, fact: Served) -> None:
         """An engine reports one of its models."""
@@ -159,24 +182,34 @@ class Provenance:
 
     def learn(self, lines: Iterable[bytes], *, labels_are_names: bool) -> None:
         """Take facts in JSON, from a file or from a node that drains."""
-        for line in lines:
-            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
-                self._learn(_decoder.decode(line), labels_are_names)
+        for fact in _facts(lines):
+            self._learn(fact, labels_are_names)
 
     async def open(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
         """Load a file's facts, and save later ones to it. `chunks`: those of its disk, if it is on one."""
         self.opening.add(str(file.path))
         version, lines = await file.read()
-        self.opening.discard(str(file.path))
         if version == 1 and chunks is not None:  # version 1 lists all of a disk's labels; its records have none
             self._table.add(chunks, 0, without=UNKNOWN)
-        self.learn(lines, labels_are_names=version == 1)
+        learned = 0
+        for fact in _facts(lines):
+            self._learn(fact, labels_are_names=version == 1)
+            if (learned := learned + _weight(fact)) >= LEARNED_AT_ONCE:
+                learned = 0
+                await asyncio.sleep(0)
+        self.opening.discard(str(file.path))
         self.logs[file] = chunks is not None
         if version or chunks is not None:
             file.write(self._snapshot(is_disk=chunks is not None), replaces=True)
 
+    def compact(self, now: float) -> None:
+        """Rewrite the files if they have been stale for `STALE_S`."""
+        if now > self._rewrite_at:
+            self._rewrite()
+
     async def flush(self, within_s: float) -> list[str]:
         """Wait until all facts are saved. Returns the files whose write is unfinished or has failed."""
+        self.compact(math.inf)
         if saving := [file.saving for file in self.logs if file.saving is not None]:
             await asyncio.wait(saving, timeout=within_s)
         return [str(file.path) for file in self.logs if file.saving is not None or file.has_failed]
@@ -193,8 +226,7 @@ class Provenance:
                 if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # it was renamed
                     self.knows(KnownAgent(fact.name, fact.epoch, has_disks=False, is_gone=True))
             case Origin():
-                if fact.id not in self.origins or (self.origins[fact.id].salt is None and fact.salt is not None):
-                    self._add_origin(fact)
+                self.add_origin(fact)
             case Named():
                 self.name(fact.keys, fact.label)
             case Labelled():
@@ -204,25 +236,22 @@ class Provenance:
                 if fact.label and labels_are_names:
                     self.name(fact.keys, fact.label)
 
-    def _add_origin(self, origin: Origin) -> None:
-        if len(self.origins) >= self._origins_max:  # there may be a salt for each user
-            held = self._spaces()
-            self.origins = {space_id: one for space_id, one in self.origins.items() if space_id in held}
-            self._origins_max = max(ORIGINS_MAX, 2 * len(self.origins))
-        self.origins[origin.id] = origin
-        self._log(origin)
-
     def _log(self, fact: Fact) -> None:
-        self._lines += 1
-        if self._lines > REWRITE_LINES or any(file.has_failed and self._lines % 1000 == 0 for file in self.logs):
+        self._appended += _weight(fact)
+        has_failed = any(file.has_failed for file in self.logs)
+        if self._appended > max(APPENDED_MIN, 0 if has_failed else self._compacted):
             self._rewrite()
             return
         for file, is_disk in self.logs.items():
             if is_disk or isinstance(fact, Labelled | KnownAgent):
                 file.write([fact])
 
+    def _rewrite_later(self) -> None:
+        self._rewrite_at = min(self._rewrite_at, time.monotonic() + STALE_S)
+
     def _rewrite(self) -> None:
-        self._lines = 0
+        self._appended, self._rewrite_at = 0, math.inf
+        self._compacted = len(self.origins) + len(self.shown) + self._pairs
         for file, is_disk in self.logs.items():
             file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
@@ -233,3 +262,13 @@ class Provenance:
             *(Labelled(label, list(keys)) for label, keys in self.late_labels.items()),
             *(Named(label, keys) for label, keys in self.shown.by_label().items()),
         ]
+
+
+def _facts(lines: Iterable[bytes]) -> Iterator[Fact]:
+    for line in lines:
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+            yield _decoder.decode(line)
+
+
+def _weight(fact: Fact) -> int:
+    return len(fact.keys) if isinstance(fact, Labelled) else 1

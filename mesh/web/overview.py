@@ -120,7 +120,7 @@ def overview(
 ) -> dict[str, Any]:
     """Make the document. `nodes` and `top`: the answers to these queries. `rates`: from `bytes_per_s`. In each row,
     `held` has the chunks of each node, in the order of the nodes."""
-    summary = cluster.summary()
+    summary = cluster.summary(cluster.sizes.largest(NAMESPACES_SHOWN_MAX))
     agents = [node for node in nodes["nodes"] if node["role"] == "agent" and node["state"] != "left"]
     shown = sorted(agents, key=lambda node: (node["state"] == "alive", -int(node["chunks"])))[:NODES_SHOWN_MAX]
     shown.sort(key=lambda node: _natural(node["name"]))
@@ -151,10 +151,9 @@ def overview(
         "nodes_total": len(agents),
         "nodes": [_node(node, used.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],
         "others": [_member(node) | {"role": node["role"]} for node in others[:NODES_SHOWN_MAX]],
-        "namespaces_total": len(spaces),
+        "namespaces_total": len(cluster.sizes.sizes),
         "namespaces": [
-            _space(space, names, served) | {"prefixes": prefixes[space.namespace_id.hex()]}
-            for space in spaces[:NAMESPACES_SHOWN_MAX]
+            _space(space, names, served) | {"prefixes": prefixes[space.namespace_id.hex()]} for space in spaces
         ],
         "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
         "moves": moves,
@@ -204,7 +203,7 @@ def _node(node: Document, used: Document | None) -> dict[str, Any]:
 
 def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[str, str], str]) -> dict[str, Any]:
     """`variant` tells it from other namespaces of its model."""
-    fields = descriptions.description_fields(space.description)
+    fields = descriptions.description_fields(space.description, space.tag)
     shard = fields.get("shard")
     variant = ["tails"] * str(fields.get("layout")).startswith("tail of ") + ["tenant or salt"] * bool(
         fields.get("tenant")

@@ -236,3 +236,12 @@ def test_cluster_benchmarks_run_at_small_scale(monkeypatch: pytest.MonkeyPatch, 
     assert cluster.replayed(1)[1].ratio == 1
     assert cluster.join(1, peers=5, stock=10_000)[1].value == 20
     assert cluster.journals(1, peers=4, seconds=1)[1].value > 0
+
+
+@pytest.mark.cluster
+def test_the_tenant_benchmarks_run_at_small_scale(monkeypatch):
+    for name, value in {"NAMESPACES": 160, "SALTS": 100, "POLL_S": 0.2, "NEW_SALTS": 3, "REQUESTS": 2000}.items():
+        monkeypatch.setattr(f"benchmarks.tenants.{name}", value)
+    cpu, stall, provenance = cluster.tenants(1)
+    assert (cpu.value > 0, stall.value > 0, provenance.ratio) == (True, True, 1)
+    assert cluster.tenant_hits(1)[0].value > 10

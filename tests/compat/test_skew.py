@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -16,6 +16,8 @@ import kvmesh
 from kvmesh.client import engine_client
 from kvmesh.client.controller_client import open_cluster_client
 from tests.compat import old
+from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.node.test_many_salts import loaded
 from tests.mesh.tiers.support import SPACE, chain
 from tests.support import content
 from tests.support.cluster import Cluster
@@ -81,6 +83,22 @@ def test_todays_client_and_agent_work_with_a_released_agent(tmp_path, released, 
             assert [(one["chunks"], one["complete"]) for one in done] == [(4, False), (8, True)]
             put(b, chain(3), label="z")
             assert b.drain()["nodes"][0]["chunks"] == a.purge(label="z")["nodes"][-1]["chunks"] == 4
+
+
+@pytest.mark.parametrize("commit", old.PROTOCOLS)
+@pytest.mark.parametrize("writer", [0, 1], ids=["old writes", "new writes"])
+def test_salted_shards_are_shared_with_a_released_agent_across_tp_sizes(tmp_path, commit, writer):
+    with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:
+        nodes = [agent := earlier.agent("old"), today.agent("new", join=[agent.gossip_address])]
+        with (
+            closing(Engine(kvmesh.connect(nodes[writer].socket), tp=4)) as first,
+            closing(Engine(reader := kvmesh.connect(nodes[1 - writer].socket), tp=2, deadline_s=10.0)) as second,
+        ):
+            assert loaded(first, "user") == 0
+            wait_until(
+                lambda: sum(row["chunks"] for row in reader.map()["namespaces"] if row["model"]) == 40, 20, "known"
+            )
+            assert loaded(second, "user") == 80
 
 
 def test_a_disk_survives_a_rollback_and_no_purge_claims_too_much(tmp_path, released):

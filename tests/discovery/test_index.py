@@ -60,7 +60,7 @@ def test_runs_are_those_of_each_node_by_itself(steps: list[tuple[str, str, int, 
         for name, holdings in nodes.items():
             held = {chunk: mask for chunk, mask in truth[name].items() if mask}
             assert {chunk: record.tiers for chunk, record in holdings.items()} == held
-            assert len(holdings) == len(held) == sum(holdings.tally().values())
+            assert len(holdings) == len(held) == holdings.tally.total[0]
 
 
 def test_later_writes_sweep_entries_of_lost_node() -> None:

@@ -6,7 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvmesh.discovery import TIERS, Journal, Record, node_id
-from kvmesh.discovery.journal.holdings import Holdings, Totals
+from kvmesh.discovery.journal.holdings import Holdings
+from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, DESCRIPTIONS_MAX
 from kvmesh.discovery.packing import ADMIT, DESCRIBE, EVICT, TIER_BITS
 from tests.discovery.support import OTHER_SPACE, SIZE, SPACE, key
@@ -108,9 +109,9 @@ def test_fingerprints_and_totals_depend_on_what_is_held_alone(changes: list[tupl
     assert holdings.fingerprint == fresh.fingerprint
     assert holdings.fingerprints() == fresh.fingerprints()
     assert dict(holdings.items()) == dict(fresh.items())
-    assert holdings.tally() == fresh.tally()
+    assert holdings.tally.by_namespace == fresh.tally.by_namespace
     assert holdings.count == len(truth)
-    assert len(holdings) == len({name for name, _ in truth}) == sum(holdings.tally().values())
+    assert len(holdings) == len({name for name, _ in truth}) == holdings.tally.total[0]
 
 
 def test_a_swap_of_tiers_changes_the_fingerprint() -> None:

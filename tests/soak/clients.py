@@ -11,10 +11,11 @@ import random
 import threading
 import time
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import kvmesh
+from kvmesh.keys.namespace import salted
 from kvmesh.transport.errors import KVMeshError
 from tests.support import content
 from tests.support.content import KIB, MIB, chain_of, space_of
@@ -22,6 +23,10 @@ from tests.support.content import KIB, MIB, chain_of, space_of
 LATE_S = 2.0
 """How much later than its deadline a get may return: every core is busy, and processes are stopped and started."""
 SPACES = (space_of(4 * KIB), space_of(64 * KIB), space_of(512 * KIB), space_of(2 * MIB))
+USERS = [
+    [replace(SPACES[0], shard=(rank, 8), tenant=salted("", f"user {user}")) for rank in range(8)] for user in range(40)
+]
+"""The namespaces of a TP 8 engine's users, who have one chain each. They are more than a connection keeps open."""
 CHAINS = 60
 """Chains of each namespace: few enough that nodes share them, and more than the arenas hold."""
 CHUNKS_MAX = 24
@@ -111,6 +116,10 @@ class Client(threading.Thread):
 
     def _act(self, mesh: kvmesh.Mesh, seat: Seat) -> None:
         rng = self._rng
+        if rng.random() < 0.1:
+            for shard in rng.choice(USERS):
+                self._get(mesh, seat, shard, chain_of(shard, 0, 4))
+            return
         space = rng.choice(SPACES)
         # Low numbers are asked for more often, as prompts are.
         chain = chain_of(space, int(CHAINS * rng.random() ** 2), rng.randrange(1, CHUNKS_MAX + 1))

@@ -166,7 +166,7 @@ def _account(plane: Plane) -> list[str]:
         for space in SPACES:
             for seed in range(CHAINS):
                 node.mesh.delete_checked(chain_of(space, seed, CHUNKS_MAX))
-    next(iter(plane.nodes.values())).mesh.purge(all=True)  # what the deleter has left
+    next(iter(plane.nodes.values())).mesh.purge(all=True)  # what the deleter and the users have left
     for node in plane.nodes.values():
         store = node.stats("store")
         if store["chunks"] or store["used_bytes"] != store["quarantined_bytes"]:

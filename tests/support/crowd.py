@@ -79,7 +79,7 @@ class Extra:
     def _usage(self) -> NodeUsage:
         gets = self.usage.stats()
         told = {name: gets[name] for name in NodeUsage.__struct_fields__ if name in gets}
-        held_bytes = sum(record.size_bytes * times for record, times in self.journal.holdings.tally().items())
+        held_bytes = self.journal.holdings.tally.total[1]
         return NodeUsage(
             **told, bytes_in=self.received.total(), bytes_out=0, received=self.received, held_bytes=held_bytes,
             memory_bytes=ARENA_BYTES, prefixes=self.usage.prefixes(PREFIXES_TOLD_MAX),

@@ -193,6 +193,7 @@ class Servers:
         extra: dict[str, Any] | None = None,
         wait: bool = True,
         port: int | None = None,
+        wrapper: Sequence[str] = (),
     ) -> Server:
         """Start a server on one core (or "0|1": a core for each worker), with the connector when there is an `agent`
         (its socket). Most tests count whole chunks, so tails are off unless `extra` has them."""
@@ -209,7 +210,7 @@ class Servers:
                 "--kv-transfer-config",
                 json.dumps(transfer_config({"socket": str(agent), "tails": False} | (extra or {}))),
             ]
-        server = Server(name, command, port, environment_of(core), self._folder / f"{name}.vllm.log")
+        server = Server(name, [*wrapper, *command], port, environment_of(core), self._folder / f"{name}.vllm.log")
         self._servers.append(server)
         if wait:
             server.wait_ready()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -130,3 +132,19 @@ def test_a_conversation_goes_where_its_cache_is(mesh: Mesh) -> None:
     mesh.agents[there].kill()
     fourth = mesh.say(messages, "Good night.")
     assert (fourth.node, fourth.pieces > 1) == (here, True)
+
+
+def test_engines_in_two_pid_namespaces_count_as_two(tmp_path, model):
+    container = ["unshare", *["--map-current-user"] * bool(os.getuid()), "--pid", "--fork", "--mount-proc"]
+    with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
+        agent, started = cluster.agent("a", memory="1GiB"), []
+        for core, port in enumerate((free_port(), free_port())):
+            how = {"extra": {"engine_url": f"http://127.0.0.1:{port}"}, "flags": ["--served-model-name", f"m{core}"]}
+            started.append(
+                servers.start(str(core), agent.socket, core=core, port=port, wait=False, wrapper=container, **how)
+            )
+        with kvmesh.connect(agent.socket) as client:
+            wait_until(lambda: set(client.models()) == {"m0", "m1"}, 300, "both engines have reported")
+            assert set(client.engine_urls()) == {server.url for server in started}
+        first, second = re.findall(r"engine with pid (\d+) has connected", agent.log)
+        assert first == second, "the test needs equal PIDs"

@@ -22,9 +22,11 @@ from dataclasses import dataclass, field
 import torch
 
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.sglang.memory import HostPages, PageBuffers, copy_page
 from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
 from kvmesh.keys.namespace import Namespace, with_parents
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
 log = logging.getLogger("sglang.kvmesh")
@@ -79,6 +81,9 @@ class PoolStorage:
         self.space = space
         self.load_s_per_token = 0.0
         """In the last load."""
+        self.window = AttentionWindow()
+        """The pages that a hit needs, as of the last lookup."""
+        self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
         self._backend = backend
         self._link = backend.link
         self._index = PageIndex(pages)
@@ -196,10 +201,9 @@ class PoolStorage:
             log.exception("internal error in kvmesh: %s failed", what)
 
     def _log(self, error: KVMeshError) -> None:
-        """Log an error once, and not for each request while the agent is away."""
-        kind = "no agent" if isinstance(error, AgentUnavailableError) else str(error)
-        if kind != self._backend.last_error:
-            self._backend.last_error = kind
+        """Log an error once, not for each request. The link logs that the agent is away."""
+        if not isinstance(error, AgentUnavailableError) and str(error) != self._backend.last_error:
+            self._backend.last_error = str(error)
             log.warning("kvmesh could not look up, load or save all pages: %s", error)
 
     def _load(self, names: Sequence[str], copy: Copy) -> int:
@@ -229,10 +233,15 @@ class PoolStorage:
                 with self._link.use() as mesh:
                     result = mesh.put(space, {key: functools.partial(copy, index) for index, key in enumerate(chain)})
                     stored = mesh.lookup(space, chain).local if result.refused else len(chain)
-            except AgentUnavailableError as error:
-                self._log(error)
+            except AgentUnavailableError:
                 return [True] * len(names)
-            self._backend.last_error = ""
+            if result.refused:
+                self._dropping.failed(NO_ROOM)
+            else:
+                self._dropping.succeeded()
+            if self._backend.last_error:
+                self._backend.last_error = ""
+                log.info("kvmesh saves pages again")
             if result.stored:
                 self._backend.stats.saves.append((result.stored, time.monotonic() - start, result.bytes_stored))
         return [index < stored for index in range(len(names))]

@@ -20,6 +20,7 @@ from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.sglang.identity import KV
 from kvmesh.engines.sglang.pool_storage import PoolStorage
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import page_names, page_seed
 from kvmesh.transport.errors import KVMeshError
 
@@ -83,7 +84,7 @@ class Serving(NamedTuple):
     name: Callable[[], str]
     """Of its model, in requests."""
     url: str
-    is_pipelined: bool
+    stages: int
 
 
 class Reporter:
@@ -133,7 +134,7 @@ class Reporter:
 
     def _handle(self, report: Report, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
         if isinstance(report, EngineLoad):
-            return self._tell_load(space, serves_all=len(pools) == 1)
+            return self._tell_load(space, pools)
         names = report.prompt.names(space.chunk_tokens)
         if isinstance(report, FinishedRequest):
             return self._keep(pools, names, report.hint)
@@ -145,11 +146,17 @@ class Reporter:
             pool.save_again(names[: report.engine_tokens // space.chunk_tokens])
         return None
 
-    def _tell_load(self, space: Namespace, *, serves_all: bool) -> None:
+    def _tell_load(self, space: Namespace, pools: Mapping[str, PoolStorage]) -> None:
         if (serving := self._serving) is None:
             return
-        load, serves_all = self._load, serves_all and not serving.is_pipelined
-        served = {serving.name(): replace(space, lookahead_tokens=1) if load.is_bigram else space}
+        load = self._load
+        served = {serving.name(): replace(space, lookahead_tokens=int(load.is_bigram))}
+        own = NamespaceSet.of(
+            (replace(one, shard=(rank, one.shard[1]), lookahead_tokens=int(load.is_bigram)), pool.window)
+            for pool in (pools[KV], *pools.values())
+            if (one := pool.space()) is not None
+            for rank in range(one.shard[1])
+        )
         with self._link.use() as mesh:
             if self._rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
@@ -160,7 +167,9 @@ class Reporter:
                 serves=served,
                 url=serving.url,
                 open_requests=load.open_requests,
-                serves_all=serves_all,
+                serves_all=len(pools) == serving.stages == 1,
+                # This process does not know the other pipeline stages. They are priced as if they were like its own.
+                namespaces=NamespaceSet(own.groups * serving.stages, is_local=serving.stages == 1),
             )
 
     def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:

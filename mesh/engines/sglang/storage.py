@@ -30,6 +30,7 @@ from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
 from kvmesh.engines.sglang.updates import call_after_updates
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
@@ -57,7 +58,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         del kwargs  # SGLang's factory passes none
         self._config = storage_config
         self._settings = identity.settings(storage_config.extra_config or {})
-        self._link = AgentLink(connect_to(self._settings.get("socket")))
+        self._link = AgentLink(connect_to(self._settings.get("socket")), log=log)
         self._backend = Backend(
             self._link, self._settings.get("deadline_s"), lambda: self._spaces.weights, lambda: self._steps.is_active
         )
@@ -73,7 +74,7 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         is_first = storage_config.tp_rank == storage_config.pp_rank == storage_config.attn_cp_rank == 0
         if is_first:
             warn_if_untested("SGLang", __version__, log)
-        serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size > 1)
+        serving = Serving(_served_name, self._settings.get("engine_url", ""), storage_config.pp_size)
         self._reporter = Reporter(
             self._link, lambda: {} if self._is_off else dict(self._pools), serving if is_first else None
         )
@@ -219,7 +220,10 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
         if transfer.hit_policy == interface.PoolHitPolicy.ALL_PAGES:
             return set(range(1, pool.count_available(keys) + 1))
         if transfer.hit_policy == interface.PoolHitPolicy.TRAILING_PAGES:
-            return _window_lengths(pool.count_available, keys, max(1, len(transfer.keys or ())))
+            pages = max(1, len(transfer.keys or ()))
+            if (space := pool.space()) is not None:
+                pool.window = AttentionWindow(max(pool.window.reach or 0, pages * space.chunk_tokens))
+            return _window_lengths(pool.count_available, keys, pages)
         return set()
 
     def _each(

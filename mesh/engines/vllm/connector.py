@@ -86,7 +86,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         super().__init__(vllm_config, role, kv_cache_config)
         transfer = vllm_config.kv_transfer_config
         self._settings = identity.settings(transfer.kv_connector_extra_config)
-        self._link = AgentLink(connect_to(self._settings.get("socket")))
+        self._link = AgentLink(connect_to(self._settings.get("socket")), log=log)
         # The worker side:
         self._connector_worker: MeshConnectorWorker | None = None
         self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
@@ -305,6 +305,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             deadline_s=settings.get("deadline_s"),
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
             serves=functools.partial(self._spaces.served, identity.served_names(config)),
+            namespaces=self._spaces.namespace_set(),
             url=settings.get("engine_url", ""),
             role=settings.get("role", "both"),
         )

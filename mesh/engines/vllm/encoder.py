@@ -92,7 +92,7 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
         settings = check_settings(extra, COMMON | {"fixed_weights": bool}, where)
         self._has_fixed_weights = bool(settings.get("fixed_weights"))
         deadline_s = settings.get("deadline_s", OUTPUT_DEADLINE_S)
-        self._link = AgentLink(connect_to(settings.get("socket")))
+        self._link = AgentLink(connect_to(settings.get("socket")), log=log)
         self._outputs = EncoderOutputs(
             self._link,
             model=settings.get("model") or identity.model_name(vllm_config),

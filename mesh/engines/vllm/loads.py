@@ -15,7 +15,7 @@ def load_parts(
     """By form of layers, what a hit on `tokens` needs of `chunks`; vLLM has the earlier tokens. See `add_slices`."""
     parts: dict[int, LoadPart] = {}
     for cache in {cache.kind: cache for cache in caches}.values():
-        needed = max(tokens.stop - cache.needed_tokens(tokens.stop), tokens.start) // chunk_tokens
+        needed = max(tokens.stop - cache.window.needed_tokens(tokens.stop), tokens.start) // chunk_tokens
         if not (own := range(max(needed, chunks.start), chunks.stop)):
             continue  # vLLM already has these chunks, or they are outside the window
         indexes = cache.block_indexes(own, chunk_tokens)

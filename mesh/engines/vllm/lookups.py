@@ -8,7 +8,6 @@ for results only briefly (`lookup_wait`), and checks again at the next step.
 from __future__ import annotations
 
 import functools
-import itertools
 import logging
 import math
 import queue
@@ -20,6 +19,7 @@ from typing import Any, Final
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media, chain_of, tail_of
 from kvmesh.engines.vllm.handover import chains_of, expected_chain, warn_of_recompute
@@ -27,11 +27,12 @@ from kvmesh.engines.vllm.handover_wait import HandoverWait
 from kvmesh.engines.vllm.handover_waiter import HandoverWaiter
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
-from kvmesh.fetch.price import chunks_worth_loading
+from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.limits import ENGINE_DEADLINE_MIN_S
 from kvmesh.protocol.reasons import Reason
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, UnsupportedModelError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S
 
 ENGINE_LOOKUP_THREADS: Final = 4
@@ -84,6 +85,10 @@ class PrefixLookup:
     reason: str = ""
     """Why no more can be loaded, if that is due to other shards or kinds of layers than the first."""
 
+    def set_hit(self, found: tuple[int, int, int | None, str]) -> None:
+        """Record the whole chunks that were found for one tensor-parallel size."""
+        self.loadable_chunks, self.local_chunks, self.writer_tp_size, self.reason = found
+
     def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
         """A repeat of this lookup, which reuses its namespaces and chunk keys."""
         return PrefixLookup(
@@ -110,7 +115,14 @@ class LookupClient:
         self.nodes: dict[int, str] = {}
         """For each worker, by rank, the name of its agent. In an engine of several hosts it may not be ours."""
         self._queue: queue.SimpleQueue[PrefixLookup | None] = queue.SimpleQueue()
-        self._tp_sizes: tuple[float, dict[tuple[Any, ...], set[int]]] = (-ENGINE_SHARDINGS_S, {})
+        self._tp_sizes: dict[tuple[Any, ...], tuple[float, set[int]]] = {}
+        """By `_common_fields`: until when the sizes are valid, and the sizes."""
+        self._outage = Outage(log, "kvmesh's lookups fail, so prompts are prefilled", "kvmesh's lookups succeed again")
+        self._sizes_outage = Outage(
+            log,
+            "kvmesh cannot look for KV cache of other tensor-parallel sizes",
+            "kvmesh finds other tensor-parallel sizes again",
+        )
         for _ in range(ENGINE_LOOKUP_THREADS):
             threading.Thread(target=self._run, args=(self._queue,), name="kvmesh-lookups", daemon=True).start()
         self.handovers = HandoverWaiter(link)
@@ -132,8 +144,10 @@ class LookupClient:
             try:
                 if not self._answer(lookup):
                     continue
-            except (KVMeshError, OSError) as error:
+            except (AgentUnavailableError, UnsupportedModelError) as error:  # these have their own log lines
                 log.debug("a lookup at the agent failed: %s", error)
+            except (KVMeshError, OSError) as error:
+                self._outage.failed(error)
             except Exception:
                 log.exception("internal error in kvmesh: a lookup failed; the engine continues without it")
             lookup.done.set()
@@ -151,20 +165,28 @@ class LookupClient:
         with self.link.use() as mesh:
             if lookup.wait is not None:
                 self._finish_handover(mesh, lookup, lookup.wait)
-            tp_size = lookup.writer_tp_size
-            best = self._count_loadable(mesh, lookup, tp_size)
-            if best[0] < length:
-                split = [space for which, space in spaces.items() if self._caches[which].shards_max != 1]
-                sizes: Sequence[int | None] = self._other_tp_sizes(mesh, split[0]) if split else []
-                sizes = [*sizes, None] if tp_size is not None else sizes
-                others = [self._count_loadable(mesh, lookup, size) for size in sizes]
-                best = max([best, *others], key=lambda found: found[0])
-            lookup.loadable_chunks, lookup.local_chunks, lookup.writer_tp_size, lookup.reason = best
+            lookup.set_hit(self._count_loadable(mesh, lookup, lookup.writer_tp_size))  # kept if a later step fails
+            if lookup.loadable_chunks < length:
+                self._try_other_sizes(mesh, lookup)
             if lookup.tail_tokens:
                 self._count_tail(mesh, lookup)
             if lookup.prefetches and lookup.local_chunks < lookup.loadable_chunks:
                 self._prefetch(mesh, lookup)
+        self._outage.succeeded()
         return True
+
+    def _try_other_sizes(self, mesh: Mesh, lookup: PrefixLookup) -> None:
+        """Take a longer hit that engines of another tensor-parallel size have stored."""
+        split = [space for which, space in lookup.by_cache.items() if self._caches[which].shards_max != 1]
+        try:
+            sizes: list[int | None] = [*self._other_tp_sizes(mesh, split[0])] if split else []
+            for size in sizes if lookup.writer_tp_size is None else [*sizes, None]:
+                if (found := self._count_loadable(mesh, lookup, size))[0] > lookup.loadable_chunks:
+                    lookup.set_hit(found)
+        except AgentUnavailableError:
+            raise
+        except KVMeshError as error:
+            self._sizes_outage.failed(error)
 
     def _park(self, lookup: PrefixLookup, wait: HandoverWait) -> bool:
         """Begin to wait for the saves of a prefill engine. False if there is nothing to wait for."""
@@ -205,7 +227,7 @@ class LookupClient:
         """Prefetch the chunks that this node's workers will load. A prefetch cannot take a part of a chunk."""
         for cache, source, node in self._sources(lookup, lookup.writer_tp_size):
             if source.byte_range is None and node in ("", mesh.node):
-                needed = cache.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)
+                needed = cache.window.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)
                 mesh.prefetch(source.space, source.keys[needed.start : needed.stop])
 
     def _count_loadable(
@@ -219,8 +241,9 @@ class LookupClient:
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
         chunks = local = len(sources[0][1].keys) if sources else 0
         deadline_s, (rate, told_rate) = lookup.rate.load_deadline_s(chunks * chunk_tokens), _rates(lookup.rate)
-        times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
+        times: list[tuple[AttentionWindow, Sequence[float]]] = []
         offered: list[int] = []
+        shards = len({cache.rank for cache, _, _ in sources})
         for cache, source, node in sources:
             needs_end = cache.reach is not None
             found = mesh.lookup(
@@ -231,15 +254,16 @@ class LookupClient:
                 prefill_tokens_per_s=told_rate,
                 each=True,
                 node=node,
+                shards=shards,
             )
-            times.append((cache, found.fetch_s))
+            times.append((cache.window, found.fetch_s))
             chunks = chunks if needs_end else min(chunks, found.chunks)
             if not needs_end or cache.kind == 0:  # all layers of a model may have a window
                 local = min(local, found.local)
             offered.append(chunks)
             if not chunks:
                 break
-        costs_s = _costs_s(times, chunks, chunk_tokens)
+        costs_s = prefix_costs_s(times, chunks, chunk_tokens)
         chunks = chunks_worth_loading(costs_s, chunk_tokens, rate, deadline_s)
         reason = ""  # the agent itself knows the miss reason of the first source
         if min(costs_s[chunks:], default=math.inf) < math.inf:
@@ -251,22 +275,33 @@ class LookupClient:
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
         size, (rate, told) = lookup.tail_tokens, _rates(lookup.rate)
-        times: list[tuple[WorkerCacheSpec, Sequence[float]]] = []
+        times: list[tuple[AttentionWindow, Sequence[float]]] = []
         chunks, first, deadline_s = CHAIN_CHUNKS_MAX, 0, 0.0
-        for cache, whole, node in self._sources(lookup, lookup.writer_tp_size):
+        sources = self._sources(lookup, lookup.writer_tp_size)
+        shards = len({cache.rank for cache, _, _ in sources})
+        for cache, whole, node in sources:
             tail = tail_slice(lookup, cache, whole, lookup.loadable_chunks)
             if not (keys := tail.keys[:chunks]):
                 return
             first = lookup.loadable_chunks * whole.space.chunk_tokens // size
             deadline_s = lookup.rate.load_deadline_s((first + len(keys)) * size)
             found = mesh.lookup(
-                tail.space, keys, deadline_s=deadline_s, part=tail.part, prefill_tokens_per_s=told, each=True, node=node
+                tail.space,
+                keys,
+                deadline_s=deadline_s,
+                part=tail.part,
+                prefill_tokens_per_s=told,
+                each=True,
+                node=node,
+                shards=shards,
             )
             lookup.is_tail_local = lookup.is_tail_local if times else found.local > 0
-            times.append((cache, found.fetch_s))
+            times.append((cache.window, found.fetch_s))
             chunks = found.chunks if cache.reach is None else len(keys)
         if times:
-            lookup.tail_chunks = chunks_worth_loading(_costs_s(times, chunks, size, first), size, rate, deadline_s)
+            lookup.tail_chunks = chunks_worth_loading(
+                prefix_costs_s(times, chunks, size, first), size, rate, deadline_s
+            )
 
     def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice, str]]:
         """The slices that a load needs, each once per node: workers with equal heads share a slice. Empty if some
@@ -290,17 +325,20 @@ class LookupClient:
         shards = source_shards(cache, space, cache.shard[1] if tp_size is None else tp_size)
         return tuple(head_slice(theirs, _chain(lookup, theirs), taken, filled) for theirs, taken, filled in shards)
 
-    def _other_tp_sizes(self, mesh: Any, space: Namespace) -> list[int]:
+    def _other_tp_sizes(self, mesh: Mesh, space: Namespace) -> list[int]:
         """The other tensor-parallel sizes of which the cluster has chunks of this model."""
-        read_at, sizes = self._tp_sizes
-        if time.monotonic() - read_at >= ENGINE_SHARDINGS_S:
-            sizes = {}
-            for known in mesh.map()["namespaces"]:
-                shard = known.get("shard")
-                if isinstance(shard, list) and len(shard) == 2:
-                    sizes.setdefault(_common_fields(known.get), set()).add(shard[1])
-            self._tp_sizes = time.monotonic(), sizes
-        return sorted(sizes.get(_common_fields(lambda name: getattr(space, name)), set()) - {space.shard[1]})
+        now, own = time.monotonic(), _common_fields(lambda name: getattr(space, name))
+        until, sizes = self._tp_sizes.get(own, (now, set()))
+        if now >= until:
+            try:
+                spaces = mesh._model_spaces(space.model, space.revision)  # noqa: SLF001 - no public API
+                shards = [known.get("shard") for known in spaces if _common_fields(known.get) == own]
+                sizes = {shard[1] for shard in shards if isinstance(shard, list) and len(shard) == 2}
+                self._sizes_outage.succeeded()
+            finally:  # after a failure, too, the next query waits
+                valid = {fields: one for fields, one in self._tp_sizes.items() if one[0] > now}
+                self._tp_sizes = valid | {own: (now + ENGINE_SHARDINGS_S, sizes)}
+        return sorted(sizes - {space.shard[1]})
 
 
 def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
@@ -313,25 +351,6 @@ def _rates(rate: PrefillRate) -> tuple[float | None, float | None]:
     to routers as the engine's, so it is None if `load_weight` has scaled it."""
     own, weight = rate.break_even_tokens_per_s, rate.load_weight
     return (own, own) if own is None or weight == 1 else (own / weight, None)
-
-
-def _costs_s(
-    times: Sequence[tuple[WorkerCacheSpec, Sequence[float]]], chunks: int, chunk_tokens: int, first: int = 0
-) -> list[float]:
-    """For each prefix length, from one chunk on: the time to fetch the chunks that all workers need for it.
-
-    The workers fetch concurrently, and mostly over one link, so their times add up. `times`: each source's fetch time
-    per chunk, from chunk `first` on.
-    """
-    costs_s = [0.0] * chunks
-    for cache, fetch_s in times:
-        if cache.reach is None:
-            own = list(itertools.accumulate(fetch_s[:chunks]))
-        else:
-            starts = (cache.needed_chunks(first + end, chunk_tokens).start - first for end in range(1, chunks + 1))
-            own = [sum(fetch_s[max(start, 0) : end]) for end, start in enumerate(starts, 1)]
-        costs_s = [before + more for before, more in zip(costs_s, own, strict=True)]
-    return costs_s
 
 
 def _common_fields(field_of: Callable[[str], Any]) -> tuple[Any, ...]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.parts import Part
 
 CacheId = tuple[int, int]
@@ -70,16 +71,10 @@ class WorkerCacheSpec:
         kept = whole if self.reach is None else min(whole, -(-self.reach // self.block_tokens))
         return [index for chunk in chunks for index in range((chunk + 1) * whole - kept, (chunk + 1) * whole)]
 
-    def needed_chunks(self, chunks: int, chunk_tokens: int) -> range:
-        """The chunks that a hit of `chunks` chunks needs."""
-        end = chunks * chunk_tokens
-        return range((end - self.needed_tokens(end)) // chunk_tokens, chunks)
-
-    def needed_tokens(self, tokens: int) -> int:
-        """How many of the last tokens a hit of `tokens` tokens needs."""
-        if self.reach is None:
-            return tokens
-        return tokens % (self.reach + 1) if self.restarts else min(tokens, self.reach)
+    @property
+    def window(self) -> AttentionWindow:
+        """Which tokens of a prefix these layers need."""
+        return AttentionWindow(self.reach, self.restarts)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ arrive before the request's own hint.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -17,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.hints import Hint
-from kvmesh.engines.link import AgentLink
+from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.handover import handover_of
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
@@ -25,8 +26,9 @@ from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.handover import PrefillEnd, Role
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 ENGINE_TELL_S: Final = 3.0
@@ -113,17 +115,19 @@ class Reporter:
 
     def __init__(
         self,
-        link: AgentLink,
+        lookups: LookupClient,
         rate: PrefillRate,
         serves: Callable[[], dict[str, Namespace]],
+        namespaces: NamespaceSet | None,
         url: str,
         role: Role,
         *,
         serves_all: bool,
     ) -> None:
         """For routers: `serves` returns the engine's namespaces by served model name, and `url` is its endpoint.
-        `role`, `serves_all`: see `Mesh.tell_load`."""
-        self._link = link
+        `namespaces`, `role`, `serves_all`: see `Mesh.tell_load`."""
+        self._link, self._nodes, self._namespaces = lookups.link, lookups.nodes, namespaces
+        self._outage = Outage(log, "kvmesh cannot report to its agent", "kvmesh reports to its agent again")
         self._rate = rate
         self._serves = serves
         self._about: dict[str, Any] = {"url": url, "role": role, "serves_all": serves_all}
@@ -146,8 +150,11 @@ class Reporter:
             try:
                 with self._link.use() as mesh:
                     self._send(mesh, report)
+                self._outage.succeeded()
+            except AgentUnavailableError:
+                pass  # the link logs it
             except (KVMeshError, OSError) as error:
-                log.debug("a report to the agent failed: %s", error)
+                self._outage.failed(error)
             except Exception:
                 log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
 
@@ -177,6 +184,9 @@ class Reporter:
             served = self._serves()
             self._ask_peers(mesh, next(iter(served.values()), None))
             rate = self._rate.measured_tokens_per_s  # if None, routers assume the current mean of other engines
+            if self._namespaces is not None:
+                is_local = set(self._nodes.values()) <= {mesh.node}
+                self._about["namespaces"] = NamespaceSet(self._namespaces.groups, is_local)
             mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
         else:
             fields = report._asdict()
@@ -194,9 +204,5 @@ class Reporter:
 
     def _connect(self) -> None:
         """Connect early, so that the first request does not wait for the connection, and log the result."""
-        try:
-            with self._link.use() as mesh:
-                node = mesh.stats()["node"]
-            log.info("kvmesh shares this engine's KV cache through agent %s at %s", node, mesh.socket)
-        except KVMeshError as error:
-            log.warning("kvmesh shares nothing until an agent is available; vLLM prefills as usual (%s)", error)
+        with contextlib.suppress(KVMeshError), self._link.use() as mesh:
+            log.info("kvmesh shares this engine's KV cache through agent %s at %s", mesh.node, mesh.socket)

@@ -330,12 +330,14 @@ class SavePlanner:
         saves, first = [], chunks * self._chunk_tokens // size
         for kind, (cache, *_) in self._savers.items():
             # Where chunked attention restarts, a hit needs no block. But a decode engine waits for the last block.
-            own = range(max(first, min(cache.needed_chunks(end // size, size).start, end // size - 1)), end // size)
+            own = range(
+                max(first, min(cache.window.needed_chunks(end // size, size).start, end // size - 1)), end // size
+            )
             if (blocks := self._chunk_block_ids(cache, own, block_ids, size)) is not None:
                 saves.append(
                     _ActiveSave(tracker, kind, range(own.start - first, own.stop - first), blocks, is_tail=True)
                 )
-            elif cache.needed_tokens(own.stop * size):
+            elif cache.window.needed_tokens(own.stop * size):
                 return []
         return saves
 

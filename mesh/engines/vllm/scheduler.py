@@ -46,6 +46,7 @@ from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
 from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
 
@@ -88,6 +89,7 @@ class MeshConnectorScheduler:
         deadline_s: float | None = None,
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
         serves: Callable[[], dict[str, Namespace]] = dict,
+        namespaces: NamespaceSet | None = None,
         url: str = "",
         role: Role = "both",
         clock: Callable[[], float] = time.monotonic,
@@ -96,7 +98,7 @@ class MeshConnectorScheduler:
         `has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
         `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `handovers`: see
         `handover`. `pauses`: see `LookupWait.pause`. `add_candidate` gets each chunk of a request: its index and its
-        key. `serves`, `url`, `role`: see `Reporter`."""
+        key. `serves`, `namespaces`, `url`, `role`: see `Reporter`."""
         self._lookups = lookups
         self._caches = caches
         self._chunk_tokens = chunk_tokens
@@ -131,7 +133,7 @@ class MeshConnectorScheduler:
         self._lookup_wait = LookupWait(clock)
         self._report_load_at = 0.0
         serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
-        self._reporter = Reporter(lookups.link, self._rate, serves, url, role, serves_all=serves_all)
+        self._reporter = Reporter(lookups, self._rate, serves, namespaces, url, role, serves_all=serves_all)
         self._sender = HandoverSender(self._saves, lookups.nodes, self._reporter.send, num_blocks, clock)
         self._pauses = pauses
 

@@ -22,6 +22,7 @@ from kvmesh.engines.vllm.messages import CacheId, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.weights import RevisionReader, adapter_fingerprint, files_version, local_model_path
 from kvmesh.keys.namespace import Namespace, salted
+from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 
 ADAPTERS_TOLD_MAX: Final = 32
@@ -96,6 +97,13 @@ class CacheSpaces:
             with contextlib.suppress(KVMeshError, OSError, ValueError):
                 found[name] = self.of(None, adapter)()[min(self._caches)]
         return found
+
+    def namespace_set(self) -> NamespaceSet:
+        """The namespaces of all workers, for routers."""
+        return NamespaceSet.of(
+            (space_of(cache, self._model, "", "", self._chunk_tokens, self._lookahead_tokens), cache.window)
+            for _, cache in sorted(self._caches.items())
+        )
 
     def change_revision(self, change: str) -> None:
         """From now on the engine has other weights, which `change` names."""

@@ -36,11 +36,12 @@ from typing import Any, Final
 import torch
 
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.fetch.price import chunks_worth_loading
 from kvmesh.protocol.reasons import Reason
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
 ENGINE_LOAD_THREADS: Final = 4
 """Loads that run at the same time in one worker."""
@@ -83,6 +84,7 @@ class MeshConnectorWorker:
         self._node = ""
         """The name of this worker's agent, as it was last reported."""
         self._may_pin = False
+        self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
         self._loaders.submit(self._connect)
 
     # --- vLLM's thread ---------------------------------------------------------------------------------------------
@@ -270,10 +272,10 @@ class MeshConnectorWorker:
             self._put(save, cancelled, counts)
         except Exception as error:
             counts["dropped_chunks"] += len(save.slices[self._rank].keys) - counts["known_chunks"]
-            if isinstance(error, KVMeshError):
-                log.debug("chunks were not saved: %s", error)
-            else:
+            if not isinstance(error, KVMeshError):
                 log.exception("internal error in kvmesh: a save failed")
+            elif not isinstance(error, AgentUnavailableError):  # the link logs that
+                self._dropping.failed(error)
         counts["save_us"] += round((time.monotonic() - start) * 1e6)
         self._end_save(save, counts)
         self._connect()
@@ -299,7 +301,9 @@ class MeshConnectorWorker:
         check()
         with self._link.use() as mesh:
             rate = save.prefill_tokens_per_s
-            found = mesh.lookup(space, keys, deadline_s=save.deadline_s, prefill_tokens_per_s=rate, each=True)
+            found = mesh.lookup(
+                space, keys, deadline_s=save.deadline_s, prefill_tokens_per_s=rate, each=True, shards=len(save.slices)
+            )
             # A load would fetch the chunks of all workers that save.
             costs_s = [len(save.slices) * one for one in itertools.accumulate(found.fetch_s[: found.chunks])]
             known = chunks_worth_loading(costs_s, space.chunk_tokens, rate, save.deadline_s)
@@ -311,6 +315,10 @@ class MeshConnectorWorker:
                 counts["saved_bytes"] += result.bytes_stored
                 counts["known_chunks"] += result.existed
                 counts["dropped_chunks"] += result.refused
+                if result.refused:
+                    self._dropping.failed(NO_ROOM)
+                else:
+                    self._dropping.succeeded()
 
 
 def _front(source: HeadSlice, chunks: int | None) -> HeadSlice:

@@ -286,8 +286,7 @@ def test_a_client_that_breaks_the_protocol_is_disconnected_and_the_others_live_o
 
 
 def test_tenant_count_may_exceed_namespace_limits(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
-    for limit in ("kvmesh.protocol.messages.SESSION_SPACES_MAX", "kvmesh.node.agent.SPACES_MAX"):
-        monkeypatch.setattr(limit, 5)
+    monkeypatch.setattr("kvmesh.protocol.messages.SESSION_SPACES_MAX", 5)
     agents.start("a")
     mesh = agents.mesh("a")
     tenants = [replace(SPACE, tenant=str(number)) for number in range(12)]
@@ -337,11 +336,11 @@ def test_peers_with_another_dtype_are_named(agents: LocalAgents) -> None:
     other = kvmesh.Namespace(
         model="m", revision="r", dtype="bfloat16", layers=2, kv_heads=2, head_dim=16, chunk_tokens=16
     )
-    notes = agents.do(lambda: b._describe(other))
+    notes = agents.do(lambda: b._misses.notes(other))
     assert notes == [
         "model 'm': dtype is 'bfloat16' here and 'float32' on a peer: these two share no chunks",
     ]
-    assert agents.do(lambda: b._describe(SPACE)) == []
+    assert agents.do(lambda: b._misses.notes(SPACE)) == []
 
 
 @pytest.mark.parametrize("description", [b'{"a":' + b"[" * 2000, b'{"model": "\xff"}', b"[]"])

@@ -49,7 +49,13 @@ def test_a_controller_answers_every_question(tmp_path: Path) -> None:
     with controller(tmp_path) as address, controller_client.open_cluster_client(controller=address) as seen:
         assert [(node["name"], node["role"]) for node in seen.nodes()["nodes"]] == [("c", "controller")]
         nothing: dict[str, list[object]] = {"labels": [], "namespaces": [], "nodes": []}
-        assert seen.map() == {"complete": True, "entries": 0, "missing": 0, **nothing}
+        assert seen.map() == {
+            "complete": True,
+            "entries": 0,
+            "missing": 0,
+            "unlisted": {"namespaces": 0, "chunks": 0, "bytes": 0},
+            **nothing,
+        }
         assert seen.locate([b"k" * 32]) == {"chunks": 1, "holders": []}
         assert seen.stats()["node"] == "c"
 

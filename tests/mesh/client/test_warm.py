@@ -20,6 +20,7 @@ from kvmesh import aio
 from kvmesh.client import warm as warming
 from kvmesh.client.mesh import Mesh
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.routing.loads import ProcessId
 from tests.mesh.cli.fakes import Cli
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE
@@ -155,7 +156,13 @@ def test_a_new_model_is_warmed_beside_the_old_one(
     new, loads = replace(SPACE, revision="new"), agents.entered["a"].engines
     url = engine.url if tells_url else ""
     agents.do(
-        lambda: loads.tell(1, time.monotonic(), serves={"m": namespace_to_json(new).decode()}, url=url, serves_all=True)
+        lambda: loads.tell(
+            ProcessId(1, "id"),
+            time.monotonic(),
+            serves={"m": namespace_to_json(new).decode()},
+            url=url,
+            serves_all=True,
+        )
     )
     mesh.tell_load(0, serves={"m": SPACE})  # the old one reports last
     assert mesh.warm(engine.url, texts(2)).computed == 2

@@ -8,6 +8,7 @@ import pytest
 
 from kvmesh.disk.spaces import SpaceDescriptions
 from kvmesh.disk.volume import Volume
+from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
 from kvmesh.transport.errors import SettingsError
 from kvmesh.web.metrics import exposition_text
@@ -27,10 +28,10 @@ def test_a_read_by_a_peer_counts_as_reuse(agents, is_handover, written):
 
 def test_the_cost_of_a_new_salt_is_constant():
     saved = []
-    spaces = SpaceDescriptions(lambda all_: saved.append(len(all_)), set)
+    spaces = SpaceDescriptions(lambda all_: saved.append(len(all_)))
     spaces.loaded({})
     for number in range(10_000):
-        spaces.add(f"{number:032x}", {"tenant": str(number)})
+        spaces.add(f"{number:032x}", {"tenant": str(number)}, ())
     assert sum(saved) < 10 * 10_000
 
 
@@ -39,7 +40,9 @@ def test_the_descriptions_of_salts_survive_a_restart(agents):
     for number in range(30):
         node.put(chain(0, 1, space := replace(SPACE, tenant=salted("", str(number)))), space)
     node.restart()
-    assert len(node.agent.disk.disks[0].spaces.by_id) == 30
+    agents.wait_for(lambda: len(node.agent.journal.holdings) == 30)
+    rows = {(row["model"], row["tenant"]) for row in node.mesh.map()["namespaces"]}
+    assert rows == {("m", tag_of(salted("", str(number)))) for number in range(30)}
 
 
 def test_a_metric_shows_a_dead_disk(agents):

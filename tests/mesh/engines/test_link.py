@@ -29,6 +29,9 @@ from tests.support.waiting import wait_until
 class Connection:
     closed = False
 
+    def changes(self, keys) -> None:
+        pass
+
     def close(self) -> None:
         self.closed = True
 

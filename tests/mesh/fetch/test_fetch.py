@@ -63,7 +63,7 @@ def test_estimate_sums_time_of_successive_surveys(agents: LocalAgents) -> None:
     class FourEach:
         """Each survey finds four more chunks, which take a second."""
 
-        def survey(self, keys: Sequence[bytes], _: float) -> Survey:
+        def survey(self, keys: Sequence[bytes], *_: float) -> Survey:
             count = min(4, len(keys))
             return Survey(count, [], [Stretch(count, 4.0 * SPACE.chunk_bytes)], 0.0)
 

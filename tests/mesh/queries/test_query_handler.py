@@ -55,7 +55,9 @@ class FakeDiscovery:
     def map(self) -> Any:
         return self
 
-    def summary(self) -> Any:
+    base_of = None
+
+    def summary(self, _) -> Any:
         self.nodes: list[Any] = []
         return self
 

@@ -11,7 +11,7 @@ from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.router.decision import EngineSelector
 from kvmesh.router.engines import EnginePool
 from kvmesh.router.statistics import Statistics
-from kvmesh.routing.loads import EngineLoads, NodeLoad
+from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import PromptRouter
 from tests.support.chunks import SPACE
@@ -31,7 +31,7 @@ class Host:
         for pid, name in enumerate("ab"):
             told = {"queue_tokens": 0, "space": SPACE, **engines.get(name, {})}
             serves = {"m": namespace_to_json(told.pop("space")).decode()}
-            table.tell(pid, 0.0, rate=1000.0, url=name, serves=serves, **told)
+            table.tell(ProcessId(pid, "id"), 0.0, rate=1000.0, url=name, serves=serves, **told)
         self.pool.update_from_agents({"host": msgspec.json.decode(table.load(0.0, {}).encode(), type=NodeLoad)})
 
     def select(self, tokens):

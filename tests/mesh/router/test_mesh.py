@@ -6,11 +6,13 @@ import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import aiohttp
 import pytest
 
 from kvmesh.keys import descriptions
+from kvmesh.keys.namespace import salted
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.router import process
@@ -38,24 +40,30 @@ def engine(agents: LocalAgents, name: str) -> Iterator[StubEngine]:
         agents.run(stub.stop())
 
 
-def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("tp", "salt"), [(1, ""), (8, "user 7")])
+def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents, monkeypatch, tp, salt) -> None:
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 0.0)
     monkeypatch.setattr(process, "LOAD_FRESH_S", 0.01)
     a, b = pair(agents)
-    chain = SPACE.chain(list(TEXT.encode()))
-    mesh_a, mesh_b = agents.mesh("a"), agents.mesh("b")
-    put(mesh_a, SPACE, chain)
+    mesh_a, mesh_b, chain = agents.mesh("a"), agents.mesh("b"), []
+    for rank in range(tp):
+        space = replace(SPACE, shard=(rank, tp), tenant=salted("", salt))
+        put(mesh_a, space, keys := space.chain(list(TEXT.encode())))
+        chain += keys
     agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
     settings = RouterSettings("r", mesh_port=0, port=0, membership="static", join=("a:1", "b:1"))
 
     async def ask() -> tuple[str, str]:
-        async with aiohttp.ClientSession() as session, session.post(url, json={"model": "m", "prompt": TEXT}) as answer:
+        async with (
+            aiohttp.ClientSession() as session,
+            session.post(url, json={"model": "m", "prompt": TEXT, "cache_salt": salt}) as answer,
+        ):
             return answer.headers.get("x-kvmesh-node", ""), answer.headers.get("x-kvmesh-reason", "")
 
     with engine(agents, "a") as at_a, engine(agents, "b") as at_b:
         a.engines.urls, b.engines.urls = (at_a.url,), (at_b.url,)
         for mesh in (mesh_a, mesh_b):
-            mesh.tell_load(0, 100.0, serves={"m": SPACE})
+            mesh.tell_load(0, 100.0, serves={"m": replace(SPACE, shard=(0, tp))})
         node, addresses = agents._enter("r", open_router(settings, agents._opens("r")))
         url = f"http://{addresses['proxy_address']}/v1/completions"
         try:

@@ -14,7 +14,7 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.routing import loads
-from kvmesh.routing.loads import ENGINES_MAX, QUEUE_KEPT_S, SERVED_KEPT_S, AgentLoads, EngineLoads, NodeLoad
+from kvmesh.routing.loads import ENGINES_MAX, QUEUE_KEPT_S, SERVED_KEPT_S, AgentLoads, EngineLoads, NodeLoad, ProcessId
 from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
 from kvmesh.transport.errors import CallerError, ProtocolError, UnreachableError
 from tests.support.agents import LocalAgents
@@ -31,12 +31,12 @@ def always_asks(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_node_has_the_mean_load_of_its_engines() -> None:
     engines = EngineLoads()
     assert engines.load(0.0, {}) == NodeLoad()
-    engines.tell(1, 0.0, queue_tokens=100, rate=1000.0)
-    engines.tell(2, 1.0, queue_tokens=300)
+    engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=100, rate=1000.0)
+    engines.tell(ProcessId(2, "id"), 1.0, queue_tokens=300)
     assert engines.load(2.0, {"b": 5.0}) == NodeLoad(200, 1000.0, {"b": 5.0})
     assert engines.load(QUEUE_KEPT_S + 0.5, {}) == NodeLoad(300, 1000.0)
     for engine in range(3, ENGINES_MAX + 3):
-        engines.tell(engine, 2.0, queue_tokens=0)
+        engines.tell(ProcessId(engine, "id"), 2.0, queue_tokens=0)
     assert engines.load(2.0, {}).queue_tokens == 0
 
 
@@ -121,16 +121,16 @@ def test_routers_hear_what_an_engine_serves(agents: LocalAgents) -> None:
 
 def test_an_engine_that_has_ended_counts_only_without_another() -> None:
     engines = EngineLoads()
-    engines.tell(1, 0.0, serves={"chat": "old"})
-    engines.ended(1)
+    engines.tell(ProcessId(1, "id"), 0.0, serves={"chat": "old"})
+    engines.ended(ProcessId(1, "id"))
     assert engines.serves(1.0) == {"chat": "old"}, "it may come back"
-    engines.tell(2, 1.0, serves={"chat": "new"})
+    engines.tell(ProcessId(2, "id"), 1.0, serves={"chat": "new"})
     assert engines.served(2.0) == [{"chat": "new"}]
-    engines.tell(3, 2.0, serves={"code": "other"})
-    engines.ended(3)
+    engines.tell(ProcessId(3, "id"), 2.0, serves={"code": "other"})
+    engines.ended(ProcessId(3, "id"))
     assert engines.served(2.0) == [{"chat": "new"}]
     assert engines.serves(2.0) == {"chat": "new", "code": "other"}, "it may come back"
-    engines.tell(1, 3.0, serves={"chat": "old"})
+    engines.tell(ProcessId(1, "id"), 3.0, serves={"chat": "old"})
     assert len(engines.served(4.0)) == 2
 
 
@@ -228,8 +228,8 @@ def test_the_engine_at_a_url_is_known_for_certain_or_not_at_all(
 ) -> None:
     loads = EngineLoads(flag)
     for process, (space, url) in enumerate(engines):
-        loads.tell(process, 0.0, serves={"m": space}, url=url, serves_all=True)
+        loads.tell(ProcessId(process, "id"), 0.0, serves={"m": space}, url=url, serves_all=True)
     assert loads.served_at("http://it", is_loopback, 1.0).get("m") == found
     for process in range(len(engines)):
-        loads.ended(process)
+        loads.ended(ProcessId(process, "id"))
     assert loads.served_at("http://it", is_loopback, 1.0) == {}

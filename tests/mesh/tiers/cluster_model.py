@@ -28,10 +28,12 @@ from tests.support.agents import LocalAgents
 MEMORY, DISK, SHARE = 12, 24, 6
 """In chunks."""
 TTL_S, KEEP_S, STEP_S = 1000, 100_000, 2000
-SPACES = (replace(SPACE, tenant=salted("acme", "u1")), replace(SPACE, model="other"))
+SHARDS = [replace(SPACE, tenant=salted("acme", "u1"), shard=(rank, 2)) for rank in range(2)]
+SPACES = (SHARDS[0], replace(SPACE, model="other"), SHARDS[1])
 PROMPTS = [(space, space.chain([7] * 4 + [number] * 8)) for space in SPACES for number in (1, 2)]
 """Three chunks each, of which the first is shared."""
-SELECTIONS = {("tenant", "acme"): PROMPTS[:2], ("salt", "u1"): PROMPTS[:2], ("model", "other"): PROMPTS[2:]}
+SELECTIONS = dict.fromkeys([("tenant", "acme"), ("salt", "u1")], PROMPTS[:2] + PROMPTS[4:])
+SELECTIONS |= {("model", "other"): PROMPTS[2:4]}
 SELECTIONS |= {("all", True): PROMPTS}
 KEYS = {key for _, keys in PROMPTS for key in keys}
 QUOTAS = [
@@ -97,8 +99,11 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(at=number)
     def turn_over(self, at):
+        """New users of a TP 2 engine fill the memory."""
         for _ in range(MEMORY // 4):
-            content.put(self._node(at).mesh, SPACE, content.chain_of(SPACE, next(self.numbers), 4))
+            tenant = salted("", f"user {next(self.numbers)}")
+            for space in (replace(one, tenant=tenant) for one in SHARDS):
+                content.put(self._node(at).mesh, space, content.chain_of(space, 0, 2))
             self._settle(self._node(at))
 
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x"]), ttl_s=st.sampled_from([None, TTL_S]))
@@ -225,12 +230,20 @@ class Cluster(RuleBasedStateMachine):
             self._settle(node)
         self.agents.wait_for(agree)
         for node in self.live:
+            self.agents.do(lambda node=node: self._check_namespaces(node.agent))
             held = self._held(node)
             assert not held & self.purged, f"{node.name} has a purged chunk"
             assert self.retained[node] | self.pinned[node] <= held, f"{node.name} has lost a retained chunk"
             assert all(map(node.agent.held.is_kept, self.retained[node])), f"{node.name} has ended a retention"
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    def _check_namespaces(self, agent):
+        agent.catalog.sweep(agent.fetcher.flights.namespaces(), has_old_peers=False)
+        assert all(agent.catalog.description(one) for one in agent.store.space_bytes), "a namespace is not described"
+        assert len(agent.journal.descriptions) <= 5, "a salt is described"
+        counted = sum(row.held_bytes for row in agent.tenants.largest())
+        assert counted == agent.store.stats().chunk_bytes, "the tenants' bytes do not add up"
+
     def _node(self, at):
         return self.live[at % len(self.live)]
 

@@ -171,7 +171,7 @@ def test_an_agent_that_is_gone_costs_hits_and_nothing_else(
     assert storage.batch_get(names) == [None, None]
     assert storage.set(names[0], before[0])
     assert equal(contents(pool, *range(engine.PAGES)), before)
-    assert caplog.text.count("kvmesh could not look up, load or save all pages") == 1
+    assert caplog.text.count("until its agent responds") == 1
     agents.start("a")
     wait_until(lambda: storage.batch_set_v1(names, places(0, 1)) and storage.batch_exists(names) == 2, 20, "it is back")
 

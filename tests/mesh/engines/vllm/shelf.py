@@ -14,6 +14,7 @@ import torch
 
 from kvmesh.client.results import Lookup
 from kvmesh.engines.vllm.sharding import PAGES
+from kvmesh.keys.descriptions import describe
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part
 from kvmesh.protocol.queries import Signals
@@ -114,17 +115,11 @@ class Shelf:
         self.prefetches.append(tuple(chain))
         return len(chain)
 
-    def stats(self) -> dict[str, Any]:
-        return {"node": "shelf"}
+    def changes(self, keys: Sequence[bytes]) -> None:
+        """It replies."""
 
-    def map(self) -> dict[str, Any]:
-        names = ("model", "revision", "dtype", "layers", "layout", "chunk_tokens")
-        return {
-            "namespaces": [
-                {name: getattr(space, name) for name in names} | {"shard": list(space.shard)}
-                for space in self.spaces.values()
-            ]
-        }
+    def _model_spaces(self, model: str, revision: str) -> list[dict[str, Any]]:
+        return [describe(space) | {"shard": list(space.shard)} for space in list(self.spaces.values())]
 
     def close(self) -> None:
         """Nothing to close."""

@@ -61,7 +61,7 @@ def test_layers_of_one_kind_are_stored_together() -> None:
 )  # fmt: skip
 def test_sliding_window_reach_determines_needed_chunks(reach: int | None, needed: range, places: list[int]) -> None:
     cache = replace(CACHE, reach=reach)
-    assert cache.needed_chunks(5, 32) == needed
+    assert cache.window.needed_chunks(5, 32) == needed
     assert cache.block_indexes(range(3, 4), 32) == list(places)
 
 

@@ -7,19 +7,31 @@ down alike, and the bandwidth is given to the agent, so nothing depends on time.
 import dataclasses
 import threading
 from collections import Counter
+from dataclasses import replace
+from functools import partial
+from random import Random
 
+import msgspec
 import pytest
 import torch
 
+from kvmesh.discovery import Run
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.lookups import LookupClient, PrefixLookup
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.engines.vllm.spaces import CacheSpaces
 from kvmesh.engines.vllm.step_timer import StepTimer
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
-from kvmesh.fetch.rates import Rates
+from kvmesh.fetch.rates import PeerPath, Rates
+from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.protocol import queries
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_selector import Candidate, NodeSelector
+from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.route import prompt_maker
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
 
 __all__ = ["shelf", "start"]
@@ -34,12 +46,23 @@ class Hosts:
 
     def __init__(self, agents, monkeypatch):
         self.agents, self.gbit_per_s, self.nodes = agents, 10, {}
-        monkeypatch.setattr(Rates, "one_more", lambda *_: self.gbit_per_s * 1e9 / 8 / SCALE)
+        monkeypatch.setattr(Rates, "bytes_per_s", lambda *_: self.gbit_per_s * 1e9 / 8 / SCALE)
         monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
         agents.start("b")
         agents.start("c", join=("b",))
         self.agent = agents.start("a", join=("b", "c"))
         agents.wait_alive(self.agent, "b", "c")
+        self.rates = self.agent.fetcher.reads.rates
+        for path in (PeerPath("b", "memory"), PeerPath("c", "memory")):
+            agents.do(lambda path=path: (self.rates.began(path, 0.0), self.rates.ended(path, 0.0)))
+
+    def prompt(self, caches, *, is_local=True):
+        """As a router sees it, after the engine's report has passed through the agent."""
+        spaces = CacheSpaces(caches, model="m", revision="r", tenant="", chunk_tokens=256)
+        mesh, whole = self.agents.mesh("a"), NamespaceSet(spaces.namespace_set().groups, is_local)
+        mesh.tell_load(0, 1.0, serves=spaces.served(["m"]), namespaces=whole)
+        load = msgspec.convert(mesh._ask(queries.LoadQuery()), NodeLoad)
+        return prompt_maker(InferenceRequest("m", tokens=TOKENS), len(TOKENS))(load)
 
     def put(self, node, ranks, caches=CACHES, chunks=slice(None)):
         mesh = self.agents.mesh(node)
@@ -175,3 +198,51 @@ def test_the_scheduler_tells_prompts_from_decoding(start, monkeypatch):
     engine.wait_lookups()
     engine.run()
     assert timed == [210]
+
+
+STAGES = {(0, rank): replace(CACHES[0, rank], shard=(rank % 4, 4), stage=(rank // 4, 2)) for rank in range(TP)}
+REPLICAS = {which: replace(cache, shard=(0, 1)) for which, cache in CACHES.items()}
+WINDOWED = CACHES | {(1, one.rank): replace(one, kind=1, layout="window", reach=300) for one in CACHES.values()}
+
+
+@pytest.mark.parametrize("caches", [CACHES, STAGES])
+@pytest.mark.parametrize(("gbit_per_s", "chunks"), [(120, 0), (140, CHUNKS)])
+def test_a_running_load_halves_the_bandwidth_of_the_next(hosts, caches, gbit_per_s, chunks):
+    hosts.gbit_per_s = gbit_per_s
+    hosts.put("b", range(TP), caches)
+    hosts.agents.do(lambda: [hosts.rates.began(PeerPath("b", "memory"), 0.0) for _ in range(TP)])
+    assert hosts.offered(caches) == chunks
+
+
+@pytest.mark.parametrize("caches", [CACHES, STAGES, REPLICAS, WINDOWED])
+def test_routers_expect_the_fetch_time_that_the_engine_prices(hosts, caches, monkeypatch):
+    priced = []
+    monkeypatch.setattr(
+        "kvmesh.engines.vllm.lookups.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS
+    )
+    hosts.put("b", range(TP), caches)
+    hosts.offered(caches, tokens_per_s=1)
+    prompt = hosts.prompt(caches)
+    candidate = Candidate("a", 0, 1.0, {"b": hosts.rates.bytes_per_s()})
+    [cost] = NodeSelector(Random(0)).costs(prompt, [candidate], [Run("b", CHUNKS, "ram", 0)], 0.0)
+    [routed] = hosts.agents.mesh("a").route(prompt.space, prompt.keys, nodes=["a"])["candidates"]
+    assert [cost.fetch_s, routed["fetch_s"]] == pytest.approx(priced * 2, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("caches", "ranks", "gbit_per_s", "chunks"),
+    [
+        (CACHES, TP, 70, 64),
+        (CACHES, TP, 60, 0),
+        (CACHES, TP - 1, 400, 0),
+        (STAGES, TP, 70, 64),
+        (WINDOWED, TP, 400, 80),
+    ],
+)
+def test_all_shards_are_prefetched_or_none(hosts, caches, ranks, gbit_per_s, chunks):
+    hosts.gbit_per_s = gbit_per_s
+    hosts.put("b", range(ranks), caches)
+    assert (
+        hosts.agents.do(partial(hosts.agent.fetcher.prefetch_set, hosts.prompt(caches).chains(), 10, 20_000)) == chunks
+    )
+    assert not hosts.prompt(caches, is_local=False).chains()

@@ -13,6 +13,7 @@ from hypothesis import settings
 from kvmesh.engines import hints
 from kvmesh.engines.vllm import lookup_wait
 from kvmesh.engines.vllm.reports import EngineLoad
+from kvmesh.keys.namespace import salted
 from tests.mesh.engines.vllm import fixtures
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
@@ -424,10 +425,11 @@ def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, 
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
     monkeypatch.setattr("kvmesh.engines.vllm.lookups.ENGINE_SHARDINGS_S", 0.0)
     rng.seed(f"{rng.random()} {seed}")
-    sizes = (1, 2, 4) if kinds is not HYBRID else (rng.choice((1, 2)),)  # states have no heads to be taken apart
+    sizes = (1, 2, 4, 8) if kinds is not HYBRID else (rng.choice((1, 2, 8)),)  # states cannot be resharded
     engines = [
         start(
             tp=rng.choice(sizes),
+            heads=8,
             blocks=rng.randrange(40, 90) * sum(len(kind.groups) for kind in kinds),
             kinds=kinds,
             shares=rng.random() < 0.7,
@@ -436,22 +438,25 @@ def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, 
         )
         for _ in range(3)
     ]
-    shelf.loses = rng.choice((0.0, 0.2))
+    shelf.loses = rng.choice((0.0, 0.3)) / max(len(engine.movers) for engine in engines)
     asked: list[tuple[Engine, Request]] = []
     for number in range(30):
         engine = rng.choice(engines)
         prompt = text(rng.randrange(1, 60), seed=rng.randrange(4)) + text(rng.randrange(12), seed=number)
-        asked.append((engine, engine.ask(prompt or [1], rng.randrange(1, 24))))
+        tenant = salted("", rng.choice(("", "regular", "regular", f"user {number}")))
+        asked.append((engine, engine.ask(prompt or [1], rng.randrange(1, 24), tenant)))
         for _ in range(rng.randrange(6)):
             rng.choice(engines).step()
+        if rng.random() < 0.2:
+            engine.run()  # so that later requests find its chunks
         if rng.random() < 0.15:
             given_up = rng.choice(asked)
             given_up[0].abort(given_up[1])
     for engine in engines:
         engine.run()
-    # A state is stored only where a step ended: with a large budget, that is the end of each prompt.
-    if kinds is not HYBRID or any(engine.budget < 1000 for engine in engines):
-        assert sum(request.loaded_tokens for _, request in asked) > 0
+    shelf.loses, prompt = 0.0, text(41, seed=99)
+    engines[0].answer(prompt)
+    assert engines[1].answer(prompt).loaded_tokens == 40, "they still share"
 
 
 def test_the_agent_is_told_how_busy_the_engine_is(start: Start, shelf: Shelf) -> None:

@@ -99,6 +99,9 @@ class Engine:
         kinds: Sequence[Kind] = PLAIN,
         name: str = "e",
         tails: bool = False,
+        heads: int = HEADS,
+        head_dim: int = HEAD_DIM,
+        deadline_s: float | None = None,
     ) -> None:
         """`replicas`: so many workers hold the same heads. `budget`: tokens a step. `ahead`: a draft model reads so
         many tokens more than the model has computed."""
@@ -107,8 +110,8 @@ class Engine:
         blocks += 1  # the one that is none
         self.pool = Pool(blocks, shares, kinds)
         groups = tp // replicas
-        self.heads = HEADS // groups
-        shape = (blocks, self.heads, BLOCK, 2 * HEAD_DIM)
+        self.heads, self.model_heads = heads // groups, heads
+        shape = (blocks, self.heads, BLOCK, 2 * head_dim)
         self.caches = [list(torch.zeros(LAYERS, *shape)) for _ in range(tp * stages)]  # one allocation, as vLLM's
         pages = [
             {
@@ -124,7 +127,7 @@ class Engine:
                 stage=(rank // tp, stages),
                 layers=LAYERS * len(kind.groups),
                 heads=self.heads,
-                head_dim=HEAD_DIM,
+                head_dim=head_dim,
                 head_bytes=pages[rank][number].head_bytes,
                 block_tokens=BLOCK,
                 dtype="float32",
@@ -150,6 +153,7 @@ class Engine:
             num_blocks=blocks,
             ahead=ahead,
             tail_tokens=BLOCK * tails,
+            deadline_s=deadline_s,
         )
         self.requests: dict[str, Request] = {}
         self._finished: set[str] = set()
@@ -428,9 +432,9 @@ class Engine:
         for rank, layers in enumerate(self.caches):
             cache = self.ranks[0, rank]
             for number, layer in enumerate(layers, cache.stage[0] * LAYERS):
-                heads = number * HEADS + cache.shard[0] * self.heads + np.arange(self.heads) + group * 1000
+                heads = number * self.model_heads + cache.shard[0] * self.heads + np.arange(self.heads) + group * 1000
                 values = (states[:, None] * 7 + heads) % PRIME
-                yield layer.numpy(), blocks, tokens % BLOCK, np.repeat(values[:, :, None], 2 * HEAD_DIM, 2)
+                yield layer.numpy(), blocks, tokens % BLOCK, np.repeat(values[:, :, None], 2 * cache.head_dim, 2)
 
 
 def _states(tokens: Sequence[int]) -> list[int]:

@@ -1,0 +1,121 @@
+"""The running totals of one node's chunks: in all, by namespace, and by base namespace.
+
+Each ``cache_salt`` has namespaces of its own, so a node may hold hundreds of thousands. Only their *base*, the same
+namespace without the salt, is described. A *link* names the base of a salted namespace, and lasts as long as the node
+holds a chunk of that namespace. No query here scans the namespaces. No clock, no I/O, one thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from operator import add
+from typing import Final, NamedTuple, Self
+
+from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
+from kvmesh.discovery.packing import TIERS
+from kvmesh.discovery.ranking import Ranking
+
+Counts = tuple[int, ...]
+"""Chunks and bytes, then the same for each tier. A plain tuple, which the garbage collector does not track."""
+NO_COUNTS: Final[Counts] = (0, 0) * (1 + len(TIERS))
+
+
+class Record(NamedTuple):
+    """A chunk on one node, without its key."""
+
+    namespace_id: bytes
+    size_bytes: int
+    tiers: int
+    """A mask: `kvmesh.discovery.packing.TIER_BITS`."""
+
+
+@dataclass(slots=True)
+class Totals:
+    """A sum over chunks. `tiers` has (chunks, bytes) for each tier: a chunk on two of them counts in both."""
+
+    chunks: int = 0
+    size_bytes: int = 0
+    tiers: dict[str, tuple[int, int]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, counts: Iterable[Counts]) -> Self:
+        """The sum of `counts`."""
+        chunks, size_bytes, *rest = map(sum, zip(NO_COUNTS, *counts, strict=True))
+        pairs = zip(TIERS, rest[::2], rest[1::2], strict=True)
+        return cls(chunks, size_bytes, {tier: (count, size) for tier, count, size in pairs if count})
+
+    def add(self, record: Record, times: int) -> None:
+        """Count `times` chunks of this record."""
+        self.chunks += times
+        self.size_bytes += times * record.size_bytes
+        for bit, tier in enumerate(TIERS):
+            if record.tiers >> bit & 1:
+                chunks, size_bytes = self.tiers.get(tier, (0, 0))
+                self.tiers[tier] = (chunks + times, size_bytes + times * record.size_bytes)
+
+
+class Tally:
+    """The totals of one node."""
+
+    def __init__(self) -> None:
+        self.total = NO_COUNTS
+        self.by_namespace: dict[bytes, Counts] = {}
+        self.links: dict[bytes, bytes] = {}
+        """By salted namespace: the id of its base, then the tag of its tenant and salt."""
+        self.salted: dict[bytes, dict[bytes, None]] = {}
+        """By base: its salted namespaces, the newest last."""
+        self._salted_counts: dict[bytes, Counts] = {}
+        self._ranking: Ranking[bytes] | None = None
+
+    def count(self, record: Record, times: int) -> None:
+        """Add `times` chunks of this record; remove them if it is negative."""
+        space_id, size_bytes, tiers = record
+        pair, none = (times, times * size_bytes), (0, 0)
+        change = pair + (pair if tiers & 1 else none) + (pair if tiers & 2 else none) + (pair if tiers & 4 else none)
+        self.total = tuple(map(add, self.total, change))
+        _add(self.by_namespace, space_id, change)
+        if self._ranking is not None:
+            self._ranking.add(space_id, _weight(change))
+        if (link := self.links.get(space_id)) is not None:
+            _add(self._salted_counts, base := link[:NAMESPACE_ID_BYTES], change)
+            if space_id not in self.by_namespace:
+                del self.links[space_id], self.salted[base][space_id]
+                if not self.salted[base]:
+                    del self.salted[base]
+
+    def link(self, space_id: bytes, link: bytes) -> None:
+        """Record the link of a namespace, if it has one and the node holds a chunk of it."""
+        if link and space_id in self.by_namespace and space_id not in self.links:
+            self.links[space_id], base = link, link[:NAMESPACE_ID_BYTES]
+            self.salted.setdefault(base, {})[space_id] = None
+            _add(self._salted_counts, base, self.by_namespace[space_id])
+
+    def with_salts(self, base: bytes) -> Counts:
+        """The chunks of a namespace and of all its salted ones."""
+        return tuple(map(add, self.by_namespace.get(base, NO_COUNTS), self._salted_counts.get(base, NO_COUNTS)))
+
+    def example(self, base: bytes) -> bytes | None:
+        """`base` if the node holds a chunk of it, else its newest salted namespace, else None."""
+        return base if base in self.by_namespace else next(reversed(self.salted.get(base, {})), None)
+
+    def rank_in(self, ranking: Ranking[bytes] | None) -> None:
+        """Count the namespaces' sizes in `ranking`, instead of the previous one."""
+        for space_id, counts in self.by_namespace.items():
+            if self._ranking is not None:
+                self._ranking.add(space_id, -_weight(counts))
+            if ranking is not None:
+                ranking.add(space_id, _weight(counts))
+        self._ranking = ranking
+
+
+def _weight(counts: Counts) -> int:
+    """Bytes, and one more for each chunk: a peer may report chunks without bytes."""
+    return counts[0] + counts[1]
+
+
+def _add(table: dict[bytes, Counts], name: bytes, change: Counts) -> None:
+    known = table.get(name)
+    table[name] = counts = change if known is None else tuple(map(add, known, change))
+    if not counts[0]:
+        del table[name]

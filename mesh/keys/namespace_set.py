@@ -1,0 +1,104 @@
+"""The namespaces of one engine configuration.
+
+A hit needs one chain in each of them: one for each tensor-parallel shard, pipeline stage and kind of layers. So it is
+priced and prefetched for the whole set. A LoRA adapter changes the revision of all of them, and a ``cache_salt`` their
+tenant, so an engine describes its set once, without these two. Pure functions.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Annotated, Final, Self
+
+import msgspec
+
+from kvmesh.keys.descriptions import namespace_from_json, namespace_to_json
+from kvmesh.keys.namespace import Namespace
+
+MEMBERS_MAX: Final = 256
+RANKS_MAX: Final = 1024
+
+
+class AttentionWindow(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Which tokens of a prefix some layers need."""
+
+    reach: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """How many preceding tokens a token attends to at most; None: all."""
+    restarts: bool = False
+    """Chunked attention: the window restarts instead of sliding."""
+
+    def needed_tokens(self, tokens: int) -> int:
+        """How many of the last tokens a hit of `tokens` tokens needs."""
+        if self.reach is None:
+            return tokens
+        return tokens % (self.reach + 1) if self.restarts else min(tokens, self.reach)
+
+    def needed_chunks(self, chunks: int, chunk_tokens: int) -> range:
+        """The chunks that a hit of `chunks` chunks needs."""
+        end = chunks * chunk_tokens
+        return range((end - self.needed_tokens(end)) // chunk_tokens, chunks)
+
+
+class ShardGroup(msgspec.Struct, frozen=True):
+    """Namespaces that differ only in their rank."""
+
+    space: str
+    """As JSON, with rank 0, and without revision and tenant."""
+    ranks: Annotated[tuple[int, ...], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
+    window: AttentionWindow
+
+
+class NamespaceSet(msgspec.Struct, frozen=True):
+    """The first group has the namespace by which the engine reports a model."""
+
+    groups: Annotated[tuple[ShardGroup, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    is_local: bool = True
+    """All chunks of a hit are in the set and load through the engine's own agent, which can thus prefetch them."""
+
+    @classmethod
+    def of(cls, spaces: Iterable[tuple[Namespace, AttentionWindow]], *, is_local: bool = True) -> Self:
+        """The set of the workers' namespaces. Workers with the same heads share one."""
+        ranks: dict[tuple[str, AttentionWindow], dict[int, None]] = {}
+        for space, window in spaces:
+            ranks.setdefault((_common(space), window), {})[space.shard[0]] = None
+        return cls(tuple(ShardGroup(text, tuple(own), window) for (text, window), own in ranks.items()), is_local)
+
+    @classmethod
+    def among(cls, reported: Iterable[Self], first: Namespace) -> Self:
+        """The set that begins with `first`. If none was reported, as by older engines, it is the shards of `first`."""
+        text, ranks = _common(first), tuple(range(min(first.shard[1], RANKS_MAX)))
+        found = next((one for one in reported if one.groups[0].space == text), None)
+        return found or cls((ShardGroup(text, ranks, AttentionWindow()),))
+
+    def spaces(self, first: Namespace) -> list[tuple[Namespace, AttentionWindow]]:
+        """All namespaces, with the revision and tenant of `first`. Raises `NamespaceError`."""
+        return [
+            (replace(space, revision=first.revision, tenant=first.tenant, shard=(rank, space.shard[1])), group.window)
+            for group in self.groups
+            for space in [_parsed(group.space)]
+            for rank in group.ranks
+        ]
+
+    def hit_bytes(self, chunks: int) -> tuple[int, int]:
+        """What a hit of `chunks` chunks loads: the bytes of each chunk for full attention, and those of all windows
+        and recurrent states. Raises `NamespaceError`."""
+        each = once = 0
+        for group in self.groups:
+            space = _parsed(group.space)
+            size_bytes = len(group.ranks) * space.chunk_bytes
+            if (needed := len(group.window.needed_chunks(chunks, space.chunk_tokens))) == chunks:
+                each += size_bytes
+            else:
+                once += needed * size_bytes
+        return each, once
+
+
+def _common(space: Namespace) -> str:
+    return namespace_to_json(replace(space, revision="", tenant="", shard=(0, space.shard[1]))).decode()
+
+
+@functools.lru_cache(4 * MEMBERS_MAX)
+def _parsed(text: str) -> Namespace:
+    return namespace_from_json(text.encode())

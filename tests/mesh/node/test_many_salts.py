@@ -1,0 +1,187 @@
+"""Production's shape: sharded engines, a salt for each user, and engines whose PIDs are equal."""
+
+import cProfile
+import logging
+import os
+import time
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+import pytest
+
+from kvmesh.client import connection
+from kvmesh.client.mesh import Mesh
+from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.namespace import salted
+from kvmesh.queries.cluster_views import LARGEST_LISTED
+from kvmesh.transport.errors import CallerError
+from kvmesh.web.overview import Overview
+from tests.mesh.engines.vllm.fixtures import text
+from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.tiers.support import SPACE, Node, chain
+from tests.support import content
+
+pytestmark = pytest.mark.slow  # thousands of namespaces, or several engines
+
+
+def user(number, rank=0):
+    return replace(SPACE, shard=(rank, 8), tenant=salted("", f"user {number}"))
+
+
+def store(mesh, space, chunks=1):
+    content.put(mesh, space, keys := chain(0, chunks, space))
+    return keys
+
+
+def loaded(engine, salt, tokens=81):
+    request = engine.ask(text(tokens), 1, salted("", salt))
+    engine.wait_lookups()
+    engine.run()
+    return request.loaded_tokens
+
+
+def sweep(agents, agent):
+    agents.do(lambda: [agent.catalog.sweep((), has_old_peers=False) for _ in range(4)])
+
+
+@pytest.fixture
+def engine(agents):
+    with ExitStack() as stack:
+        how = {"heads": 8, "shares": False, "deadline_s": 10.0}
+        yield lambda name, tp: stack.enter_context(closing(Engine(agents.mesh(name), tp=tp, **how)))
+
+
+def test_requests_and_views_cost_no_more_calls_with_more_salts(agents, monkeypatch):
+    monkeypatch.setattr("kvmesh.queries.misses.SPACES_FRESH_S", 0.0)
+    monkeypatch.setattr("kvmesh.node.agent.EXPIRY_SWEEP_S", 3600)
+    agent, mesh, calls = agents.start("a", memory=64 << 20, quota_by="salt"), agents.mesh("a"), []
+    for first, end in ((0, 200), (200, 4000)):
+        for number in range(first, end):
+            store(mesh, user(number))
+        agents.do((profile := cProfile.Profile()).enable)
+        mesh.lookup(new := user(-end), keys := chain(0, 2, new), decides=True)
+        mesh.report_request(new, [keys], prompt_tokens=9)
+        mesh.inspect(store(mesh, new))
+        mesh.peers_prefill_rate(new), mesh._model_spaces("m", "r"), mesh.map(), mesh.nodes(), mesh.top(), mesh.stats()
+        agents.run(Overview(agent.node.queries.views, agent.node.discovery).document())
+        agents.do(profile.disable)
+        calls.append(sum(one.callcount for one in profile.getstats()))
+    assert calls[1] < calls[0] + 3000, "one call for each new namespace would add 3,800"
+
+
+@pytest.mark.parametrize("padding", [0, 9000], ids=["from entries", "from a snapshot"])
+def test_a_peers_map_lists_the_largest_and_each_shard_and_counts_the_rest(agents, padding):
+    a, mesh = agents.start("a"), agents.mesh("a")
+    for number in range(200):
+        store(mesh, user(number), 3 if number == 50 else 2)
+    store(mesh, user(0, rank=5))
+    agents.do(lambda: [a.journal.describe(bytes(16), b"{}" * (1 - number % 2)) for number in range(padding)])
+    b = agents.start("b", join=("a",))
+    agents.wait_for(lambda: b.node.discovery.map.entries == 402)
+    document = agents.mesh("b").map()
+    rows = {row["id"]: row for row in document["namespaces"]}
+    assert (len(rows), len(a.journal.descriptions)) == (LARGEST_LISTED + 1, 2)
+    assert (rows[user(50).id]["tenant"], rows[user(0, 5).id]["shard"]) == (tag_of(user(50).tenant), [5, 8])
+    assert document["unlisted"] == {"namespaces": 72, "chunks": 144, "bytes": 144 * SPACE.chunk_bytes}
+    agents.stop("a")
+    agents.wait_for(lambda: not b.node.discovery.map.sizes.sizes)
+
+
+def test_tp_sizes_share_after_many_salts(agents, engine):
+    agents.start("a")
+    b, mesh = agents.start("b", join=("a",)), agents.mesh("a")
+    for number in range(1100):
+        mesh.lookup(user(number), [])
+    loaded(engine("a", 8), "new")
+    agents.wait_for(lambda: b.node.discovery.map.entries == 80)
+    assert [loaded(engine("b", 2), salt) for salt in ("new", "other")] == [80, 0]
+
+
+def test_a_description_goes_with_its_last_chunk_and_connection(agents):
+    a, b = agents.start("a"), agents.start("b", join=("a",))
+    with agents.mesh("a") as mesh:
+        keys = store(mesh, user(1))
+    idle, acme = agents.mesh("a"), replace(SPACE, tenant="acme")
+    idle.lookup(acme, [])
+    agents.wait_for(lambda: b.node.discovery.map.entries and len(a.catalog._open) == 1)
+    sweep(agents, a)
+    assert len(a.journal.descriptions) == 2
+    idle.delete(keys)
+    sweep(agents, a)
+    assert list(a.held.provenance.origins) == [acme.id_bytes]
+    agents.wait_for(lambda: b.node.discovery.map.replica("a").descriptions.past(b"") == [acme.id_bytes])
+    store(idle, acme, 8)
+    assert idle.purge(tenant="acme")["chunks"] == 8
+
+
+def test_provenance_grows_with_what_is_held(agents):
+    node, sizes = Node(agents), []
+    node.put(keys := chain(0, 8))
+    for requests in (10, 600):
+        with agents.mesh("a") as mesh:
+            for number in range(requests):
+                mesh.keep(keys, None, label="customer")
+                mesh.lookup(user(number), [])
+        agents.wait_for(lambda: len(node.agent.catalog._open) == 1)
+        assert node.agent.settings.labels_file.stat().st_size < 2000
+        sweep(agents, node.agent)
+        agents.run(node.agent.held.provenance.flush(10))
+        sizes.append((node.folders[0] / "kvmesh/provenance").stat().st_size)
+    assert sizes[1] < sizes[0] + 100  # the roster may add a line
+    node.restart()
+    assert [one["label"] for one in node.mesh.map()["labels"]] == ["customer"]
+
+
+@pytest.mark.parametrize("version", [12, 13])
+def test_engines_with_one_pid_are_told_apart(agents, monkeypatch, version):
+    agent = agents.start("a")
+    monkeypatch.setattr(connection, "AGENT_PROTOCOL_VERSION", version)
+    for name, queue in (("busy", 9000), ("idle", 0)):
+        monkeypatch.setattr(connection, "_process_id", name)
+        (mesh := agents.mesh("a")).tell_load(queue, serves={name: SPACE}, url=f"http://{name}")
+        mesh.report_request(None, [], prompt_tokens=1)
+    load = agents.do(lambda: agent.engines.load(time.monotonic(), {}))
+    assert [load.of(url).queue_tokens for url in ("http://busy", "http://idle")] == [9000, 0]
+    assert mesh.last_gets()["gets"][0]["engine_pid"] == os.getpid()
+
+
+def failing(calls):
+    def fail(*_, **__):
+        calls.append(None)
+        raise CallerError("too large")
+
+    return fail
+
+
+def test_a_failed_search_for_other_tp_sizes_keeps_the_hit_and_is_not_repeated(agents, engine, monkeypatch):
+    agents.start("a")
+    monkeypatch.setattr(Mesh, "_model_spaces", failing(calls := []))
+    loaded(engine("a", 8), "")
+    second = engine("a", 8)
+    assert ([loaded(second, "", tokens) for tokens in (97, 121)], len(calls)) == ([80, 96], 2)
+
+
+@pytest.mark.parametrize(
+    ("call", "begun", "ended"),
+    [
+        ("", "until its agent responds", "has reached its agent"),
+        ("lookup", "lookups fail", "lookups succeed again"),
+        ("put", "drops this worker's saves", "KV cache again"),
+    ],
+)
+def test_a_lasting_failure_is_logged_when_it_begins_and_when_it_ends(agents, engine, caplog, call, begun, ended):
+    def serve(first):
+        for number in range(first, first + 8):
+            loaded(vllm, str(number), 17)
+        return [sum(words in line for line in caplog.messages) for words in (begun, ended)]
+
+    caplog.set_level(logging.INFO)
+    agents.start("a")
+    vllm = engine("a", 1)
+    assert serve(0) == [0, 0]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Mesh, call, failing([])) if call else agents.stop("a")
+        assert serve(10) == [1, 0]
+    if not call:
+        agents.start("a")
+    assert serve(20) == [1, 1]
