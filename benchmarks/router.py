@@ -31,7 +31,8 @@ from benchmarks.wire_baselines import FOLDER
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.keys import descriptions
-from kvmesh.router.engines import EnginePool
+from kvmesh.router.engine import Attempt
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
@@ -258,7 +259,8 @@ def decisions(rounds: int) -> list[Figure]:
     engines = EnginePool(no_session, [(name, f"http://{name}") for name in names])
     engines.loads = {name: NodeLoad(random.uniform(0, 50_000), 12_000.0, paths, serves) for name in names}
     for engine in engines.all():
-        engine.running_requests, engine.models = 1, {"m"}
+        engine.models = {"m"}
+        Attempt(engine, "m")
     proxy = Proxy(engines, PromptRouter(cluster), lambda *_: None, no_session)
     request = InferenceRequest("m", "", tokens)
     whole, chain = in_turns(lambda: proxy.select(request, ()), lambda: SPACE.chain(tokens), rounds=20 * rounds)

@@ -4,6 +4,7 @@ kind: Pod
 metadata:
   name: vllm
 spec:
+  terminationGracePeriodSeconds: 330 # more than the preStop sleep and --shutdown-timeout together
   securityContext:
     supplementalGroups: [7950] # may use the agent's socket
     # seLinuxOptions: {type: spc_t} # where SELinux is enforcing
@@ -18,6 +19,9 @@ spec:
           {"kv_connector": "MeshConnector", "kv_role": "kv_both", "kv_connector_module_path": "kvmesh.engines.vllm",
           "kv_connector_extra_config": {"engine_url": "http://$(POD_IP):8000"}}
         - --enable-prompt-tokens-details # so that responses have cached_tokens
+        - --shutdown-timeout=300 # after SIGTERM, finish the open requests; routers send new ones elsewhere
+      lifecycle: # a gateway or Service needs time to remove the pod, and does not retry as kvmesh's proxy does
+        preStop: {exec: {command: [sleep, "10"]}}
       env:
         - name: POD_IP # for engine_url, which is advertised to routers: see router.yaml
           valueFrom: {fieldRef: {fieldPath: status.podIP}}

@@ -149,7 +149,7 @@ class Discovery:
         self._core = Core(identity.name, self._membership, self.map, journal, random)
         self._failed_joins = dict.fromkeys(peers, 0)
         """By address of `peers` that has not answered yet: failed calls."""
-        self._static_refusal = ""
+        self._static_refusals: dict[str, str] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
@@ -286,7 +286,8 @@ class Discovery:
     @property
     def join_refusal(self) -> str:
         """Why the cluster at its `peers` refuses this process, and what to do; empty if it does not."""
-        reason = self._gossip.swim.join_refusal if self._gossip else self._static_refusal * self.is_joining
+        static = max(self._static_refusals.values(), default="") if self.is_joining else ""
+        reason = self._gossip.swim.join_refusal if self._gossip else static
         return reason and f"the cluster at --join refuses this node ({reason}): compare --key-file and --label"
 
     def agents(self) -> dict[str, str]:
@@ -453,7 +454,7 @@ class Discovery:
         if address in self._failed_joins:
             self._failed_joins[address] += 1
             # The transport has one error for all failed connections. Those of its handshake name the key.
-            self._static_refusal = f"{address}: {why}" if "cluster key" in str(why) else ""
+            self._static_refusals[address] = f"{address}: {why}" if "cluster key" in str(why) else ""
             if self._failed_joins[address] == JOIN_CALLS_UNTIL_WARNED:
                 _log.warning("cannot join %s: %s; retrying", address, why)
 

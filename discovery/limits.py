@@ -46,6 +46,9 @@ MEMBERS_REMEMBERED_MAX: Final = 64
 STREAM_BACKLOG: Final = 128
 WIRE_WARNING_INTERVAL_S: Final = 60.0
 """The shortest time between two warnings of the same cause."""
+FALLBACKS_UNTIL_WARNED: Final = 5
+FALLBACK_WINDOW_S: Final = 600.0
+"""So many probes that only TCP has saved, within this time, give one warning."""
 LEAVE_ROUNDS: Final = 3
 LEAVE_ROUND_S: Final = 0.1
 NODE_META_BYTES_MAX: Final = 512

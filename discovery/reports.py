@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from kvmesh.discovery.gossip.keys import KeyCounters
 from kvmesh.discovery.gossip.membership import GossipCounters
 from kvmesh.discovery.gossip.swim.context import SwimCounters
+from kvmesh.discovery.gossip.swim.probes import UdpBlocked
 from kvmesh.discovery.gossip.swim.push_pull import JoinFailed
 from kvmesh.discovery.journal.follower import FollowerCounters
 from kvmesh.discovery.membership import Conflict, HeadReceived, MemberFailed, MemberJoined, MemberLeft
@@ -82,6 +83,12 @@ def log_event(event: object) -> None:
             _log.warning("duplicate node name %s: %s and %s; change the --name of one", name, address, other_address)
         case JoinFailed(reasons, retry_in_s):
             _log.warning("cannot reach any --join address; retrying in %.0f s: %s", retry_in_s, "; ".join(reasons))
+        case UdpBlocked(name):
+            _log.warning(
+                "%s answers gossip probes over TCP but not UDP, so changes spread slowly and healthy nodes may be "
+                "declared failed: open the gossip port for UDP in both directions",
+                name,
+            )
         case HeadReceived():
             pass
         case _:

@@ -24,6 +24,7 @@ static_resources:
                       processing_mode:
                         request_body_mode: FULL_DUPLEX_STREAMED
                         request_trailer_mode: SEND
+                        response_body_mode: FULL_DUPLEX_STREAMED # so the router sees output, and errors in streams
                         response_trailer_mode: SEND # so the router knows when an answer ends
                   - name: envoy.filters.http.router
                     typed_config:

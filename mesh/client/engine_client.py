@@ -20,6 +20,7 @@ from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import ROLES, PrefillEnd, Role
 from kvmesh.transport.errors import (
     AgentUnavailableError,
@@ -53,6 +54,7 @@ class EngineClient(ClusterClient):
         serves_all: bool = True,
         role: Role = "both",
         namespaces: NamespaceSet | None = None,
+        report: EngineReport | None = None,
     ) -> None:
         """Report this engine's load, for `route`. Reports expire in 10 s: repeat it often, and after large changes.
 
@@ -62,6 +64,7 @@ class EngineClient(ClusterClient):
         `serves_all`: false if a hit needs other chunks than a prompt's chain in each shard of `serves`, as with hybrid
         models; `warm` then skips nothing. `role`: "prefill", "decode" or "both", for `kvmesh router`.
         `namespaces`: all that a hit needs, which routers price and prefetch; by default the shards of `serves`.
+        `report`: a `kvmesh.protocol.engine_report.EngineReport`, with slots, KV blocks and health.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
             raise CallerError(f"open_requests is {open_requests!r}: use an integer, 0 or more")
@@ -71,11 +74,17 @@ class EngineClient(ClusterClient):
             raise CallerError(f"role is {role!r}: use one of {', '.join(ROLES)}")
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
-        report = protocol.LoadReport(
-            0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all), role, namespaces
+        figures = {
+            "queue_tokens": queue_tokens,
+            "open_requests": open_requests,
+            "prefill_tokens_per_s": prefill_tokens_per_s,
+        }
+        text = b"" if report is None else msgspec.json.encode(msgspec.structs.replace(report, **figures))
+        message = protocol.LoadReport(
+            0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all), role, namespaces, text
         )
         with self._connection() as connection:
-            connection.send(report)
+            connection.send(message)
 
     def report_request(
         self,

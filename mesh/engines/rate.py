@@ -1,6 +1,6 @@
 """How fast an engine prefills, and so how long loading may take: at most as long as computing the same tokens.
 
-An engine measures its own prefills. This module has no clock and does no I/O, but for `probe_rate`.
+An engine measures its own prefills. No I/O, but for `probe_rate`.
 """
 
 from __future__ import annotations
@@ -8,9 +8,11 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
+import msgspec
 import torch
 
 from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
+from kvmesh.protocol.engine_report import EngineReport
 
 ENGINE_FIRST_DEADLINE_S: Final = 5.0
 """The deadline of a load before the first prefill was measured."""
@@ -20,6 +22,8 @@ _PROBE_TOKENS = 32
 """The length of the forward pass that gives the first estimate."""
 _RATE_SAMPLE_TOKENS_MIN = 64
 """Shorter prefills are not counted: their time is mostly fixed cost."""
+_MEASURED_TOKENS_MIN = 512
+"""Until so many tokens were timed, routers get no rate, and that of peers counts if there is one."""
 _RATE_NEW_SHARE = 0.3
 """The weight of a new sample in the average, if no longer prefill was seen."""
 
@@ -37,16 +41,27 @@ class PrefillRate:
         self._deadline_s = deadline_s
         self._tokens_longest = 0
         self._is_assumed = False
+        self._own, self._tokens, self._measured_at = tokens_per_s, 0, 0.0
+        self._has_estimate = tokens_per_s is not None
         self.waiting_requests = 0
         """Those whose prefill has not begun. An engine that loads beside its prefills sets it."""
 
     @property
     def measured_tokens_per_s(self) -> float | None:
-        """The engine's own rate; None while it uses that of others."""
-        return None if self._is_assumed else self.tokens_per_s
+        """The engine's own rate; None until enough was measured."""
+        return self._own if self._has_estimate or self._tokens >= _MEASURED_TOKENS_MIN else None
+
+    def add_to(self, report: EngineReport) -> EngineReport:
+        """`report` with the rate, and with how well that is measured."""
+        return msgspec.structs.replace(
+            report,
+            prefill_tokens_per_s=self.measured_tokens_per_s,
+            measured_tokens=self._tokens,
+            measured_age_s=max(time.monotonic() - self._measured_at, 0.0) if self._tokens else 0.0,
+        )
 
     def assume(self, tokens_per_s: float | None) -> None:
-        """Use the rate of other engines until the first prefill is measured."""
+        """Use the rate of other engines until the own one is measured."""
         if tokens_per_s is not None and self.measured_tokens_per_s is None:
             self._is_assumed, self.tokens_per_s = True, tokens_per_s
 
@@ -54,12 +69,12 @@ class PrefillRate:
         """A prefill of `tokens` tokens took `seconds`, up to the first new token."""
         if tokens < _RATE_SAMPLE_TOKENS_MIN or seconds <= 0:
             return
-        if self.tokens_per_s is None or self._is_assumed:
-            self._is_assumed, self.tokens_per_s = False, tokens / seconds
-            return
+        self._tokens, self._measured_at = self._tokens + tokens, time.monotonic()
         self._tokens_longest = max(self._tokens_longest, tokens)
-        share = _RATE_NEW_SHARE * tokens / self._tokens_longest
-        self.tokens_per_s += share * (tokens / seconds - self.tokens_per_s)
+        share = max(_RATE_NEW_SHARE * tokens / self._tokens_longest, 0 if self._has_estimate else tokens / self._tokens)
+        self._own = (1 - share) * (self._own or 0.0) + share * tokens / seconds
+        if not self._is_assumed or self.measured_tokens_per_s is not None:
+            self._is_assumed, self.tokens_per_s = False, self._own
 
     def deadline_s(self, tokens: int) -> float:
         """How long loading `tokens` tokens may take."""

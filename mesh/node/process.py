@@ -87,6 +87,8 @@ class MeshProcess:
         self.discovery: Discovery
         self.queries: QueryHandler
         self.http_address = ""
+        self.is_prepared: Callable[[], bool] = lambda: True
+        """Whether it has learned what its role needs to serve requests, beyond the cluster index."""
         self.fault: Callable[[], str] = str
         """Why the process should be restarted; empty: it need not be."""
         self.is_stopping = False
@@ -234,7 +236,13 @@ async def _open_http(
     from kvmesh.web.server import serve
 
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
-    health = Health(node.discovery, lambda: node.fault(), lambda: node.is_stopping, joins=bool(settings.join))
+    health = Health(
+        node.discovery,
+        lambda: node.fault(),
+        lambda: node.is_stopping,
+        joins=bool(settings.join),
+        is_prepared=lambda: node.is_prepared(),
+    )
     api, port = Api(node.queries, node.discovery), listening.getsockname()[1]
     routes = [*health.routes(), *api.routes(), *SelectionApi(node.queries.views.route).routes()]
     stack.push_async_callback(await serve(listening, guard, routes))

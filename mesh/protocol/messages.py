@@ -29,6 +29,7 @@ import msgspec
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESSION_SPACES_MAX
+from kvmesh.protocol.engine_report import REPORT_BYTES_MAX
 from kvmesh.protocol.frames import LENGTH, framed
 from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
@@ -47,7 +48,7 @@ LABELS_VERSION: Final = 12
 SIGNALS_VERSION: Final = 12
 """Has added the queries `EndHandoverQuery` and `SignalsQuery`."""
 SETS_VERSION: Final = 13
-"""Has added `Hello.process`, `LookupRequest.shards`, `LoadReport.namespaces` and `ModelSpacesQuery`."""
+"""Has added `Hello.process`, `LookupRequest.shards`, the last two fields of `LoadReport`, and `ModelSpacesQuery`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -239,6 +240,8 @@ class LoadReport(Message, frozen=True, tag="load"):
     serves_all: bool = False
     role: Role = "both"
     namespaces: NamespaceSet | None = None
+    report: Annotated[bytes, msgspec.Meta(max_length=REPORT_BYTES_MAX)] = b""
+    """An `EngineReport` as JSON. Older agents have only the figures above."""
 
 
 class RequestReport(Message, frozen=True, tag="request"):

@@ -6,14 +6,17 @@ GPU cache probably still has that prefix, unless that engine is much busier than
 
 from __future__ import annotations
 
+import random
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from math import inf
 from typing import Final, NamedTuple
 
-from kvmesh.router.engines import Engine, EnginePool
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.router.engine import Engine
+from kvmesh.router.pool import EnginePool
+from kvmesh.routing.loads import NO_LOAD, NodeLoad
 from kvmesh.routing.node_selector import DECODE_TOKENS
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
@@ -57,29 +60,33 @@ class EngineAffinity:
         if engine.node not in self._pool.shared_nodes:
             return
         for key in reversed(keys):  # the end of a prompt is forgotten first
-            self._sent[engine.url, key] = None
-            self._sent.move_to_end((engine.url, key))
+            self._sent[engine.name, key] = None
+            self._sent.move_to_end((engine.name, key))
         while len(self._sent) > REMEMBERED_CHUNKS_MAX:
             self._sent.popitem(last=False)
 
     def _option(self, engine: Engine, prompt_for: Callable[[NodeLoad], ChunkedPrompt], max_wait_s: float) -> _Option:
-        load = self._pool.load_of(engine) or NodeLoad()
-        prompt, queue_tokens = prompt_for(load), (load.queue_tokens or 0.0) + load.sent_tokens
-        chunks = sum(1 for _ in takewhile(lambda key: (engine.url, key) in self._sent, prompt.keys))
+        load = self._pool.load_of(engine) or NO_LOAD
+        prompt, rate = prompt_for(load), load.prefill_tokens_per_s or PREFILL_TOKENS_PER_S_ASSUMED
+        engine.account.correct(load, rate)
+        wait_s = engine.account.wait_s(time.monotonic())
+        chunks = sum(1 for _ in takewhile(lambda key: (engine.name, key) in self._sent, prompt.keys))
         return _Option(
             engine,
-            backlog_tokens=queue_tokens + engine.running_requests * DECODE_TOKENS,
+            backlog_tokens=wait_s * rate + engine.account.requests * DECODE_TOKENS,
             cached_tokens=chunks * prompt.chunk_tokens,
-            is_over_limit=queue_tokens / (load.prefill_tokens_per_s or PREFILL_TOKENS_PER_S_ASSUMED) > max_wait_s,
+            is_over_limit=wait_s > max_wait_s,
         )
 
 
 def _best(options: list[_Option]) -> Engine:
     options = [one for one in options if not one.is_over_limit] or options
+    random.shuffle(options)  # otherwise the first of several idle engines would get every conversation
     idlest = min(options, key=lambda one: one.backlog_tokens)
 
     def is_much_busier(one: _Option) -> bool:
-        allowed = max(BUSIER_TOKENS, RELOAD_SHARE * (one.cached_tokens - idlest.cached_tokens))
+        lead = one.cached_tokens - idlest.cached_tokens  # a short system prompt must not draw all to one engine
+        allowed = max(min(BUSIER_TOKENS, lead / RELOAD_SHARE), RELOAD_SHARE * lead)
         return one.backlog_tokens - idlest.backlog_tokens > allowed
 
     near = [one for one in options if not is_much_busier(one)]

@@ -12,7 +12,7 @@ from typing import Final
 from aiohttp import HttpVersion11, hdrs, web
 
 from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT
-from kvmesh.router.refusal import refusal
+from kvmesh.router.refusal import in_api_form, refusal
 from kvmesh.transport.limits import MIB
 
 BODY_BYTES_MAX: Final = 256 * MIB
@@ -39,6 +39,7 @@ class BodyMemory:
     async def expect(self, request: web.Request) -> web.Response | None:
         """Handle ``Expect: 100-continue``, so that an oversized body is refused before it is sent."""
         if (refused := self.too_large(request.content_length)) is not None:
+            in_api_form(refused, request.path)
             return refused
         if request.version == HttpVersion11 and request.headers[hdrs.EXPECT].lower() == "100-continue":
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")

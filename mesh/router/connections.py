@@ -8,8 +8,8 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import hdrs
 
-from kvmesh.router.engines import CONNECT_TIMEOUT_S
 from kvmesh.router.headers import LINE_BYTES_MAX, VIA
+from kvmesh.router.pool import CONNECT_TIMEOUT_S
 
 IDLE_S: Final = 4.0
 """How long a connection to an engine is kept for the next request. uvicorn, which vLLM and SGLang use, closes it after

@@ -13,6 +13,7 @@ With a single engine, all go there. Runs on the loop.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -21,8 +22,9 @@ import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
-from kvmesh.router.engines import KEY_HEADERS, Engine, EnginePool
+from kvmesh.router.engine import Engine
 from kvmesh.router.headers import passed, to_engine
+from kvmesh.router.pool import KEY_HEADERS, EnginePool
 from kvmesh.router.refusal import error_text, refusal
 
 NODE_HEADER: Final = "x-kvmesh-node"
@@ -122,7 +124,8 @@ class Control:
         except (aiohttp.ClientError, TimeoutError) as error:
             return refusal(502, f"{engine.url}: {error_text(error)}")
         if answer.ok and call.path not in QUESTIONS and call.method != hdrs.METH_OPTIONS:
-            engine.is_released = _RELEASES.get(call.path, engine.is_released)
+            for rank in self._engines.ranks_of(engine):
+                rank.state.slept(time.monotonic(), is_released=_RELEASES.get(call.path))
             key = {name: value for name, value in call.headers.items() if name.lower() in KEY_HEADERS}
             await self._engines.check_now(engine, key)  # the next request must see the change
         return response

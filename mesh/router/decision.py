@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import random
+import time
 from collections.abc import Callable, Collection
 from math import inf
 from typing import NamedTuple
@@ -15,12 +16,15 @@ from aiohttp import web
 
 from kvmesh.limits import PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.router.affinity import EngineAffinity
-from kvmesh.router.engines import Engine, EnginePool
+from kvmesh.router.engine import Engine
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.prefill_choice import Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
 from kvmesh.router.statistics import Statistics
 from kvmesh.router.stored_responses import StoredResponses
 from kvmesh.router.throttled_log import ThrottledLog
+from kvmesh.routing.account import SentRequest
+from kvmesh.routing.loads import NO_LOAD
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter, loads_of, prompt_maker, prompts_of, reason
 
@@ -36,6 +40,8 @@ class Decision(NamedTuple):
     """The expected TTFT. None: no engine has reported its load."""
     prefill: Prefill | None = None
     """Set if the request is disaggregated: another engine prefills it."""
+    work: SentRequest | None = None
+    """What it adds to the engine's load."""
 
 
 class EngineSelector:
@@ -58,21 +64,35 @@ class EngineSelector:
         self._warnings = ThrottledLog(log)
 
     def select(
-        self, request: InferenceRequest, excluded: Collection[Engine], *, disaggregates: bool = False
+        self,
+        request: InferenceRequest,
+        excluded: Collection[Engine],
+        *,
+        disaggregates: bool = False,
+        is_retry: bool = False,
     ) -> Decision | web.Response | None:
         """The engine that gets a request, the refusal if all are too busy, or None if no engine is left. Later
-        decisions count on the request being sent there. `disaggregates`: the caller can send it to two engines."""
+        decisions count on the request being sent there. `disaggregates`: the caller can send it to two engines.
+        `is_retry`: it is the request's last chance, so it goes to an engine that has not failed lately."""
         holder = self.holder_of(request)
         if holder is None or holder in excluded:
-            holder, engines = None, self._engines.eligible(request.model, excluded)
+            holder, engines = (
+                None,
+                self._engines.eligible(request.model, excluded, may_probe=request.is_inference and not is_retry),
+            )
         else:
-            engines = [holder]
+            engines = self._engines.ranks_of(holder)
+        if is_retry:
+            failed = {engine.url for engine in excluded}  # the ranks of one server often fail together
+            engines = [engine for engine in engines if engine.url not in failed] or engines
+            fewest = min((engine.state.doubts for engine in engines), default=0)
+            engines = [engine for engine in engines if engine.state.doubts == fewest]
         if not engines:
             return None
         if request.is_inference and any(engine.node in self._engines.loads for engine in engines):
             decision, kind, fallback = self._weigh(request, engines, excluded, disaggregates=disaggregates)
         else:
-            decision, kind, fallback = _least_busy(engines), "load_only", "no_agent"
+            decision, kind, fallback = self._least_busy(request, engines), "load_only", "no_agent"
         if isinstance(decision, Decision) and holder is not None:
             decision, kind, fallback = decision._replace(reason="it has the stored response"), "stored_response", ""
         if kind and request.is_inference:
@@ -93,12 +113,10 @@ class EngineSelector:
         length = max(len(request.tokens or ()) + request.more_tokens, 1)
         prompt_for = prompt_maker(request, length)
         candidates = self._affinity.by_node(engines, prompt_for, self._max_wait_s)
-        running = {node: engine.running_requests for node, engine in candidates.items()}
-        loads = loads_of(running, self._engines.loads_of(candidates))
-        prompts = prompts_of(prompt_for, loads)
-        waiting = {node: requests * length for node, requests in running.items()}  # as if all prompts were this long
+        loads = loads_of(candidates, self._engines.loads_of(candidates))
+        prompts, accounts = prompts_of(prompt_for, loads), {node: one.account for node, one in candidates.items()}
         prompt, best, costs = self._routes.weigh(
-            prompts, waiting, running, will_send=False, max_wait_s=self._max_wait_s
+            prompts, accounts=accounts, will_send=False, max_wait_s=self._max_wait_s
         )
         if best.queue_s > self._max_wait_s:
             return self._too_busy("engine", min(cost.queue_s for cost in costs)), "", ""
@@ -118,21 +136,32 @@ class EngineSelector:
             if prefill.cost.fetch_chunks:
                 self._prefetch(prefill.engine.node, prefill.prompt)
             why = f"{uncached} uncached tokens; disaggregated"
-            return Decision(engine, why, prefill.cost.total_s, prefill), "disaggregated", ""
+            return (
+                Decision(engine, why, prefill.cost.total_s, prefill, SentRequest(prompt, 0.0, False)),
+                "disaggregated",
+                "",
+            )
         self._routes.sent(prompt, best, loads[best.node])
+        work = SentRequest(prompt, best.prefill_s, request.is_stream)
         if request.tokens is None or all(one.space is None for one, _ in prompts):
             fallback = "no_namespace" if request.tokens is not None else request.fallback or "no_text"
             why = f"load only; {fallback.replace('_', ' ')}{note}"
-            return Decision(engine, why, best.total_s), "load_only", fallback
-        kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks else "uncached"
-        return Decision(engine, reason(best) + note, best.total_s), kind, ""
+            return Decision(engine, why, best.total_s, work=work), "load_only", fallback
+        kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks > best.assumed_chunks else "uncached"
+        return Decision(engine, reason(best) + note, best.total_s, work=work), kind, ""
 
     def _too_busy(self, kind: str, queue_s: float) -> web.Response:
         why = f"every {kind} has too many requests waiting: try again later"
         return refusal(429, why, retry_after_s=queue_s - self._max_wait_s)
 
-
-def _least_busy(engines: list[Engine]) -> Decision:
-    fewest = min(engine.running_requests for engine in engines)
-    engine = random.choice([one for one in engines if one.running_requests == fewest])  # noqa: S311
-    return Decision(engine, f"load only; fewest open requests: {fewest}")
+    def _least_busy(self, request: InferenceRequest, engines: list[Engine]) -> Decision | web.Response:
+        if request.is_inference:
+            for engine in engines:
+                engine.account.correct(NO_LOAD, inf)
+            waits = {engine: engine.account.wait_s(time.monotonic()) for engine in engines}
+            if not (engines := [engine for engine in engines if waits[engine] <= self._max_wait_s]):
+                return self._too_busy("engine", min(waits.values()))
+        fewest = min(engine.running_requests for engine in engines)
+        engine = random.choice([one for one in engines if one.running_requests == fewest])  # noqa: S311
+        work = SentRequest(ChunkedPrompt((), 0), 0.0, request.is_stream)
+        return Decision(engine, f"load only; fewest open requests: {fewest}", work=work)

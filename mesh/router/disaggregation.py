@@ -20,7 +20,8 @@ import aiohttp
 import msgspec
 
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
-from kvmesh.router.engines import UNREACHABLE, is_own_fault
+from kvmesh.router.engine import Attempt
+from kvmesh.router.pool import UNREACHABLE, is_own_fault
 from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
 from kvmesh.router.throttled_log import ThrottledLog
@@ -109,32 +110,35 @@ class DisaggregatedRequest:
 
     async def _ask_prefiller(self, send: Send, body: bytes) -> Handover | None:
         engine, expected, handover = self._prefill.engine, self._prefill.expected, None
-        with engine.request(self._model) as attempt:
+        with Attempt(engine, self._model, self._prefill.work) as attempt:
+            self._scope.callback(lambda: attempt.blame() if self._is_decoding else None)  # so the request is valid
             try:
                 answer, data = await send(body)
                 async with answer:
-                    attempt.answer(answer.status, time.monotonic())
-                    data += await answer.content.read()
+                    attempt.begin(answer.status, answer.headers)
+                    attempt.feed(data := data + await answer.content.read())
                 fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
                 handover = self._read_response(data) if answer.ok else None
             except asyncio.CancelledError:
                 # A short decode may finish before the prefill engine responds. A client disconnect is no failure.
-                if self._is_decoding and not attempt.status:
-                    attempt.is_broken = time.monotonic() >= self._late_at
-                    if not attempt.is_broken:
-                        attempt.answer(200, time.monotonic())
+                if self._is_decoding and attempt.response is None and time.monotonic() >= self._late_at:
+                    attempt.broken = "no handover in time"
+                    attempt.blame()
+                elif self._is_decoding and attempt.response is None:
+                    attempt.begin(200, {})
+                    attempt.feed(b"")
                 raise
             except (aiohttp.ClientError, TimeoutError, *_INVALID) as error:
                 fault = error_text(error)
                 if not is_own_fault(error):
-                    attempt.is_broken = True
+                    attempt.broken = fault
                     if isinstance(error, UNREACHABLE):
-                        engine.note(fault)
+                        engine.unreachable(fault)
         if handover is None:  # a prefill that has succeeded signals its own end, after its last save
             self._signal(expected.node, expected.id)
         self.has_failed = handover is None
-        if 400 <= attempt.status < 500:
-            self._refusal = attempt.status
+        if attempt.response is not None and 400 <= attempt.response.status < 500:
+            self._refusal = attempt.response.status
         elif self.has_failed:
             log.warning("prefill at %s on %s failed, so the decode engine does it: %s", engine.url, engine.node, fault)
         return handover

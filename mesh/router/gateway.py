@@ -42,11 +42,11 @@ from kvmesh.router import stored_responses
 from kvmesh.router.bodies import BODY_BYTES_MAX, Body
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, control_path
 from kvmesh.router.decision import Decision
-from kvmesh.router.engines import Engine
-from kvmesh.router.headers import PREFILLER, SIDECAR_TARGETS
-from kvmesh.router.health import Attempt
-from kvmesh.router.refusal import refusal
-from kvmesh.router.server import NO_ENGINE, UNAVAILABLE, Proxy
+from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.headers import PREFILLER, RANK, SIDECAR_TARGETS
+from kvmesh.router.refusal import in_api_form
+from kvmesh.router.response_reader import FAILED
+from kvmesh.router.server import Proxy
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
@@ -59,7 +59,6 @@ SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")
 """The gRPC health services for liveness. They pass without engines, since a restart would not bring any."""
 READY: Final = (SERVICE, "readiness")
-NO_ANSWER: Final = "no engine that is eligible for this request is up"
 DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
 MALFORMED: Final = "expected the request headers first, then parts of the request or its response"
 
@@ -119,9 +118,17 @@ class Exchange:
     def send(self, decision: Decision, running: ExitStack) -> None:
         """Count the request as running at its engines."""
         self.record.engine, self.record.reason = decision.engine, decision.reason
-        self.attempts.append(running.enter_context(decision.engine.request(self.model, is_stream=self.is_stream)))
-        if decision.prefill is not None:
-            self.attempts.append(self.prefilling.enter_context(decision.prefill.engine.request(self.model)))
+        kind = {"is_stream": self.is_stream and self.sees_output, "is_inference": self.record.is_inference}
+        self.attempts.append(running.enter_context(Attempt(decision.engine, self.model, decision.work, **kind)))
+        if (prefill := decision.prefill) is not None:
+            self.attempts.append(self.prefilling.enter_context(Attempt(prefill.engine, self.model, prefill.work)))
+        for attempt in self.attempts:
+            running.callback(attempt.blame)  # a picker cannot retry to learn whose fault an error is
+
+    @property
+    def sees_output(self) -> bool:
+        """Whether the gateway sends the response's body as it comes."""
+        return self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
 
 
 class EndpointPicker:
@@ -166,7 +173,7 @@ class EndpointPicker:
                         return
                     decision = selected
                     exchange.send(decision, running)
-                    _add_addresses(decision, delayed[0])
+                    _add_addresses(decision, delayed[0], has_rank=RANK in exchange.headers)
                     for answer in delayed:
                         yield answer
                     delayed.clear()
@@ -185,7 +192,7 @@ class EndpointPicker:
     async def _select(self, exchange: Exchange) -> Decision | web.Response:
         target, body = exchange.headers.get(":path", ""), bytes(exchange.body)
         exchange.body.clear()
-        allowed = [engine for engine in self._proxy.engines.all() if _is_ready(engine, exchange.subset)]
+        allowed = [engine for engine in self._proxy.engines.servers() if _is_ready(engine, exchange.subset)]
         if control_path(target) in CONTROL_PATHS and allowed and exchange.has_body:
             # A gateway sends a request to one engine, so the router makes these calls itself.
             headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
@@ -197,14 +204,16 @@ class EndpointPicker:
         exchange.record.model, exchange.record.is_inference = exchange.model, request.is_inference
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
         selected = self._proxy.select(request, excluded, disaggregates=True)
-        return refusal(503, NO_ANSWER if excluded else NO_ENGINE) if selected is None else selected
+        return self._proxy.no_engine() if selected is None else selected
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
-        """Record the TTFT and a stored response's id from the response's first bytes, if the gateway sends them."""
-        record = exchange.record
+        """Read the response, if the gateway sends it: its output and errors, and a stored response's id."""
+        record, attempt = exchange.record, exchange.attempts[0]
+        attempt.feed(data)
+        if exchange.is_stream and record.ttft_s is None and attempt.has_output:
+            record.ttft_s = time.monotonic() - record.began_s
         if data and not exchange.has_begun:
             exchange.has_begun = True
-            record.ttft_s = time.monotonic() - record.began_s if exchange.is_stream else None
             if record.status == 200 and exchange.headers.get(":path", "").startswith(stored_responses.PATH):
                 self._proxy.selector.stored.add(data, decision.engine.url)
 
@@ -216,12 +225,16 @@ class EndpointPicker:
     def _add_headers(self, exchange: Exchange, decision: Decision, part: Any, answer: Any) -> None:
         """Add the routing headers to the response, and count its status, which is the gateway's if the engine is
         unreachable. A sidecar passes on a prefill engine's error as its own, so it counts for both engines."""
-        given = _read(part.headers).get(":status", "")
+        given = (headers := _read(part.headers)).get(":status", "")
         status = exchange.record.status = int(given) if given.isdecimal() else 200
         for attempt in exchange.attempts:
-            attempt.answer(status, time.monotonic())
+            if attempt is exchange.attempts[0] and exchange.sees_output:
+                attempt.begin(status, headers)
+            else:  # the status is all that the picker learns
+                attempt.begin(status, {})
+                attempt.feed(b"")
         exchange.prefilling.close()
-        if status in UNAVAILABLE:
+        if status in FAILED:
             self._proxy.engines.check_soon()
         _set(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
         if decision.prefill is not None:
@@ -242,13 +255,16 @@ def _set(mutation: Any, headers: Mapping[str, str]) -> None:
         mutation.set_headers.add(header=header, append_action=HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD)
 
 
-def _add_addresses(decision: Decision, answer: Any) -> None:
+def _add_addresses(decision: Decision, answer: Any, *, has_rank: bool) -> None:
     """Add the engine's address in both ways that the protocol has, since a gateway knows only one of them."""
     common, address = getattr(answer, answer.WhichOneof("response")).response, decision.engine.address
     if decision.prefill is not None:
         _set(common.header_mutation, {PREFILLER: decision.prefill.engine.address})
         if PREFILLER in (removed := common.header_mutation.remove_headers):  # a gateway may remove after it sets
             removed.remove(PREFILLER)
+    # A sidecar would pass the header on to the prefill engine, which may have fewer ranks.
+    elif decision.engine.needs_rank and not has_rank:
+        _set(common.header_mutation, {RANK: str(decision.engine.rank)})
     common.clear_route_cache = True  # a route may depend on the header
     _set(common.header_mutation, {ENDPOINT: address})
     answer.dynamic_metadata.update({"envoy.lb": {ENDPOINT: address}})
@@ -257,6 +273,7 @@ def _add_addresses(decision: Decision, answer: Any) -> None:
 def _respond(exchange: Exchange, response: web.Response) -> Any:
     """Have the gateway give this response in place of an engine's."""
     exchange.record.status = response.status
+    in_api_form(response, exchange.headers.get(":path", ""))
     answer = ext_proc.ProcessingResponse()
     answer.immediate_response.status.code = response.status
     answer.immediate_response.body = response.body or b""

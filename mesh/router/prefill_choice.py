@@ -8,7 +8,9 @@ from typing import Final, NamedTuple
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_MAX, Handover, new_handover_id
 from kvmesh.router.affinity import EngineAffinity
-from kvmesh.router.engines import Engine, EnginePool
+from kvmesh.router.engine import Engine
+from kvmesh.router.pool import EnginePool
+from kvmesh.routing.account import SentRequest
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.node_selector import Cost
 from kvmesh.routing.prompt import ChunkedPrompt
@@ -30,6 +32,11 @@ class Prefill(NamedTuple):
     cost: Cost
     cached_tokens: int
     """The prompt tokens that were cached before the request, according to the cluster index."""
+
+    @property
+    def work(self) -> SentRequest:
+        """What it adds to the prefill engine's load."""
+        return SentRequest(self.prompt, self.cost.prefill_s, is_stream=False)
 
 
 class NoPrefill(NamedTuple):
@@ -67,9 +74,9 @@ class PrefillChooser:
         if not engines:
             return NoPrefill("the prefill engines have other weights or settings, or have not reported them")
         by_node = self._affinity.by_node(engines, prompt_for, self._queue_s_max)
-        waiting = {node: engine.running_requests * prompt_for(load).tokens for node, engine in by_node.items()}
+        accounts = {node: engine.account for node, engine in by_node.items()}
         prompts = prompts_of(prompt_for, pool.loads_of(by_node))
-        own, best, costs = self._routes.weigh(prompts, waiting, max_wait_s=self._queue_s_max)
+        own, best, costs = self._routes.weigh(prompts, accounts=accounts, max_wait_s=self._queue_s_max)
         if best.queue_s > self._queue_s_max or own.space is None:
             why = f"the prefill engines have queues of over {self._queue_s_max:g} s"
             return NoPrefill(why, min(cost.queue_s for cost in costs))

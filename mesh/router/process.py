@@ -24,8 +24,8 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.queries.signals import ask_prefill_node
 from kvmesh.router.connections import open_session
-from kvmesh.router.engines import EnginePool
 from kvmesh.router.headers import LINE_BYTES_MAX
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import LOAD_FRESH_S
 from kvmesh.routing.prompt import ChunkedPrompt
@@ -57,6 +57,11 @@ class RouterTasks:
         self._spawn(_run_forever(self._follow))
         self._spawn(_run_forever(self._engines.watch))
         self._spawn(_run_forever(self._engines.watch_sleep))
+
+    def knows_engines(self) -> bool:
+        """Whether all agents have named their engines, and each was checked."""
+        agents = self._node.queries.views.route.engine_nodes()
+        return agents.keys() <= self._engines.loads.keys() and all(one.is_checked for one in self._engines.all())
 
     async def stop(self) -> None:
         """End all tasks."""
@@ -144,6 +149,7 @@ async def open_router(
 
     async with AsyncExitStack() as stack:
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
+        node.is_prepared = lambda: False
         engines = EnginePool(await stack.enter_async_context(open_session()), map(parse_backend, settings.backends))
         tasks = RouterTasks(node, engines)
         stack.push_async_callback(tasks.stop)
@@ -167,6 +173,7 @@ async def open_router(
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:
             addresses["gateway_address"] = await gateway.serve(stack, settings, gateway.EndpointPicker(proxy))
+        node.is_prepared = tasks.knows_engines
         stack.callback(node.begin_to_stop)
         yield node, addresses
 

@@ -18,8 +18,9 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
-from kvmesh.router.engines import UNREACHABLE, Engine, is_own_fault
+from kvmesh.router.engine import Engine
 from kvmesh.router.model_name import model_outside_json
+from kvmesh.router.pool import UNREACHABLE, is_own_fault
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
 from kvmesh.router.token_cache import TEXT_BYTES_MIN, TokenCache
@@ -188,7 +189,7 @@ class PromptReader:
                 return await self._count(path, body, request, engine.url, headers)
             except NO_TOKENS as error:
                 if isinstance(error, UNREACHABLE) and engine.is_up and not is_own_fault(error):
-                    engine.note(error_text(error))  # mark it down, and let the next engine tokenize
+                    engine.unreachable(error_text(error))  # mark it down, and let the next engine tokenize
                 elif isinstance(error, TimeoutError):
                     return self._fall_back("tokenizer_timeout", engine.url, "did not tokenize a prompt in time")
                 elif isinstance(error, aiohttp.ClientResponseError) and error.status >= 500:
@@ -225,4 +226,10 @@ def _text_of(request: Body) -> bytes:
         return b""
     question, has_media = to_tokenize(request)
     settings = msgspec.structs.replace(question, prompt=None, messages=None)
-    return b"" if has_media else msgspec.json.encode([settings, question.prompt or question.messages])
+    # Templates put tools and system prompt in either order, so only prompts that share both have a known prefix.
+    head = [question.tools, (question.messages or [])[:1]] if question.tools else None
+    return (
+        b""
+        if has_media
+        else msgspec.json.encode([hash(msgspec.json.encode(head)), settings, question.prompt or question.messages])
+    )

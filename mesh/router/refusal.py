@@ -2,19 +2,49 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import ssl
+from typing import Final
 
 import aiohttp
 from aiohttp import hdrs, web
 
+_TYPES: Final = {
+    401: ("invalid_request_error", "authentication_error"),
+    403: ("invalid_request_error", "permission_error"),
+    404: ("invalid_request_error", "not_found_error"),
+    413: ("invalid_request_error", "request_too_large"),
+    429: ("rate_limit_error", "rate_limit_error"),
+    503: ("server_error", "overloaded_error"),
+}
+"""``error.type`` by status, in OpenAI's API and in Anthropic's."""
+_READABLE: Final = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": hdrs.RETRY_AFTER}
+"""Lets a web page see that it should try again. Such an error has nothing private."""
+
+
+class _Refusal(web.Response):
+    why = ""
+
 
 def refusal(status: int, why: str, *, retry_after_s: float | None = None) -> web.Response:
-    """An error in the form of OpenAI's API."""
-    headers = {} if retry_after_s is None else {hdrs.RETRY_AFTER: str(max(math.ceil(min(retry_after_s, 3600)), 1))}
-    error = {"message": why, "type": "server_error", "code": status}
-    return web.json_response({"error": error}, status=status, headers=headers)
+    """An error in the form of OpenAI's API. See also `in_api_form`."""
+    response = _Refusal(status=status, content_type="application/json")
+    response.why = why
+    if retry_after_s is not None:
+        response.headers.update(_READABLE | {hdrs.RETRY_AFTER: str(max(math.ceil(min(retry_after_s, 3600)), 1))})
+    in_api_form(response, "")
+    return response
+
+
+def in_api_form(response: web.StreamResponse, path: str) -> None:
+    """Give a `refusal` the form of the API at `path`. Other responses stay as they are."""
+    if isinstance(response, _Refusal):
+        status, is_anthropic = response.status, path.startswith("/v1/messages")
+        types = _TYPES.get(status, ("server_error", "api_error") if status >= 500 else ("invalid_request_error",) * 2)
+        error = {"error": {"message": response.why, "type": types[is_anthropic], "code": status}}
+        response.text = json.dumps({"type": "error", **error} if is_anthropic else error)
 
 
 def error_text(error: Exception) -> str:

@@ -2,7 +2,7 @@
 
 It changes only hop-by-hop headers, the order of documents where a request allows that (`documents`), the parameters of
 a handover (`disaggregation`) and its cached tokens (`usage`). A response has two more headers: the node that it came
-from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its response has begun, another one
+from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its first output, another one
 gets the request, unless it may have had side effects. If the engine fails later, the client's connection breaks too. If
 a client disconnects, its request is cancelled, as without a proxy. Requests that change an engine are handled by
 `control`. Runs on the loop.
@@ -14,7 +14,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -31,24 +31,26 @@ from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
 from kvmesh.router.documents import DocumentOrders
-from kvmesh.router.engines import KEY_HEADERS, MODELS_TIMEOUT, UNREACHABLE, Engine, EnginePool, is_own_fault
-from kvmesh.router.headers import VIA, from_engine, to_engine
-from kvmesh.router.health import FAILED, Attempt
+from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.headers import RANK, VIA, from_engine, to_engine
 from kvmesh.router.model_name import decompressed
-from kvmesh.router.prompt_reader import INFERENCE, PromptReader
-from kvmesh.router.refusal import error_text, refusal
+from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
+from kvmesh.router.prompt_reader import INFERENCE, PATHS, PromptReader
+from kvmesh.router.refusal import in_api_form, refusal
+from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
 from kvmesh.router.throttled_log import ThrottledLog
+from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
-TRIES_MAX: Final = 2
-"""A request is given up after failing at this many engines, since it may be what crashes them."""
-UNAVAILABLE: Final = (502, 503)
-"""With these statuses the engine has not processed the request, so another engine may get it."""
+NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"
+RETRY_AFTER_S: Final = 5.0
+HOLD_S: Final = 5.0
+"""How long the events before a stream's first output are held back, so that the request can still be retried."""
 REPEATABLE: Final = INFERENCE | {
     "/v1/messages/count_tokens",
     "/tokenize",
@@ -117,7 +119,12 @@ class Proxy:
 
     def stats(self) -> dict[str, Any]:
         """The counters, for *stats*."""
-        return self.statistics.document(self.engines.all(), self.bodies.used_bytes)
+        return self.statistics.document(self.engines, self.bodies.used_bytes)
+
+    def no_engine(self) -> web.Response:
+        """The error for a request that no engine can take."""
+        has_had_any = self.engines.all() or self.engines.unavailable_models()
+        return refusal(503, NO_LIVE_ENGINE if has_had_any else NO_ENGINE, retry_after_s=RETRY_AFTER_S)
 
     def app(self) -> web.Application:
         """The application of the HTTP server."""
@@ -134,6 +141,7 @@ class Proxy:
                 response = await self._forward(request, record, share)
             if not response.prepared:
                 record.engine = None
+                in_api_form(response, request.path)
             record.status = response.status
             return response
         finally:
@@ -147,7 +155,7 @@ class Proxy:
         if not isinstance(body := await share.read(request), bytes):
             return body
         target = request.rel_url.raw_path_qs
-        if request.path.rstrip("/") in CONTROL_PATHS and (engines := self.engines.all()):
+        if request.path.rstrip("/") in CONTROL_PATHS and (engines := self.engines.servers()):
             return await self.control.call(Call(request.method, target, request.headers, body), engines)
         order: list[int] = []
         if is_plain := hdrs.CONTENT_ENCODING not in request.headers:
@@ -156,60 +164,65 @@ class Proxy:
         record.model, record.is_inference = prompt.model[:LOGGED_CHARS_MAX], prompt.is_inference
         if is_plain and prompt.has_transfer_params:
             body = without_handover(body, has_roles=self.engines.has_roles)
-        tries = _Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
+        tries = Tries(request.method in SAFE_METHODS or request.path in REPEATABLE)
         while (decision := self._next(prompt, tries, disaggregates=is_plain)) is not None:
             if isinstance(decision, web.Response):
                 return decision
             engine = record.engine = decision.engine
             self.statistics.retries += bool(tries.failed)
-            with engine.request(prompt.model, is_stream=prompt.is_stream) as attempt, ExitStack() as scope:
+            attempt = Attempt(
+                engine, prompt.model, decision.work, is_stream=prompt.is_stream, is_inference=prompt.is_inference
+            )
+            with attempt, ExitStack() as scope:
                 try:
                     if is_websocket(request):
-                        attempt.status = 101
                         return await pass_websocket(request, self._new_connections, engine.url)
                     session = self.engines.session if tries.is_first else self._new_connections
                     begun = await self._begin(scope, session, decision, request, body, prompt.model)
+                    scope.callback(begun.answer.close)
+                    begun = await _until_decided(begun, attempt, holds=prompt.is_inference)
                 except (aiohttp.ClientError, TimeoutError) as error:
-                    if (refused := tries.broke(engine, attempt, error)) is not None:
+                    if (refused := tries.broke(attempt, error)) is not None:
                         return refused
                     continue
-                answer, data, decision, _ = begun
-                attempt.answer(answer.status, time.monotonic())
-                if self._should_ask_another(prompt, tries, engine, answer.status):
-                    answer.close()
+                if self._should_ask_another(prompt, tries, attempt, begun.answer.status):
                     continue
-                self._has_begun(request, record, decision, answer.status, data, is_stream=prompt.is_stream)
+                tries.settle(attempt)
+                scope.callback(tries.settle, attempt)  # its first output may be yet to come
+                self._has_begun(request, record, begun, is_stream=prompt.is_stream)
                 body, prompt = b"", InferenceRequest()  # free the large body before a long response
                 share.release()
                 return await _pass_on(request, begun, attempt, order)
-        return refusal(502 if tries.failed else 503, "; ".join(tries.failed.values()) or NO_ENGINE)
+        return tries.error() if tries.failed.keys() - tries.gone else self.no_engine()
 
-    def _next(self, prompt: InferenceRequest, tries: _Tries, *, disaggregates: bool) -> Decision | web.Response | None:
+    def _next(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
         if tries.is_over:
             return None
-        decision = self.select(prompt, tries.failed, disaggregates=disaggregates)
+        decision = self.select(prompt, tries.failed, disaggregates=disaggregates, is_retry=bool(tries.failed))
         # With no other engine left, retry a failed one on a new connection: it may just have closed the pooled one.
         return self.select(prompt, tries.gone) if decision is None else decision
 
-    def _should_ask_another(self, prompt: InferenceRequest, tries: _Tries, engine: Engine, status: int) -> bool:
+    def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
         """Whether to retry at another engine after a response with `status`. A stored response that this router has not
-        seen is searched for at all engines."""
-        is_search = status == 404 and bool(prompt.response_id) and self.selector.holder_of(prompt) is None
-        if not (is_search or (tries.is_first and status in UNAVAILABLE)):
+        seen is searched for at all engines, and one that it has seen is at no other."""
+        holder = self.selector.holder_of(prompt)
+        is_search = status == 404 and bool(prompt.response_id) and holder is None
+        has_failed = bool(attempt.fault) and not attempt.has_output and status != 504 and holder is None
+        if not (is_search or (tries.is_first and has_failed)):
             return False
-        if not any(one.is_up for one in self.engines.candidates(prompt.model, {*tries.failed, engine}).values()):
+        others = self.engines.eligible(prompt.model, {*tries.failed, attempt.engine})
+        if not any(one.is_up and one.state.name != "asleep" for one in others):
             return False
-        tries.fail(engine, f"status {status}", counts=not is_search)
+        tries.fail(attempt, counts=not is_search)
         return True
 
-    def _has_begun(
-        self, request: web.Request, record: Record, decision: Decision, status: int, data: bytes, *, is_stream: bool
-    ) -> None:
-        """Record that the client gets this engine's response, which begins with `data`."""
+    def _has_begun(self, request: web.Request, record: Record, begun: _Begun, *, is_stream: bool) -> None:
+        """Record that the client gets this engine's response."""
+        status, data, decision = begun.answer.status, begun.data, begun.decision
         record.status, record.reason = status, decision.reason
         record.ttft_s = time.monotonic() - record.began_s if is_stream else None
-        if status not in FAILED:
-            decision.engine.note("")
+        if not decision.engine.is_up:
+            self.engines.check_soon()
         if status == 200 and request.path.startswith(stored_responses.PATH):
             self.selector.stored.add(data, decision.engine.url)
 
@@ -226,9 +239,8 @@ class Proxy:
         if decision.prefill is None:
             return _Begun(*await _send(session, decision.engine, request, body), decision)
         both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
-        # The router reads both responses.
-        to_prefiller = partial(_send, session, decision.prefill.engine, request, is_plain=True)
-        to_decoder = partial(_send, session, decision.engine, request, is_plain=True)
+        to_prefiller = partial(_send, session, decision.prefill.engine, request)
+        to_decoder = partial(_send, session, decision.engine, request)
         answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
             decision = Decision(decision.engine, "the prefill engine failed; prefilled here")
@@ -239,6 +251,7 @@ class Proxy:
         """The models of all engines, each once, with the engines' CORS headers. None: forward the request, so that an
         engine returns the error."""
         headers = to_engine(request.headers)
+        headers.popall(hdrs.ACCEPT_ENCODING, None)
         found: dict[str, Any] = {}
         cors: dict[str, str] = {}
 
@@ -246,62 +259,44 @@ class Proxy:
             async with self.engines.session.get(
                 f"{engine.url}/v1/models", headers=headers, timeout=MODELS_TIMEOUT
             ) as answer:
-                for card in msgspec.json.decode(await answer.read(), type=dict[str, Any])["data"]:
-                    found.setdefault(card["id"], card)
+                try:
+                    for card in msgspec.json.decode(await answer.read(), type=dict[str, Any])["data"]:
+                        found.setdefault(card["id"], card)
+                except (msgspec.DecodeError, KeyError, TypeError):
+                    if answer.ok:
+                        self._warnings.warn(f"/v1/models lacks the models of {engine.url}: its list cannot be read")
                 cors.update((name, value) for name, value in answer.headers.items() if name.lower().startswith(CORS))
 
         if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) and VIA not in request.headers.get(hdrs.VIA, ""):
-            asked = [engine for engine in self.engines.all() if engine.is_up]
+            asked = [engine for engine in self.engines.servers() if engine.is_up]
             await asyncio.gather(*map(ask, asked), return_exceptions=True)
         return web.json_response({"object": "list", "data": list(found.values())}, headers=cors) if found else None
 
 
-class _Tries:
-    """The engines at which one request has failed. `may_repeat`: the request has no side effects."""
-
-    def __init__(self, may_repeat: bool) -> None:
-        self.failed: dict[Engine, str] = {}
-        self.gone: set[Engine] = set()
-        """The failed engines that have certainly not processed the request."""
-        self._may_repeat, self._count = may_repeat, 0
-
-    @property
-    def is_first(self) -> bool:
-        """Whether the request can still be retried after the next failure."""
-        return self._may_repeat and not self._count
-
-    @property
-    def is_over(self) -> bool:
-        return self._count >= (TRIES_MAX if self._may_repeat else 1)
-
-    def fail(self, engine: Engine, fault: str, *, counts: bool) -> None:
-        self.failed[engine] = f"{engine.url}: {fault}"
-        self._count += counts
-        if counts:
-            log.warning("request to %s on %s failed: %s", engine.url, engine.node, fault)
-        else:
-            self.gone.add(engine)
-
-    def broke(self, engine: Engine, attempt: Attempt, error: Exception) -> web.Response | None:
-        """Record a failure without a response. Returns an error for the client if no other engine would help."""
-        if isinstance(error, aiohttp.WSServerHandshakeError):
-            return refusal(max(error.status, 400), f"{engine.url} refused the WebSocket: {error.message}")
-        fault = error_text(error)
-        if is_own_fault(error):
-            return refusal(503, f"the router cannot open another connection: {fault}")
-        attempt.is_broken = not isinstance(error, UNREACHABLE)
-        if not attempt.is_broken:
-            engine.note(fault)
-        self.fail(engine, fault, counts=attempt.is_broken)
-        return None
+async def _until_decided(begun: _Begun, attempt: Attempt, *, holds: bool) -> _Begun:
+    """Read on until the response has output or an error, within `HOLD_S`."""
+    answer, data = begun.answer, begun.data
+    reader = attempt.begin(answer.status, answer.headers)
+    attempt.feed(data)
+    if holds and not reader.is_decided:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HOLD_S):
+                while (
+                    not reader.is_decided and len(data) < PARSED_BYTES_MAX and (more := await answer.content.readany())
+                ):
+                    attempt.feed(more)
+                    data += more
+    return begun._replace(data=data)
 
 
 async def _send(
-    session: aiohttp.ClientSession, engine: Engine, request: web.Request, body: bytes, *, is_plain: bool = False
+    session: aiohttp.ClientSession, engine: Engine, request: web.Request, body: bytes
 ) -> tuple[aiohttp.ClientResponse, bytes]:
-    """The engine's response as soon as it has begun, and its first bytes. `is_plain`: request it uncompressed."""
+    """The engine's response as soon as it has begun, and its first bytes."""
     headers = to_engine(request.headers)
-    if is_plain:
+    if engine.needs_rank:
+        headers.setdefault(RANK, str(engine.rank))
+    if request.path in PATHS:  # the router reads these responses
         headers.popall(hdrs.ACCEPT_ENCODING, None)
     answer = await session.request(
         request.method,
@@ -327,6 +322,8 @@ async def _pass_on(request: web.Request, begun: _Begun, attempt: Attempt, order:
     headers["x-kvmesh-reason"] = decision.reason
     if decision.prefill is not None:
         headers["x-kvmesh-prefill-node"] = decision.prefill.engine.node
+    if decision.engine.needs_rank:
+        headers["x-kvmesh-rank"] = request.headers.get(RANK, str(decision.engine.rank))
     if order:
         headers["x-kvmesh-order"] = ",".join(map(str, order))
     response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
@@ -335,11 +332,11 @@ async def _pass_on(request: web.Request, begun: _Begun, attempt: Attempt, order:
             await response.prepare(request)
             while data:
                 await response.write(data if usage is None else await usage.feed(data))
-                data = await answer.content.readany()
+                attempt.feed(data := await answer.content.readany())
             if usage is not None:
                 await response.write(await usage.feed(b""))
         except (aiohttp.ClientError, ConnectionError) as error:  # one end is gone, and the other one must notice
-            attempt.is_broken = isinstance(error, aiohttp.ClientPayloadError)
+            attempt.broken = "an incomplete response" if isinstance(error, aiohttp.ClientPayloadError) else ""
             if request.transport is not None:
                 request.transport.abort()
     return response

@@ -13,7 +13,8 @@ from collections import Counter
 from typing import Any, Final
 
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
-from kvmesh.router.engines import Engine
+from kvmesh.router.engine import Engine
+from kvmesh.router.pool import EnginePool
 
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0, 600.0)
 DECISIONS: Final = ("cached", "fetch", "uncached", "disaggregated", "stored_response", "load_only")
@@ -114,14 +115,16 @@ class Statistics:
         if record.status == 200 and record.ttft_s is not None:
             ttft.add(record.ttft_s)
 
-    def document(self, engines: list[Engine], body_bytes: int) -> dict[str, Any]:
+    def document(self, pool: EnginePool, body_bytes: int) -> dict[str, Any]:
         """For *stats*."""
         return {
             "engines": [
-                {"node": one.node, "url": one.url, "state": one.state, "open_requests": one.running_requests}
-                | {"statuses": _by_text(one.statuses)}
-                for one in engines
+                {"node": one.node, "url": one.url, "state": one.state.name, "open_requests": one.running_requests}
+                | {"name": one.name, "statuses": _by_text(one.statuses), "failures": one.failures}
+                for one in pool.all()
             ],
+            "state_changes": dict(pool.changes),
+            "unavailable_models": len(pool.unavailable_models()),
             "statuses": _by_text(self._own_statuses),
             "decisions": dict(self.decisions),
             "fallbacks": dict(self.fallbacks),

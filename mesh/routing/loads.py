@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import functools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -20,6 +21,7 @@ import msgspec
 
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
+from kvmesh.protocol.engine_report import EngineReport, read_report
 
 ENGINES_MAX: Final = 64
 """Processes whose load an agent remembers: those with the newest reports."""
@@ -56,7 +58,18 @@ class AgentEndpoints(NamedTuple):
     """The namespace of each model that these serve, as JSON, by the model's name in requests."""
 
 
-class NodeLoad(msgspec.Struct, omit_defaults=True):
+class RelayedReport(msgspec.Struct):
+    """An `EngineReport` as its agent got it, `age_s` ago."""
+
+    url: str
+    age_s: Annotated[float, msgspec.Meta(ge=0)]
+    report: msgspec.Raw
+
+
+NO_REPORT: Final = EngineReport()
+
+
+class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """What a node reports of its engines: their mean, and each one's own figures (`of`). None: unknown."""
 
     queue_tokens: Annotated[float, msgspec.Meta(ge=0)] | None = None
@@ -82,10 +95,45 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
     """The agent neither stores nor fetches chunks any more."""
     sets: tuple[NamespaceSet, ...] = ()
     """The namespaces of each engine configuration. Older nodes neither send nor read it."""
+    reports: tuple[RelayedReport, ...] = ()
+    """One for each running process. Older nodes neither send nor read it."""
+    ranks: Annotated[int, msgspec.Meta(ge=1)] = 1
+    """The processes of which this is the mean."""
+    report: EngineReport = NO_REPORT
+    """In the result of `of`: that engine's report. Like `reported_at`, it is not sent."""
+    reported_at: float = 0.0
+    """On this process's clock."""
 
-    def of(self, url: str) -> NodeLoad:
+    def of(self, url: str, rank: int = 0) -> NodeLoad:
         """The load of the engine at `url`; that of the node, if its engines cannot be told apart."""
-        return self.by_engine.get(url, self)
+        return self._by_rank.get((url, rank)) or self.by_engine.get(url, self)
+
+    def ranks_at(self, url: str) -> list[int]:
+        """The data-parallel ranks of this node that a request to `url` can select."""
+        return [rank for own, rank in self._by_rank if own == url] or [0]
+
+    @functools.cached_property
+    def _by_rank(self) -> dict[tuple[str, int], NodeLoad]:
+        """Ranks that cannot be selected, as those of SGLang and of older releases, count as one engine."""
+        groups: dict[tuple[str, int], list[tuple[float, EngineReport]]] = {}
+        for one in self.reports:
+            if one.url and (report := read_report(one.report)) is not None:
+                groups.setdefault((one.url, report.rank), []).append((one.age_s, report))
+        found = {}
+        for (url, rank), own in groups.items():
+            (age_s, newest), shared = min(own, key=lambda one: one[0]), self.by_engine.get(url, self)
+            older_rate = shared.prefill_tokens_per_s if newest.measured_tokens is None else None
+            found[url, rank] = msgspec.structs.replace(
+                shared,
+                queue_tokens=fmean(report.queue_tokens for _, report in own),
+                open_requests=round(fmean(report.open_requests for _, report in own)),
+                prefill_tokens_per_s=newest.prefill_tokens_per_s or older_rate,
+                by_engine={},
+                ranks=len(own),
+                report=newest,
+                reported_at=self.reported_at - age_s,
+            )
+        return found
 
     def role_of(self, url: str) -> str | None:
         """The role of the engine at `url`. None: no engine has reported lately."""
@@ -117,6 +165,9 @@ class NodeLoad(msgspec.Struct, omit_defaults=True):
         return msgspec.json.encode(sent)
 
 
+NO_LOAD: Final = NodeLoad()
+
+
 class EngineLoads:
     """The reports of the engines of one node."""
 
@@ -130,6 +181,7 @@ class EngineLoads:
         self._serves_all: dict[ProcessId, tuple[bool, float]] = {}
         self._roles: dict[ProcessId, tuple[str, float]] = {}
         self._sets: dict[ProcessId, tuple[NamespaceSet, float]] = {}
+        self._reports: dict[ProcessId, tuple[bytes, float]] = {}
         self._ended: set[ProcessId] = set()
         """Processes that have no connection any more."""
 
@@ -146,10 +198,13 @@ class EngineLoads:
         serves_all: bool = False,
         role: str | None = None,
         namespaces: NamespaceSet | None = None,
+        report: bytes = b"",
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
         where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
         queue = None if queue_tokens is None else (queue_tokens, open_requests)
+        if queue_tokens is not None and read_report(report) is None:
+            report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
         tables: tuple[tuple[dict[ProcessId, tuple[Any, float]], Any], ...] = (
             (self._queues, queue),
             (self._rates, rate),
@@ -158,6 +213,7 @@ class EngineLoads:
             (self._serves_all, serves_all if serves else None),
             (self._roles, role),
             (self._sets, namespaces),
+            (self._reports, report or None),
         )
         engine = engine if engine.token else engine._replace(url=url)
         self._ended.discard(engine)
@@ -176,6 +232,7 @@ class EngineLoads:
 
     def ended(self, engine: ProcessId) -> None:
         """A process has closed its last connection. Its models count only as long as no other one serves them."""
+        self._reports = {one: kept for one, kept in self._reports.items() if one._replace(url="") != engine}
         self._ended.update(one for one in self._serves if one._replace(url="") == engine)
 
     def load(self, now: float, paths: Mapping[str, float], *, is_draining: bool = False) -> NodeLoad:
@@ -188,6 +245,13 @@ class EngineLoads:
                 url = self._told_urls.get(engine, ("",))[0]
                 roles[url] = role if roles.get(url, role) == role else "both"  # a router cannot tell them apart
         roles = roles if set(roles.values()) - {"both"} else {}
+        untold = [url for url in self.urls if url not in told]
+        default = untold[0] if len(untold) == 1 else ""  # the --engine of processes that report no URL
+        reports = tuple(
+            RelayedReport(self._told_urls.get(engine, (default,))[0], max(now - at, 0.0), msgspec.Raw(text))
+            for engine, (text, at) in self._reports.items()
+            if now - at < QUEUE_KEPT_S
+        )
         return msgspec.structs.replace(
             self._mean_load(self._queues.keys() | self._rates.keys(), now),
             paths=dict(paths),
@@ -196,6 +260,7 @@ class EngineLoads:
             roles=roles,
             by_engine=self._by_engine(now),
             is_draining=is_draining,
+            reports=reports,
             sets=tuple({one: None for engine, (one, _) in reversed(self._sets.items()) if engine not in self._ended}),
         )
 
@@ -218,6 +283,7 @@ class EngineLoads:
             queue_tokens=fmean(tokens for tokens, _ in queues) if queues else None,
             prefill_tokens_per_s=fmean(rates) if rates else None,
             open_requests=round(fmean(requests for _, requests in queues)) if queues else 0,
+            ranks=max(len(queues), 1),
         )
 
     def rate(self, now: float) -> float | None:
@@ -284,4 +350,6 @@ class AgentLoads:
             load: NodeLoad | None = self._own_load()
         else:
             load = await queries.ask_peer(self._call, address, queries.LoadQuery(), NodeLoad, LOAD_TIMEOUT_S)
+        for own in () if load is None else (load, *load.by_engine.values()):
+            own.reported_at = time.monotonic()
         self._known[name] = load, time.monotonic() + (SILENT_S if load is None else LOAD_FRESH_S)

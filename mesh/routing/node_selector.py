@@ -71,10 +71,12 @@ class Candidate(msgspec.Struct, gc=False):
     prefill_tokens_per_s: float
     paths: Mapping[str, float]
     """Bytes a second from peers, by name, and from its own disks (`OWN_DISK`), as this node measured them."""
-    open_requests: int = 0
+    open_requests: float = 0
     """Requests that wait, prefill or decode there."""
     has_agent: bool = True
     """Without one it fetches nothing."""
+    assumed_chunks: int = 0
+    """The prefix that its engine probably has, though the cluster index does not show it."""
 
 
 class Cost(msgspec.Struct, frozen=True, gc=False):
@@ -92,6 +94,8 @@ class Cost(msgspec.Struct, frozen=True, gc=False):
     """Those that the node has, or will have when it computes the prompt."""
     fetch_chunks: int
     is_path_measured: bool
+    assumed_chunks: int = 0
+    """Those of `held_chunks` that the cluster index does not show."""
 
     @property
     def total_s(self) -> float:
@@ -147,8 +151,10 @@ class NodeSelector:
         for one in candidates:
             rate = one.prefill_tokens_per_s
             have, disk_end = held.get(one.node, (0, 0))
-            if one.node == sent_to and sent_chunks > disk_end:
-                have = sent_chunks
+            assumed = max(
+                max(sent_chunks if one.node == sent_to and one.has_agent else 0, one.assumed_chunks) - disk_end, 0
+            )
+            have = disk_end + assumed if assumed else have
             plan = _NO_LOAD
             if have < longest or have < disk_end:
                 plan = self.plan(prompt, one, have, disk_end, sources if one.has_agent else {})
@@ -164,7 +170,9 @@ class NodeSelector:
             requests = fewest if is_pending and one.node == sent_to else one.open_requests
             weight_s += requests * prefill_s(DECODE_TOKENS + repeated * chunk_tokens, rate)
             fetching_s += reading_s
-            costs.append(Cost(one.node, queue_s, fetching_s, computing_s, weight_s, len(keys), have, missing, measured))
+            costs.append(
+                Cost(one.node, queue_s, fetching_s, computing_s, weight_s, len(keys), have, missing, measured, assumed)
+            )
         return costs
 
     def sources(self, runs: Sequence[Run], candidates: Sequence[Candidate] = ()) -> Sources:

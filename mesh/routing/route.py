@@ -18,9 +18,10 @@ from statistics import fmean
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvmesh.discovery import ClusterMap, Discovery, Run
+from kvmesh.discovery import ClusterMap, Discovery
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
 from kvmesh.routing.node_selector import SENT_KEYS_MAX, Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of, with_set
@@ -55,32 +56,41 @@ class PromptRouter:
         reserved: Mapping[str, float] = NOTHING,
         running: Mapping[str, int] = NOTHING,
         *,
+        accounts: Mapping[str, EngineAccount] | None = None,
         will_send: bool = True,
         max_wait_s: float = inf,
     ) -> tuple[ChunkedPrompt, Cost, list[Cost]]:
         """The prompt in the namespace of the selected node, its cost there, and its costs on all nodes.
 
         `prompts`: one prompt in several namespaces, each with the nodes whose engines use that. `reserved`: tokens by
-        node, for engines that do not report their queue. `running`: open requests by node. `will_send`: the prompt adds
-        to the node's load until the next report. A node whose queue takes longer than `max_wait_s` is selected only if
-        all do, and gets no prompt.
+        node, for engines that do not report their queue. `running`: open requests by node. `accounts`: replace both,
+        for a caller that sees the responses. `will_send`: the prompt adds to the node's load until the next report. A
+        node whose queue takes longer than `max_wait_s` is selected only if all do, and gets no prompt.
         """
         now = time.monotonic()
-        rates = [load.prefill_tokens_per_s for _, loads in prompts for load in loads.values()]
-        known = [rate for rate in rates if rate]
-        mean = fmean(known) if known else PREFILL_TOKENS_PER_S_ASSUMED
+        rates = _prefill_rates({name: load for _, loads in prompts for name, load in loads.items()})
+        slots = {name: load.report.slots for _, loads in prompts for name, load in loads.items() if load.report.slots}
+        fewest_slots = min(slots.values(), default=1)
         costs: list[Cost] = []
         for prompt, loads in prompts:
             runs, in_gpu = self._map.runs(prompt.keys), [*self._map.runs(prompt.keys, in_gpu=True)]
             candidates = []
+            is_fetchable = any(not isinstance(load, AssumedLoad) for load in loads.values())
+            real = max((run.run_chunks for run in runs), default=0) if is_fetchable else 0
             for name, load in loads.items():
-                rate, queue = load.prefill_tokens_per_s or mean, _queue_tokens(load, reserved.get(name, 0.0))
-                has_agent = not isinstance(load, AssumedLoad)
+                rate, has_agent = rates[name], not isinstance(load, AssumedLoad)
+                queue, requests = _queue_tokens(load, reserved.get(name, 0.0)), float(running.get(name, 0))
                 if not has_agent:
                     queue = min(queue, max(self._busy_until.get(name, now) - now, 0.0) * rate)
-                    in_gpu.append(self._cached_run(name, prompt))
+                if accounts is not None:
+                    accounts[name].correct(load, rate)
+                    queue, requests = accounts[name].wait_s(now) * rate, accounts[name].requests
+                requests *= fewest_slots / slots.get(name, fewest_slots)  # a larger server takes more
                 fetches = has_agent and not load.is_draining
-                candidates.append(Candidate(name, queue, rate, load.paths, running.get(name, 0), fetches))
+                assumed = 0 if fetches else self._sent_chunks(name, prompt)
+                candidates.append(
+                    Candidate(name, queue, rate, load.paths, requests, fetches, assumed if assumed > real else 0)
+                )
             costs += self._selector.costs(prompt, candidates, runs, now, in_gpu=in_gpu)
         best = self._selector.choose([cost for cost in costs if cost.queue_s <= max_wait_s] or costs)
         prompt, load = next((prompt, loads[best.node]) for prompt, loads in prompts if best.node in loads)
@@ -113,9 +123,21 @@ class PromptRouter:
         while len(self._cached) > SENT_KEYS_MAX:
             self._cached.popitem(last=False)
 
-    def _cached_run(self, node: str, prompt: ChunkedPrompt) -> Run:
-        chunks = sum(1 for _ in takewhile(lambda key: (node, key) in self._cached, prompt.keys))
-        return Run(node, chunks, "gpu", chunks * prompt.chunk_bytes)
+    def _sent_chunks(self, node: str, prompt: ChunkedPrompt) -> int:
+        return sum(1 for _ in takewhile(lambda key: (node, key) in self._cached, prompt.keys))
+
+
+def _prefill_rates(loads: Mapping[str, NodeLoad]) -> dict[str, float]:
+    """The prefill throughput to expect of each. One that is poorly measured or old moves towards the best one. So an
+    engine that looked slow, and was thus avoided, gets a prompt again, which measures it."""
+    known = {
+        name: (rate, load.report.rate_weight) for name, load in loads.items() if (rate := load.prefill_tokens_per_s)
+    }
+    mean = fmean([rate for rate, _ in known.values()] or [PREFILL_TOKENS_PER_S_ASSUMED])
+    best = max((rate for rate, _ in known.values()), default=mean)
+    return dict.fromkeys(loads, mean) | {
+        name: weight * rate + (1 - weight) * best for name, (rate, weight) in known.items()
+    }
 
 
 def loads_of(nodes: Collection[str], reported: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:
@@ -158,16 +180,17 @@ class RouteQueryHandler:
 
     async def agents(self) -> dict[str, AgentEndpoints]:
         """The agents that answer, by name, without cache nodes."""
-        addresses = self._engine_nodes()
+        addresses = self.engine_nodes()
         loads = await self._loads.of(addresses)
         return {name: AgentEndpoints(addresses[name], load.engines, load.serves) for name, load in loads.items()}
 
     async def loads(self, nodes: Collection[str] = ()) -> dict[str, NodeLoad]:
         """The loads of the agents that answer: all, or those in `nodes`."""
-        addresses = self._engine_nodes().items()
+        addresses = self.engine_nodes().items()
         return await self._loads.of({name: address for name, address in addresses if not nodes or name in nodes})
 
-    def _engine_nodes(self) -> dict[str, str]:
+    def engine_nodes(self) -> dict[str, str]:
+        """The addresses of the live agents, without cache nodes, by name."""
         caches = {one.name for one in self._discovery.members() if queries.cache_bytes_of(one.meta)}
         return {name: address for name, address in self._discovery.agents().items() if name not in caches}
 
@@ -226,15 +249,17 @@ def _decoding(nodes: Collection[str], loads: Mapping[str, NodeLoad]) -> Collecti
 
 def _queue_tokens(load: NodeLoad, reserved: float) -> float:
     """The tokens that a node's engines have yet to compute. Those that were just sent are also in `reserved`."""
-    return max(load.sent_tokens, reserved) if load.queue_tokens is None else load.queue_tokens + load.sent_tokens
+    if load.queue_tokens is None:
+        return max(load.sent_tokens, reserved)
+    return load.queue_tokens + load.sent_tokens / load.ranks
 
 
 def reason(cost: Cost) -> str:
     """Why a node was chosen, for people."""
-    if cost.fetch_chunks:
-        return f"{cost.held_chunks} of {cost.chunks} chunks cached, {cost.fetch_chunks} to fetch from peers"
-    if cost.held_chunks:
-        return f"{cost.held_chunks} of {cost.chunks} chunks cached"
+    if cost.fetch_chunks or cost.held_chunks:
+        assumed = f", {cost.assumed_chunks} assumed from earlier requests" if cost.assumed_chunks else ""
+        fetched = f", {cost.fetch_chunks} to fetch from peers" if cost.fetch_chunks else ""
+        return f"{cost.held_chunks - cost.assumed_chunks} of {cost.chunks} chunks cached{assumed}{fetched}"
     if not cost.chunks:
         return "no full chunk to look up; lowest expected TTFT"
     return "no useful cache hit; lowest expected TTFT"

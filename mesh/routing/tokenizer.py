@@ -13,6 +13,7 @@ from kvmesh.routing.body import Body, Tokenized
 
 MISSING_ROUTE_S: Final = 60.0
 """If an engine does not have a route, we try it again after this time."""
+MISSING_ROUTES_MAX: Final = 65_536
 BYTES_PER_S_MIN: Final = 1e6
 """An engine tokenizes 100,000 tokens, about 0.5 MB, in 0.2 s. One that takes much longer is busy."""
 TIMEOUT_S_MAX: Final = 30.0
@@ -28,8 +29,8 @@ class TokenizerClient:
         self._timeout_s = timeout_s
         self._session = session
         self._options = options
-        self._missing_routes: dict[str, float] = {}
-        """URLs that an engine does not have, and when to try them again."""
+        self._missing_routes: dict[str | int, float] = {}
+        """When to try a route again: by URL if the engine lacks it, by a hash with the API key if it is forbidden."""
 
     async def tokenize(self, engine: str, question: Body, headers: Mapping[str, str]) -> list[int] | None:
         """The tokens of a request that `to_tokenize` made, or None if the engine does not have this route."""
@@ -38,8 +39,8 @@ class TokenizerClient:
 
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
         """The answer, or None if the engine does not have this route."""
-        now = time.monotonic()
-        if self._missing_routes.get(url, now) > now:
+        now, for_key = time.monotonic(), hash((url, *headers.values()))
+        if max(self._missing_routes.get(one, now) for one in (url, for_key)) > now:
             return None
         headers = {**headers, "Content-Type": "application/json"}
         timeout = aiohttp.ClientTimeout(total=min(self._timeout_s + len(body) / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
@@ -47,7 +48,9 @@ class TokenizerClient:
             answer = await response.read()
             # vLLM also answers 404 for an unknown model, but then its message contains "model".
             if response.status in (403, 404, 405, 501) and b"model" not in answer:
-                self._missing_routes[url] = now + MISSING_ROUTE_S
+                if len(self._missing_routes) >= MISSING_ROUTES_MAX:
+                    self._missing_routes.clear()
+                self._missing_routes[for_key if response.status == 403 else url] = now + MISSING_ROUTE_S
                 return None
             response.raise_for_status()
             return answer

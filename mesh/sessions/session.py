@@ -237,6 +237,7 @@ class Session(asyncio.Protocol):
                     serves_all=request.serves_all,
                     role=request.role,
                     namespaces=request.namespaces,
+                    report=request.report,
                 )
                 return None
             case protocol.RequestReport():

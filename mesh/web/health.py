@@ -20,13 +20,19 @@ class Health:
     """Says in a sentence what is wrong. An empty sentence: all is well."""
 
     def __init__(
-        self, discovery: Discovery, fault: Callable[[], str], is_stopping: Callable[[], bool] = bool, *, joins: bool
+        self,
+        discovery: Discovery,
+        fault: Callable[[], str],
+        is_stopping: Callable[[], bool] = bool,
+        *,
+        joins: bool,
+        is_prepared: Callable[[], bool] = lambda: True,
     ) -> None:
         """`fault`: why the process should be restarted. `joins`: whether its settings name other nodes."""
         self.fault = fault
         self._is_stopping = is_stopping
         self._discovery = discovery
-        self._joins = joins
+        self._joins, self._is_prepared = joins, is_prepared
         self._learning_until = time.monotonic() + LEARNING_S
 
     def unready(self) -> str:
@@ -37,6 +43,8 @@ class Health:
             return refusal
         if time.monotonic() < self._learning_until and not self._knows_mesh():
             return "this node is still syncing the cluster index"
+        if time.monotonic() < self._learning_until and not self._is_prepared():
+            return "this router is still looking for engines"
         self._learning_until = 0.0
         return self.fault()
 

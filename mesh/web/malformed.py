@@ -24,7 +24,9 @@ class _Protocol(web.RequestHandler):
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)
         log.info("refused a connection from %s: %s", request.remote, MALFORMED)
-        response = web.json_response({"error": {"message": MALFORMED}}, status=400)
+        # The path is unknown. This form is valid in OpenAI's API and in Anthropic's.
+        error = {"message": MALFORMED, "type": "invalid_request_error"}
+        response = web.json_response({"type": "error", "error": error}, status=400)
         response.force_close()
         return response
 

@@ -73,6 +73,8 @@ METRICS: Final = (
     MetricSpec("map_refused_chunks_total", "Chunks dropped by a full cluster index", "discovery.map_entries_refused"),
     MetricSpec("discovery_errors_total", "Errors in syncing the cluster index with peers", "discovery",
            "reason", "calls_failed protocol_errors unexpected_errors"),
+    MetricSpec("gossip_tcp_fallbacks_total", "Probes that a peer answered over TCP but not UDP",
+               "discovery.gossip.protocol.probes_saved_by_stream"),
     MetricSpec("gossip_health", "Local health score of gossip; 0 is healthy", "discovery.gossip.health"),
 )  # fmt: skip
 NAMES: Final = tuple(f"kvmesh_{one.name}" for one in METRICS)
@@ -83,6 +85,8 @@ CACHE_NODE_METRICS: Final = (
 )
 ROUTER_METRICS: Final = (
     MetricSpec("router_engines", "Engines that the router knows, by state", "states", "state"),
+    MetricSpec("router_state_changes_total", "Times that an engine has entered a state", "state_changes", "state"),
+    MetricSpec("router_unavailable_models", "Known models without a live engine", "unavailable_models"),
     MetricSpec("router_decisions_total", "Routing decisions for inference requests", "decisions", "reason"),
     MetricSpec("router_fallbacks_total", "Requests routed by load alone, by cause", "fallbacks", "reason"),
     MetricSpec("router_retries_total", "Requests sent to another engine after a failure", "retries"),
@@ -140,7 +144,7 @@ def _tenant_families(tenants: Iterable[Document]) -> list[Metric]:
 
 def _router_families(router: Document) -> Iterator[Metric]:
     """Those of `kvmesh.router.statistics`."""
-    states = Counter({"up": 0, "asleep": 0, "down": 0})
+    states = Counter(up=0, suspect=0, asleep=0, leaving=0, down=0)
     states.update(engine["state"] for engine in router["engines"])
     yield from (
         _family(one.name, one.help, one.label, _values(one, {**router, "states": states})) for one in ROUTER_METRICS
@@ -151,16 +155,20 @@ def _router_families(router: Document) -> Iterator[Metric]:
         "Requests that have ended; no engine: the router answered",
         labels=[*labels, "status"],
     )
-    up = GaugeMetricFamily("kvmesh_router_engine_up", "1 if the engine responds and is awake", labels=labels)
+    up = GaugeMetricFamily("kvmesh_router_engine_up", "1 if the engine is in the state up", labels=labels)
+    failures = CounterMetricFamily(
+        "kvmesh_router_engine_failures_total", "Failures, also inside streams and before retries", labels=labels
+    )
     running = GaugeMetricFamily("kvmesh_router_open_requests", "Requests that the engine works on", labels=labels)
     for engine in (*router["engines"], {"node": "", "url": "", "statuses": router["statuses"]}):
-        names = [engine["node"], engine["url"]]
+        names = [engine["node"], engine.get("name", engine["url"])]
         for status, count in engine["statuses"].items():
             requests.add_metric([*names, status], count)
         if engine["url"]:
             up.add_metric(names, engine["state"] == "up")
             running.add_metric(names, engine["open_requests"])
-    yield from (requests, up, running)
+            failures.add_metric(names, engine["failures"])
+    yield from (requests, up, running, failures)
     for name, text in (("ttft", "Time to the first bytes of streams"), ("duration", "Duration of inference requests")):
         yield HistogramMetricFamily(
             f"kvmesh_router_{name}_seconds", text, _buckets(router[name]), router[name]["sum_s"]

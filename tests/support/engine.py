@@ -17,6 +17,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from kvmesh.router.engine import Attempt
 from tests.support.ports import free_port
 
 
@@ -28,6 +29,12 @@ def tokens_of(document: dict[str, Any]) -> list[int]:
     else:
         text = document["prompt"]
     return list(text.encode())
+
+
+def occupy(engine, requests=1) -> None:
+    """Give a router's `Engine` more open requests."""
+    for _ in range(requests):
+        Attempt(engine, "")
 
 
 class StubEngine:

@@ -43,6 +43,13 @@ groups:
         annotations:
           summary: "No engine is connected to {{ $labels.instance }}"
 
+      - alert: KvmeshGossipWithoutUdp
+        expr: increase(kvmesh_gossip_tcp_fallbacks_total[10m]) > 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Peers of {{ $labels.instance }} answer gossip only over TCP: open the gossip port for UDP"
+
       - alert: KvmeshEnginesDiffer
         expr: rate(kvmesh_missed_chunks_total{reason="other_namespace"}[15m]) > 0
         for: 30m
@@ -93,6 +100,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The router {{ $labels.instance }} has no engine that is up and awake"
+
+      - alert: KvmeshEngineSuspect
+        expr: kvmesh_router_engines{state="suspect"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An engine behind {{ $labels.instance }} fails its requests or has stalled: see the router's log"
 
       - alert: KvmeshRouterErrors
         expr: >

@@ -1,8 +1,9 @@
 """The file of the last known members: where they are reached, for a node that starts again after a crash.
 
-A line each, ``HOST:PORT``, and comments. It is replaced as a whole, and only its owner can read it. What cannot be read
-in it is passed over: at worst the node has only its seeds. A symlink, a file of another user, or anything else that is
-no plain file, is not read, and not written through.
+A line each, ``HOST:PORT``, and comments. A comment ``# name NAME`` names the node in the next line. The file is
+replaced as a whole, and only its owner can read it. What cannot be read in it is passed over: at worst the node has
+only its seeds. A symlink, a file of another user, or anything else that is no plain file, is not read, and not written
+through.
 
 A node that leaves on purpose renames the file after its seeds. So it finds these members again if it restarts with the
 same ``--join``, even if no seed answers. With other seeds, or none, it must not join the old mesh by itself.
@@ -12,18 +13,22 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import stat
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote, unquote
 
 from kvmesh.discovery.gossip.network.addresses import parse_endpoint
 from kvmesh.discovery.gossip.private_file import replace_private
+from kvmesh.discovery.gossip.swim.events import NamedEndpoint
 from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
 from kvmesh.transport.limits import KIB
 
+_NAME: Final = "# name "
 MEMBERS_FILE_BYTES_MAX: Final = 64 * KIB
 
 
@@ -40,7 +45,11 @@ def read_members_file(path: Path) -> list[Endpoint]:
             os.close(descriptor)
     except OSError:
         return []
-    members = dict.fromkeys(endpoint for line in text.splitlines() if (endpoint := _endpoint(line)) is not None)
+    members: dict[Endpoint, None] = {}
+    for before, line in itertools.pairwise(["", *text.splitlines()]):
+        if (endpoint := _endpoint(line)) is not None:
+            name = unquote(before.removeprefix(_NAME).strip()) if before.startswith(_NAME) else ""
+            members[NamedEndpoint.of(endpoint, name) if name else endpoint] = None
     return list(members)[:MEMBERS_REMEMBERED_MAX]
 
 
@@ -48,7 +57,9 @@ def write_members_file(path: Path, members: Sequence[Endpoint]) -> None:
     """Replace the file. Its folder is made when it is missing, for the owner alone. Raises `OSError`."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     text = "# Where this kvmesh node last saw others. It joins them again after a crash.\n"
-    text += "".join(f"{format_endpoint(member)}\n" for member in members[:MEMBERS_REMEMBERED_MAX])
+    for member in members[:MEMBERS_REMEMBERED_MAX]:
+        text += f"{_NAME}{quote(member.name)}\n" if isinstance(member, NamedEndpoint) else ""
+        text += f"{format_endpoint(member)}\n"
     replace_private(path, text.encode())
 
 

@@ -139,6 +139,19 @@ class ResolveSeed(GossipAction, frozen=True):
     seed: str
 
 
+class NamedEndpoint(Endpoint):
+    """A remembered address, with the name of the node that had it. Any other process may have it by now."""
+
+    name: str
+
+    @classmethod
+    def of(cls, endpoint: Endpoint, name: str) -> NamedEndpoint:
+        """It is equal to `endpoint`."""
+        named = cls(*endpoint)
+        named.name = name
+        return named
+
+
 class SaveMembers(GossipAction, frozen=True):
     """Where others are reached that are alive: to be kept in a file, for the next start."""
 

@@ -164,6 +164,7 @@ class Swim:
                 self._push_pull.on_exchanged(number, state, now)
             case StreamPingAnswered(number):
                 self._prober.on_stream_pinged(number)
+                self._push_pull.on_name_confirmed(number, now)
             case StreamFailed(number, reason, is_refused):
                 self._push_pull.on_failed(number, reason, is_refused=is_refused)
             case SeedResolved():

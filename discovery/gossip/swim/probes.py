@@ -16,6 +16,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+import msgspec
+
+from kvmesh.discovery.events import NEVER, Notify
 from kvmesh.discovery.gossip.swim.context import SwimContext
 from kvmesh.discovery.gossip.swim.events import SendStreamPing
 from kvmesh.discovery.gossip.swim.nodes import ALIVE, SwimNode
@@ -23,6 +26,7 @@ from kvmesh.discovery.gossip.swim.push_pull import PushPullSync
 from kvmesh.discovery.gossip.swim.state_merger import StateMerger
 from kvmesh.discovery.gossip.swim.suspicion import Suspicion
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, IndirectPing, Nack, Ping, Suspect
+from kvmesh.discovery.limits import FALLBACK_WINDOW_S, FALLBACKS_UNTIL_WARNED
 
 RELAYS_MAX: Final = 1024
 """Probes that a node makes for others at once."""
@@ -60,6 +64,12 @@ class _Relay:
     number: int
 
 
+class UdpBlocked(msgspec.Struct, frozen=True):
+    """Several probes were answered only over TCP, the last one by the node `name`."""
+
+    name: str
+
+
 class Prober:
     """See above."""
 
@@ -68,6 +78,7 @@ class Prober:
         self._merger = beliefs
         self._push_pull = exchanger
         self._probe: _Probe | None = None
+        self._fallbacks, self._fallbacks_until = 0, -NEVER
         self._insisted: dict[int, tuple[SwimNode, Suspicion]] = {}
         """Pings to suspects that were not answered yet."""
         if shared.profile.suspect_ping_interval_s:
@@ -154,12 +165,20 @@ class Prober:
         shared = self._context
         if probe.streamed:
             shared.counters.probes_saved_by_stream += 1
+            self._count_fallback(probe.node.name, now)
             shared.awareness.add(-1)
         else:
             shared.counters.probes_failed += 1
             shared.awareness.add(max(probe.asked - probe.nacks, 0) if probe.asked else 1)
             self._merger.on_suspect(Suspect(probe.incarnation, probe.node.name, shared.own.name), now)
         self._end(now)
+
+    def _count_fallback(self, name: str, now: float) -> None:
+        if now >= self._fallbacks_until:
+            self._fallbacks, self._fallbacks_until = 0, now + FALLBACK_WINDOW_S
+        self._fallbacks += 1
+        if self._fallbacks == FALLBACKS_UNTIL_WARNED:
+            self._context.actions.append(Notify(UdpBlocked(name)))
 
     def _end(self, now: float) -> None:
         self._probe = None

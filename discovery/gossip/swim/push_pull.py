@@ -7,13 +7,16 @@ again that were cut off.
     repair      with a random node that is alive, at an interval that grows with the mesh
     reconnect   with a random node that failed (Serf's habit): a partition may outlast gossip to the dead
 
+A remembered address may belong to a pod of another mesh by now. So it is first pinged by name, which only that node
+answers.
+
 The answering side merges first and answers then, so that its answer already refutes what the other one said of it. The
 asking side, when it was accused, tells the other one directly.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -23,18 +26,20 @@ from kvmesh.discovery.events import NEVER, Notify
 from kvmesh.discovery.gossip.swim.context import SwimContext
 from kvmesh.discovery.gossip.swim.events import (
     AnswerPushPull,
+    NamedEndpoint,
     PushPullReceived,
     RefusePushPull,
     ResolveSeed,
     SaveMembers,
     SeedResolved,
     SendPacket,
+    SendStreamPing,
     StartPushPull,
 )
 from kvmesh.discovery.gossip.swim.formulas import push_pull_interval_s
 from kvmesh.discovery.gossip.swim.nodes import ALIVE, DEAD, LEFT, SwimNode
 from kvmesh.discovery.gossip.swim.state_merger import StateMerger
-from kvmesh.discovery.gossip.wire.messages import Endpoint, PushPull
+from kvmesh.discovery.gossip.wire.messages import Endpoint, Ping, PushPull
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
 
 JOIN_DIALS_MAX: Final = 8
@@ -197,7 +202,7 @@ class PushPullSync:
 
     def dialled(self) -> list[Endpoint]:
         """Who has this node's state, or gets it just now, and may not be known here yet."""
-        return [other.target for other in self._under_way.values()]
+        return [other.target for other in self._under_way.values() if not isinstance(other.target, NamedEndpoint)]
 
     def on_unknown_node(self, stranger: Endpoint, now: float) -> None:
         """A node that is not known here pings this one, so it knows it: from before a restart, most likely. Whoever is
@@ -237,7 +242,8 @@ class PushPullSync:
 
     def sync_with_random_node(self, now: float) -> None:
         """Exchange everything with one node that is alive."""
-        self._exchange_with_one(lambda node: node.state is ALIVE, now)
+        for node in self._context.table.random_nodes(1, lambda node: node.state is ALIVE):
+            self.sync_with(node, now)
 
     def _reconnect(self, now: float) -> None:
         shared = self._context
@@ -245,11 +251,8 @@ class PushPullSync:
         failed = sum(node.state is DEAD for node in shared.table)
         # The mesh together makes one attempt an interval for each that failed, however many nodes it has.
         if failed and shared.random.random() < failed / max(shared.table.live_count, 1):
-            self._exchange_with_one(lambda node: node.state is DEAD, now)
-
-    def _exchange_with_one(self, wanted: Callable[[SwimNode], bool], now: float) -> None:
-        for node in self._context.table.random_nodes(1, wanted):
-            self.sync_with(node, now)
+            for node in shared.table.random_nodes(1, lambda node: node.state is DEAD):
+                self._exchange(NamedEndpoint.of(node.endpoint, node.name), now, join=False)
 
     def sync_with(self, node: SwimNode, now: float) -> None:
         """Exchange everything with this node."""
@@ -258,14 +261,26 @@ class PushPullSync:
     # --- the exchange itself --------------------------------------------------------------------------------------
 
     def _exchange(self, target: Endpoint, now: float, *, join: bool, seed: str = "") -> None:
-        if self._context.leaving or any(target == other.target for other in self._under_way.values()):
+        # A check of the old name must not keep a seed at that address from being joined.
+        others = (
+            one.target for one in self._under_way.values() if not (seed and isinstance(one.target, NamedEndpoint))
+        )
+        if self._context.leaving or target in others:
             return
         number = self._context.number()
         self._under_way[number] = _UnderWay(target, join, seed)
         timeout_s = self._context.profile.stream_timeout_s
-        self._context.actions.append(StartPushPull(number, target, self._merger.state(join=join), timeout_s))
+        if isinstance(target, NamedEndpoint):
+            self._context.actions.append(SendStreamPing(number, target, Ping(number, target.name), timeout_s))
+        else:
+            self._context.actions.append(StartPushPull(number, target, self._merger.state(join=join), timeout_s))
         # Whoever performs it reports its end. Should that get lost, the target must not stay blocked for ever.
         self._context.timers.call_at(now + 2 * timeout_s, partial(self._abandon, number))
+
+    def on_name_confirmed(self, number: int, now: float) -> None:
+        """A ping over a stream was answered."""
+        if (checked := self._under_way.pop(number, None)) is not None:
+            self._exchange(Endpoint(*checked.target), now, join=checked.join)
 
     def _abandon(self, number: int, _now: float) -> None:
         self._under_way.pop(number, None)
@@ -324,4 +339,6 @@ class PushPullSync:
         own = self._context.own
         there = [node for node in self._context.table if node is not own and node.state is not LEFT]
         there.sort(key=lambda node: node.is_gone)  # those that are alive first
-        self._context.actions.append(SaveMembers(tuple(node.endpoint for node in there[:MEMBERS_REMEMBERED_MAX])))
+        self._context.actions.append(
+            SaveMembers(tuple(NamedEndpoint.of(node.endpoint, node.name) for node in there[:MEMBERS_REMEMBERED_MAX]))
+        )

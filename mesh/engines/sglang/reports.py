@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+import msgspec
+
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
@@ -22,6 +24,7 @@ from kvmesh.engines.sglang.pool_storage import PoolStorage
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import page_names, page_seed
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.transport.errors import KVMeshError
 
 log = logging.getLogger("sglang.kvmesh")
@@ -36,8 +39,9 @@ CLOSE_WAIT_S: Final = 2.0
 class EngineLoad(NamedTuple):
     """How busy the engine is."""
 
-    queue_tokens: int = 0
-    open_requests: int = 0
+    report: EngineReport = EngineReport()
+    made_at: float = 0.0
+    """The scheduler reports at short intervals for as long as it takes steps."""
     is_bigram: bool = False
     """See `kvmesh.keys.prompts`."""
     prefilled_tokens: int = 0
@@ -150,6 +154,7 @@ class Reporter:
         if (serving := self._serving) is None:
             return
         load = self._load
+        since_step_s = time.monotonic() - load.made_at if load.report.open_requests else 0.0
         served = {serving.name(): replace(space, lookahead_tokens=int(load.is_bigram))}
         own = NamespaceSet.of(
             (replace(one, shard=(rank, one.shard[1]), lookahead_tokens=int(load.is_bigram)), pool.window)
@@ -162,11 +167,12 @@ class Reporter:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
                 self._rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill
             mesh.tell_load(
-                load.queue_tokens,
+                load.report.queue_tokens,
                 self._rate.measured_tokens_per_s,
                 serves=served,
                 url=serving.url,
-                open_requests=load.open_requests,
+                open_requests=load.report.open_requests,
+                report=msgspec.structs.replace(self._rate.add_to(load.report), since_step_s=since_step_s),
                 serves_all=len(pools) == serving.stages == 1,
                 # This process does not know the other pipeline stages. They are priced as if they were like its own.
                 namespaces=NamespaceSet(own.groups * serving.stages, is_local=serving.stages == 1),

@@ -6,6 +6,7 @@ pass plain values to a `reports.Reporter`, and never raise.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import pkgutil
 import sys
@@ -13,8 +14,11 @@ import time
 import weakref
 from typing import Any, Final
 
+import msgspec
+
 from kvmesh.engines.hints import hint_in, marks_warm_up
 from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest
+from kvmesh.protocol.engine_report import EngineReport
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -37,6 +41,7 @@ class StepWatcher:
         self._prefilled = (0, 0)
         self._was_prefill = self._is_idle = False
         self._report_at = 0.0
+        self._waiting_since: dict[str, float] = {}
 
     def step(self, scheduler: Any, batch: Any) -> None:
         """`batch` is about to run. None: the scheduler has nothing to run."""
@@ -72,7 +77,19 @@ class StepWatcher:
         self._prefilled, self._report_at = total, time.monotonic() + LOAD_INTERVAL_S
         queue_tokens = scheduler.load_inquirer.get_num_waiting_uncached_tokens() + running_tokens
         running = {*map(id, scheduler.running_batch.reqs), *map(id, batch.reqs)} if batch is not None else ()
-        load = EngineLoad(queue_tokens, len(scheduler.waiting_queue) + len(running), _is_bigram(scheduler))
+        now, page_tokens = time.monotonic(), scheduler.page_size
+        self._waiting_since = {one.rid: self._waiting_since.get(one.rid, now) for one in scheduler.waiting_queue}
+        report = EngineReport(
+            queue_tokens=queue_tokens,
+            open_requests=len(scheduler.waiting_queue) + len(running),
+            slots=scheduler.max_running_requests,
+            oldest_wait_s=now - min(self._waiting_since.values(), default=now),
+        )
+        with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # hybrid caches have no single size
+            free = scheduler.token_to_kv_pool_allocator.available_size() + scheduler.tree_cache.evictable_size()
+            blocks = {"blocks": scheduler.max_total_num_tokens // page_tokens, "free_blocks": free // page_tokens}
+            report = msgspec.structs.replace(report, block_tokens=page_tokens, **blocks)
+        load = EngineLoad(report, now, _is_bigram(scheduler))
         self._reporter.send(load._replace(prefilled_tokens=tokens, prefilled_s=busy_us / 1e6))
 
     def _report_finished(self, scheduler: Any) -> None:

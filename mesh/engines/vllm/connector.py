@@ -29,11 +29,13 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
+from kvmesh.engines.vllm.engine_core import endpoint_of, shutdown_watch
 from kvmesh.engines.vllm.events import BlockEvents
 from kvmesh.engines.vllm.handover import log_unusable_handover
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata, MeshWorkerMetadata
+from kvmesh.engines.vllm.reports import Serving
 from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
 from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler
 from kvmesh.engines.vllm.sharing_rules import isolate_if_unshareable
@@ -41,6 +43,7 @@ from kvmesh.engines.vllm.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.transport.errors import KVMeshError
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
@@ -103,6 +106,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             self._settings.get("training_run", ""), self._is_cache_empty, self._rename_weights
         )
         self._steps_left = ENGINE_ASKS_MAX
+        self._is_leaving = shutdown_watch()
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
         if role is base.KVConnectorRole.SCHEDULER:
@@ -304,10 +308,23 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             pauses=config.parallel_config.data_parallel_size == 1,  # ranks may step in lockstep
             deadline_s=settings.get("deadline_s"),
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
-            serves=functools.partial(self._spaces.served, identity.served_names(config)),
-            namespaces=self._spaces.namespace_set(),
-            url=settings.get("engine_url", ""),
-            role=settings.get("role", "both"),
+            serving=self._serving(list(caches.values())),
+        )
+
+    def _serving(self, caches: Sequence[WorkerCacheSpec]) -> Serving:
+        config, settings, blocks = self._vllm_config, self._settings, self._kv_cache_config.num_blocks
+        url, rank = endpoint_of(config.parallel_config, settings.get("engine_url", ""), settings.get("engine_ports", 1))
+        is_uniform = len(self._kv_cache_config.kv_cache_groups) == 1 and caches[0].reach is None
+        limits = EngineReport(
+            slots=config.scheduler_config.max_num_seqs,
+            blocks=blocks,
+            free_blocks=blocks,
+            block_tokens=caches[0].block_tokens if is_uniform else 0,
+            rank=rank,
+        )
+        models = functools.partial(self._spaces.served, identity.served_names(config))
+        return Serving(
+            models, self._spaces.namespace_set(), url, settings.get("role", "both"), limits, self._is_leaving
         )
 
     @safe(lambda: None)

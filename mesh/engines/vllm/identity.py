@@ -19,6 +19,7 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import torch
 
@@ -322,6 +323,7 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
         "fixed_weights": bool,
         "training_run": str,
         "engine_url": str,
+        "engine_ports": int,
         "tails": bool,
         "role": str,
     }
@@ -332,4 +334,6 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
         raise ValueError(f"{where}: 'role' cannot be {found['role']!r}; valid: {', '.join(ROLES)}")
     if url := found.get("engine_url"):
         found["engine_url"] = parse_url(url, flag=f"engine_url in {where}")
+    if "engine_ports" in found and not urlsplit(found.get("engine_url", "")).port:
+        raise ValueError(f"{where}: 'engine_ports' needs 'engine_url' with the port of the host's first rank")
     return found

@@ -56,6 +56,10 @@ class BlockPoolAdapter:
         pool = self._pool
         return bool(pool.get_num_free_blocks() == pool.num_gpu_blocks - 1 and not len(pool.cached_block_hash_to_block))
 
+    @property
+    def free(self) -> int:
+        return int(self._pool.get_num_free_blocks())
+
     def is_cached(self, block: int, request: Any, tokens: int) -> bool:
         found = self._blocks[block]
         # vLLM appends the KV cache group, in 4 bytes, to the request's hash (``kv_cache_utils.get_block_hash``).

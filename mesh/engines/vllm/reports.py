@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.outage import Outage
@@ -27,6 +29,7 @@ from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -39,12 +42,16 @@ PEERS_RATE_INTERVAL_S: Final = 1.0
 log = logging.getLogger("vllm.kvmesh")
 
 
-class EngineLoad(NamedTuple):
-    """How busy the engine is."""
+class Serving(NamedTuple):
+    """What routers learn of an engine besides its load. See `Mesh.tell_load`."""
 
-    queue_tokens: int
-    """The tokens of running and waiting requests that are not computed yet."""
-    open_requests: int = 0
+    models: Callable[[], dict[str, Namespace]] = dict
+    namespaces: NamespaceSet | None = None
+    url: str = ""
+    role: Role = "both"
+    limits: EngineReport = EngineReport()
+    """The fields that never change."""
+    is_leaving: Callable[[], bool] = bool
 
 
 class Keeping(NamedTuple):
@@ -78,7 +85,7 @@ class EndedPrefill(NamedTuple):
     end: PrefillEnd
 
 
-Report = EngineLoad | Keeping | ScheduledRequest | EndedPrefill
+Report = EngineReport | Keeping | ScheduledRequest | EndedPrefill
 
 
 def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handovers: bool) -> ScheduledRequest:
@@ -117,22 +124,19 @@ class Reporter:
         self,
         lookups: LookupClient,
         rate: PrefillRate,
-        serves: Callable[[], dict[str, Namespace]],
-        namespaces: NamespaceSet | None,
-        url: str,
-        role: Role,
+        serving: Serving,
+        since_step_s: Callable[[], float],
         *,
         serves_all: bool,
     ) -> None:
-        """For routers: `serves` returns the engine's namespaces by served model name, and `url` is its endpoint.
-        `namespaces`, `role`, `serves_all`: see `Mesh.tell_load`."""
-        self._link, self._nodes, self._namespaces = lookups.link, lookups.nodes, namespaces
+        """`since_step_s`: see `EngineReport`. This thread calls it, since a frozen scheduler reports nothing."""
+        self._link, self._nodes, self._namespaces = lookups.link, lookups.nodes, serving.namespaces
         self._outage = Outage(log, "kvmesh cannot report to its agent", "kvmesh reports to its agent again")
         self._rate = rate
-        self._serves = serves
-        self._about: dict[str, Any] = {"url": url, "role": role, "serves_all": serves_all}
+        self._serving, self._since_step_s = serving, since_step_s
+        self._about: dict[str, Any] = {"url": serving.url, "role": serving.role, "serves_all": serves_all}
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
-        self._load = EngineLoad(0)
+        self._load = serving.limits
         self._ask_peers_at = 0.0
         threading.Thread(target=self._run, name="kvmesh-reports", daemon=True).start()
 
@@ -163,7 +167,7 @@ class Reporter:
             report = self._queue.get(timeout=ENGINE_TELL_S)
         except queue.Empty:
             return self._load
-        if isinstance(report, EngineLoad):
+        if isinstance(report, EngineReport):
             self._load = report
         return report
 
@@ -180,13 +184,15 @@ class Reporter:
         elif isinstance(report, EndedPrefill):
             for node in report.nodes:
                 mesh._end_handover(node, report.id, report.end)  # noqa: SLF001 - no public API
-        elif isinstance(report, EngineLoad):
-            served = self._serves()
+        elif isinstance(report, EngineReport):
+            served = self._serving.models()
             self._ask_peers(mesh, next(iter(served.values()), None))
             rate = self._rate.measured_tokens_per_s  # if None, routers assume the current mean of other engines
             if self._namespaces is not None:
                 is_local = set(self._nodes.values()) <= {mesh.node}
                 self._about["namespaces"] = NamespaceSet(self._namespaces.groups, is_local)
+            health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
+            self._about["report"] = msgspec.structs.replace(self._rate.add_to(report), **health)
             mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
         else:
             fields = report._asdict()

@@ -28,6 +28,7 @@ class RequestTracker:
     """The current lookup. None after an error, and after the weights may have changed: nothing more is saved."""
     newer: PrefixLookup | None = None
     """A repeated lookup that has not replaced `lookup` yet (`refresher`)."""
+    arrived_at: float = 0.0
     considered_at: float = 0.0
     """When vLLM last called `get_num_new_matched_tokens` for the request."""
     preemptions_at_lookup: int = 0

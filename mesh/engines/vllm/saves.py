@@ -56,6 +56,10 @@ _job_ids = itertools.count()
 class BlockPool(Protocol):
     """vLLM's block pool."""
 
+    @property
+    def free(self) -> int:
+        """The blocks that no request uses."""
+
     def is_cached(self, block: int, request: Any, tokens: int) -> bool:
         """Whether vLLM's prefix cache has this block as the end of the first `tokens` tokens of the request."""
 

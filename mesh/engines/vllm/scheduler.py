@@ -29,6 +29,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
+
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media
@@ -41,19 +43,16 @@ from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LookupRefresher
-from kvmesh.engines.vllm.reports import EngineLoad, Reporter, keeping_report, scheduled_report
+from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
-from kvmesh.keys.namespace import Namespace
-from kvmesh.keys.namespace_set import NamespaceSet
-from kvmesh.protocol.handover import Role
 from kvmesh.protocol.reasons import Reason
 
 ENGINE_ASK_AGAIN_S: Final = 1.0
 """A lookup that found no namespace is repeated after this time, so that at least the request's chunks are saved."""
 ENGINE_LOAD_INTERVAL_S: Final = 0.5
-"""The interval between `EngineLoad` reports to the agent."""
+"""The interval between load reports to the agent."""
 ENGINE_LOADS_SHARE: Final = 2
 """At most this fraction (1/n) of the cache's blocks may wait for loads."""
 ENGINE_IDLE_OFFERS_MAX: Final = 8
@@ -88,17 +87,14 @@ class MeshConnectorScheduler:
         pauses: bool = True,
         deadline_s: float | None = None,
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
-        serves: Callable[[], dict[str, Namespace]] = dict,
-        namespaces: NamespaceSet | None = None,
-        url: str = "",
-        role: Role = "both",
+        serving: Serving | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`tail_tokens`: the length of a tail's short chunks (`chains`); without `tails`, only handovers have one.
         `has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
         `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `handovers`: see
         `handover`. `pauses`: see `LookupWait.pause`. `add_candidate` gets each chunk of a request: its index and its
-        key. `serves`, `namespaces`, `url`, `role`: see `Reporter`."""
+        key."""
         self._lookups = lookups
         self._caches = caches
         self._chunk_tokens = chunk_tokens
@@ -133,14 +129,17 @@ class MeshConnectorScheduler:
         self._lookup_wait = LookupWait(clock)
         self._report_load_at = 0.0
         serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
-        self._reporter = Reporter(lookups, self._rate, serves, namespaces, url, role, serves_all=serves_all)
+        self._serving, self._pool, self._stepped_at = serving or Serving(), pool, clock()
+        self._reporter = Reporter(lookups, self._rate, self._serving, self._since_step_s, serves_all=serves_all)
         self._sender = HandoverSender(self._saves, lookups.nodes, self._reporter.send, num_blocks, clock)
         self._pauses = pauses
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
         """Track a new request and start its lookup. A lookup thread calls `spaces`."""
+        self._stepped_at = self._clock()
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
+        tracker.arrived_at = self._stepped_at
         tracker.hands_over = self._handovers and self._wants_saves and is_for_decoder(request)
         hint = hint_of(request) or Hint()
         tracker.is_kept, tracker.label = tracker.hands_over or bool(hint.keep_s), hint.label
@@ -317,7 +316,7 @@ class MeshConnectorScheduler:
         self._refresher.refresh_head(self._waiting.values(), self._clock())
         if self._clock() >= self._report_load_at:
             self._report_load()
-        self._step += 1
+        self._step, self._stepped_at = self._step + 1, self._clock()
         tokens = sum(scheduled.values())
         was_idle, self._is_idle = self._is_idle, not tokens
         if tokens:
@@ -378,10 +377,28 @@ class MeshConnectorScheduler:
 
     def _report_load(self) -> None:
         """Report the engine's queue to the agent, for routers."""
-        requests = [one.request for one in self._requests.values() if not one.awaits_handover]
-        queue_tokens = sum(max(request.num_tokens - request.num_computed_tokens, 0) for request in requests)
-        self._reporter.send(EngineLoad(queue_tokens, len(self._requests)))
-        self._report_load_at = self._clock() + ENGINE_LOAD_INTERVAL_S
+        now, queued = self._clock(), [one for one in self._requests.values() if not one.awaits_handover]
+        report = msgspec.structs.replace(
+            self._serving.limits,
+            queue_tokens=sum(map(self._tokens_to_prefill, queued)),
+            open_requests=len(self._requests),
+            free_blocks=self._pool.free,
+            oldest_wait_s=now - next((one.arrived_at for one in queued if one.preemptions_at_start < 0), now),
+        )
+        self._reporter.send(report)
+        self._report_load_at = now + ENGINE_LOAD_INTERVAL_S
+
+    def _tokens_to_prefill(self, tracker: RequestTracker) -> int:
+        request, lookup, cached = tracker.request, tracker.lookup, 0
+        if not request.num_computed_tokens and lookup is not None and not tracker.bypass:
+            if not lookup.done.is_set():
+                return 0  # the next report knows whether it is work
+            cached = lookup.loadable_chunks * self._chunk_tokens + lookup.tail_chunks * lookup.tail_tokens
+        return max(int(request.num_tokens - request.num_computed_tokens) - cached, 0)
+
+    def _since_step_s(self) -> float:
+        """Called by the reporter's thread."""
+        return max(self._clock() - self._stepped_at, 0.0) if self._requests else 0.0
 
     def _save(
         self,

@@ -19,12 +19,13 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import inspect
 import json
 import logging
 import uuid
 from collections.abc import Callable
 from typing import Any, Final
+
+from kvmesh.engines.vllm.engine_core import calling_engine
 
 DEFAULT_VERSIONS: Final = ("", "default")
 NAME_CHARS_MAX: Final = 128
@@ -97,12 +98,8 @@ class WeightUpdates:
 
 def watch_engine(updates: WeightUpdates) -> bool:
     """Hook `updates` into the engine core that is constructing the caller. False if none is on the call stack."""
-    frame = inspect.currentframe()
-    while frame is not None and not hasattr(type(frame.f_locals.get("self")), "set_weight_version"):
-        frame = frame.f_back
-    if frame is None:
+    if (engine := calling_engine()) is None:
         return False
-    engine = frame.f_locals["self"]
     set_version, call_workers = engine.set_weight_version, engine.collective_rpc
 
     @functools.wraps(set_version)

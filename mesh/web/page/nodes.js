@@ -3,7 +3,7 @@
 import { $, bytes, count, fit, percent, put, sum, time } from "./parts.js";
 
 export const isSilent = (node) => node.memory_bytes === undefined;
-const down = (node) => (node.engines ?? []).filter(({ state }) => state === "down").length;
+const down = (node) => (node.engines ?? []).filter(({ state }) => ["down", "suspect"].includes(state)).length;
 
 /** What is wrong with a node, in a word or two. */
 export function problemOf(node) {

@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from kvmesh.discovery.events import Notify
 from kvmesh.discovery.gossip.swim.context import NodeChange
 from kvmesh.discovery.gossip.swim.events import SendPacket, SendStreamPing, StreamFailed, StreamPingAnswered
-from kvmesh.discovery.gossip.swim.probes import NAMESAKE_S, RELAYS_MAX
+from kvmesh.discovery.gossip.swim.probes import NAMESAKE_S, RELAYS_MAX, UdpBlocked
 from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, LAN
 from kvmesh.discovery.gossip.wire.messages import Ack, Alive, Endpoint, IndirectPing, Nack, Ping, Suspect
+from kvmesh.discovery.reports import log_event
 from tests.discovery.swim.support import (
     ME,
     STRANGER,
@@ -484,3 +486,14 @@ def test_probes_for_others_are_bounded():
     assert lone.swim.counters.refused == 10
     lone.run(0.6)
     assert not lone.swim._prober._relays
+
+
+def test_blocked_udp_is_reported_once(caplog):
+    lone = Lone(others=1)
+    for _ in range(12):
+        lone.next_ping()
+        lone.feed(StreamPingAnswered(only(of(lone.run(0.55), SendStreamPing)).number))
+    for notice in of([action for _, action in lone.done], Notify):
+        if isinstance(notice.event, UdpBlocked):
+            log_event(notice.event)
+    assert caplog.text.count("n2 answers gossip probes over TCP but not UDP") == 1

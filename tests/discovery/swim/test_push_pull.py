@@ -8,15 +8,20 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from kvmesh.discovery.gossip.network import read_members_file
+from kvmesh.discovery.gossip.network.members_file import write_members_file
 from kvmesh.discovery.gossip.swim.events import (
     AnswerPushPull,
+    NamedEndpoint,
     RefusePushPull,
     ResolveSeed,
     SaveMembers,
     SeedResolved,
     SendPacket,
+    SendStreamPing,
     StartPushPull,
     StreamFailed,
+    StreamPingAnswered,
 )
 from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, LAN
 from kvmesh.discovery.gossip.swim.push_pull import JOIN_DIALS_MAX, JOIN_RETRY_S_MAX, SEED_RETRY_S, JoinFailed
@@ -295,14 +300,26 @@ def test_suspects_are_not_asked_to_repair():
     assert repairs(lone, 20.0) == []
 
 
-def test_failed_member_is_redialled():
+def name_checks(lone):
+    return of([action for _, action in lone.done], SendStreamPing)
+
+
+def test_a_saved_member_is_pinged_by_name_before_it_is_joined(tmp_path):
+    write_members_file(tmp_path / "file", [NamedEndpoint.of(at(2), "n 2\n"), at(3)])
+    lone = Lone(known=read_members_file(tmp_path / "file"))
+    assert [(one.target, one.ping.node) for one in name_checks(lone)] == [(at(2), "n 2\n")]
+    assert [one.target for one in exchanges(lone)] == [at(3)], "older releases saved no names"
+
+
+def test_failed_member_is_redialled_by_name():
     lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=1)
     lone.hear(death("n2", 1, "n3"))
-    found = repairs(lone, 200.0)
-    assert {exchange.target for _, exchange in found} == {at(2)}
-    assert len(found) >= 5
-    before = len(lone.done)
-    lone.ring_until(lambda: bool(of([action for _, action in lone.done[before:]], StartPushPull)), within_s=300.0)
+    assert repairs(lone, 200.0) == [], "whoever has its address now gets no state"
+    assert {(one.target, one.ping.node) for one in name_checks(lone)} == {(at(2), "n2")}
+    before = len(name_checks(lone))
+    assert before >= 5
+    lone.ring_until(lambda: len(name_checks(lone)) > before, within_s=300.0)
+    lone.feed(StreamPingAnswered(name_checks(lone)[-1].number))
     lone.exchanged(exchanges(lone)[-1], pushed("n2", 2))
     assert lone.view("n2") == (2, "ALIVE")
 
@@ -312,7 +329,8 @@ def test_in_a_large_mesh_each_node_tries_seldom():
     lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=40)
     lone.hear(death("n3"))
     lone.done.clear()
-    assert 1 <= len(repairs(lone, 30.0 * 100)) <= 8
+    repairs(lone, 30.0 * 100)
+    assert 1 <= len(name_checks(lone)) <= 8
 
 
 def test_departed_member_is_not_redialled():

@@ -26,6 +26,8 @@ READ = {
         Read("CacheConfig", "kv_cache_dtype_skip_layers"),
         Read("AttentionConfig", "use_non_causal indexer_kv_dtype"),
         Read("LoRAConfig", "target_modules enable_tower_connector_lora"),
+        Read("ParallelConfig", "data_parallel_index"),
+        Read("EngineCoreProc", "is_running"),
         Read("LoadConfig", "load_format download_dir"),
         Read("ParallelConfig", "decode_context_parallel_size prefill_context_parallel_size"),
         Read("SpeculativeConfig", "draft_model_config"),

@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from kvmesh.node import process
+from kvmesh.transport.errors import PeerError
 
 
 def test_an_address_on_another_machine_is_named_once_with_the_reason(
@@ -22,3 +23,14 @@ def test_an_address_on_another_machine_is_named_once_with_the_reason(
     asyncio.run(process._warn_of_other_machines(["127.0.0.1:1", "own:2", "10.0.0.5:3", "n2:4", "nobody:5"]))
     assert [record.getMessage().partition(":")[0] for record in caplog.records] == ["--join 10.0.0.5", "--join n2"]
     assert "this node listens on loopback only" in caplog.text
+
+
+def test_a_peer_that_hangs_does_not_hide_another_ones_refusal(agents):
+    discovery = agents.start("a", join=("b", "c")).node.discovery
+
+    def refusal():
+        discovery._count_failed_join("b:1", PeerError("wrong cluster key"))
+        discovery._count_failed_join("c:1", PeerError("timed out"))
+        return discovery.join_refusal
+
+    assert "b:1: wrong cluster key" in agents.do(refusal)

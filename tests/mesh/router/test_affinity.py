@@ -9,12 +9,14 @@ import pytest
 
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.router.decision import EngineSelector
-from kvmesh.router.engines import EnginePool
+from kvmesh.router.engine import Attempt
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.statistics import Statistics
 from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import PromptRouter
 from tests.support.chunks import SPACE
+from tests.support.engine import occupy
 
 
 class Host:
@@ -48,7 +50,7 @@ def test_second_turns_return_to_the_engine_of_the_first():
     first = []
     for chat in chats:
         first.append(host.select(chat).engine)
-        first[-1].running_requests += 1
+        occupy(first[-1], 1)
     assert {engine.url for engine in first} == {"a", "b"}
     host.report()
     assert [host.select(chat + prompt(30)).engine for chat in chats] == first
@@ -80,3 +82,29 @@ def test_max_wait_covers_the_prefill_queue_unless_the_decoder_may_prefill(role):
         assert (decision.status, decision.headers["Retry-After"]) == (429, "3")
     else:
         assert "queues of over 2 s" in decision.reason
+
+
+def ranks(host, *reports):
+    table = EngineLoads(("url",))
+    for pid, report in enumerate(reports):
+        serves = {"m": namespace_to_json(SPACE).decode()}
+        table.tell(ProcessId(pid, "id"), 0.0, queue_tokens=0, rate=1000.0, serves=serves, report=report)
+    host.pool._known.clear()
+    host.pool.update_from_agents({"host": msgspec.json.decode(text := table.load(0.0, {}).encode(), type=NodeLoad)})
+    return text
+
+
+def test_data_parallel_ranks_are_engines_and_reports_pass_unchanged():
+    host, chats = Host(), [prompt() for _ in range(30)]
+    assert b'{"rank":1,"later field":7}' in ranks(host, b"{}", b'{"rank":1,"later field":7}')
+    first = [host.select(chat).engine for chat in chats]
+    assert {(one.name, one.needs_rank) for one in first} == {("url", True), ("url#1", True)}
+    assert ([host.select(chat + prompt()).engine for chat in chats], len(host.pool.servers())) == (first, 1)
+
+
+def test_ranks_that_cannot_be_selected_share_their_queue():
+    ranks(host := Host(max_wait_s=2), *[b""] * 8)
+    for _ in range(8):
+        decision = host.select(prompt(1000))
+        Attempt(decision.engine, "m", decision.work)
+    assert (decision.engine.needs_rank, decision.expected_s < 2) == (False, True)

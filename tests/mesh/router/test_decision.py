@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from dataclasses import replace
 from math import inf
 from random import Random
@@ -13,15 +13,19 @@ import pytest
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.engines.rate import PrefillRate
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import salted
-from kvmesh.router.engines import EnginePool
+from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.router.engine import Attempt
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing import route
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter
 from tests.support.chunks import SPACE, range_of
+from tests.support.engine import occupy
 
 TOKENS = range_of(0, 10 * SPACE.chunk_tokens)
 SERVES = {"m": descriptions.namespace_to_json(SPACE).decode()}
@@ -43,19 +47,24 @@ class Decider:
     """A proxy whose engines are set anew for each request."""
 
     def __init__(self, cluster: ClusterMap, max_wait_s: float = inf, **loads: NodeLoad) -> None:
-        self.loads = loads
+        self.loads, self.open = loads, defaultdict(list)
         self.prefetched: list[tuple[str, ChunkedPrompt]] = []
         self._proxy = Proxy(
             EnginePool(None, []), PromptRouter(cluster), lambda *call: self.prefetched.append(call), None, max_wait_s
         )
 
-    def decide(self, request: InferenceRequest, running: dict[str, int]) -> Any:
+    def decide(self, request: InferenceRequest, running: dict[str, int], *, stays_open=False) -> Any:
         """Select among one engine for each node in `running`, with so many open requests."""
         pool = self._proxy.selector._engines = EnginePool(None, [(node, f"http://{node}") for node in running])
         pool.loads = self.loads
         for engine in pool.all():
-            engine.running_requests = running[engine.node]
-        return self._proxy.select(request, ())
+            occupy(engine, running[engine.node])
+            for work in self.open[engine.node]:
+                Attempt(engine, "m", work)
+        decision = self._proxy.select(request, ())
+        if stays_open:
+            self.open[decision.engine.node].append(decision.work)
+        return decision
 
 
 def load(queue: float | None = 0, serves: dict[str, str] = SERVES, **paths: float) -> NodeLoad:
@@ -91,7 +100,10 @@ def test_a_node_where_it_would_wait_too_long_is_left_out(cluster: ClusterMap) ->
 
 def test_requests_with_images_spread_though_their_texts_are_short(cluster: ClusterMap) -> None:
     decide = Decider(cluster, a=load(), b=load(100)).decide
-    nodes = [decide(InferenceRequest("m", "", range(1000, 1010), more_tokens=1000), IDLE).engine.node for _ in range(6)]
+    nodes = [
+        decide(InferenceRequest("m", "", range(1000, 1010), more_tokens=1000), IDLE, stays_open=True).engine.node
+        for _ in range(6)
+    ]
     assert sorted(nodes) == ["a"] * 3 + ["b"] * 3
 
 
@@ -127,7 +139,7 @@ def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing
     assert (found.engine.node, router.prefetched, found.expected_s) == ("b", [], 1.6)
     assert router.decide(request, {"a": 0}).engine.node == "a"
     found = router.decide(request, {"a": 9, "b": 0})
-    assert (found.engine.node, found.reason) == ("b", "10 of 10 chunks cached")
+    assert (found.engine.node, found.reason) == ("b", "0 of 10 chunks cached, 10 assumed from earlier requests")
 
 
 def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
@@ -137,7 +149,7 @@ def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
     for now, is_expected in ((0.0, False), (0.9, True), (2.0, False)):
         monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda now=now: now))
         found = decide(InferenceRequest("m", "new", TOKENS), {"a": 0})
-        assert (found.reason == "10 of 10 chunks cached") == is_expected
+        assert ("10 assumed" in found.reason) == is_expected
 
 
 def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
@@ -150,6 +162,7 @@ def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
 
 def test_a_queue_that_nobody_tells_is_guessed_from_the_open_requests(cluster: ClusterMap) -> None:
     decide = Decider(cluster, a=load(None), b=load()).decide
+    decide(InferenceRequest("m", "other", TOKENS * 9), {"a": 0}, stays_open=True)
     assert decide(InferenceRequest("m", "", TOKENS), {"a": 1, "b": 1}).engine.node == "b"
 
 
@@ -192,3 +205,29 @@ def test_without_tokens_the_queues_choose_and_refuse(cluster: ClusterMap) -> Non
 def test_tokens_that_are_none_have_no_keys(cluster: ClusterMap) -> None:
     found = Decider(cluster, a=load()).decide(InferenceRequest("m", "", [-1, 2]), {"a": 0})
     assert (found.engine.node, found.reason) == ("a", NO_CHUNKS)
+
+
+@pytest.mark.parametrize(("tokens", "age_s", "nodes"), [(9000, 0, {"a"}), (9000, 60, {"a", "b"}), (0, 0, {"a", "b"})])
+def test_an_engine_that_looked_slow_is_measured_again(cluster, tokens, age_s, nodes):
+    slow = NodeLoad(0, 50.0, serves=SERVES, report=EngineReport(measured_tokens=tokens, measured_age_s=age_s))
+    router = Decider(cluster, a=load(), b=slow)
+    assert {
+        router.decide(InferenceRequest("m", tokens=[900 + one] * 64), IDLE).engine.node for one in range(40)
+    } == nodes
+
+
+def test_one_short_prefill_is_no_rate():
+    (rate := PrefillRate()).assume(1000.0)
+    rate.observe(67, 0.2)
+    assert (rate.measured_tokens_per_s, rate.tokens_per_s) == (None, 1000)
+    rate.observe(1200, 1.0)
+    assert rate.measured_tokens_per_s == rate.tokens_per_s == pytest.approx(1200, rel=0.05)
+
+
+def test_an_assumption_is_no_hit_and_a_real_copy_beats_it(cluster):
+    router, request = Decider(cluster, c=load(10**6)), InferenceRequest("m", tokens=(tokens := [7] * 160))
+    reasons = [router.decide(request, {"b": 0, "c": 0}).reason for _ in range(2)]
+    assert reasons[1] == "0 of 10 chunks cached, 10 assumed from earlier requests"
+    cluster.open("k").admit(SPACE.chain(tokens), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
+    router.loads["c"] = load()
+    assert router.decide(request, {"b": 0, "c": 0}).engine.node == "c"

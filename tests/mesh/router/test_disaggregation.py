@@ -8,6 +8,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import aiohttp
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -16,8 +17,8 @@ from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from kvmesh.router.connections import open_session
-from kvmesh.router.engines import EnginePool
-from kvmesh.router.health import FAILURES_MAX
+from kvmesh.router.engine_state import FAILURES_MAX
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import EngineLoads, ProcessId
 from kvmesh.routing.route import PromptRouter
@@ -130,8 +131,8 @@ def test_a_burst_with_one_new_prefix_goes_through_the_prefiller():
 @pytest.mark.parametrize("why", ["other weights", "no prefill engine is available", "queues of over 30 s"])
 def test_the_log_and_the_response_say_why_a_prefiller_is_not_used(why, caplog):
     async def work(r):
-        r.pool.all()[0].is_up = "available" not in why
-        r.pool.loads["p"].queue_tokens = 31_000 * ("queues" in why)
+        r.pool.all()[0].unreachable("gone" * ("available" in why))
+        r.pool.load_of(r.pool.all()[0]).queue_tokens = 31_000 * ("queues" in why)
         for _ in range(2):
             assert why in (await r.ask())[2]["x-kvmesh-reason"]
         assert (r.got(r.p), caplog.text.count(why)) == ([], 1)
@@ -156,13 +157,13 @@ def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is
 def test_an_error_of_the_decoder_says_nothing_good_of_a_hung_prefiller():
     async def work(r):
         r.p.hangs, r.d.status = True, 400
-        health = r.pool.all()[0].health_for("m")
+        health = r.pool.all()[0].state
         for _ in range(FAILURES_MAX - 1):
-            health.add(0.0, ok=False)
+            health.failed("m", "", 0.0)
         assert (await r.ask())[0] == 400
         await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
-        health.add(1.0, ok=False)
-        assert health.rests(1.0)
+        health.failed("m", "", 0.0)
+        assert health.name == "suspect"
 
     run(work)
 
@@ -217,7 +218,7 @@ def test_a_client_that_leaves_cancels_both_requests_and_counts_against_neither(m
         await wait_until_async(lambda: r.got(r.p) and r.got(r.d), 10, "both have it")
         asking.cancel()
         await wait_until_async(lambda: not any(one.running_requests for one in r.pool.all()), 10, "both have ended")
-        assert [one.health_for("m")._failures for one in r.pool.all()] == [0, 0]
+        assert [one.failures for one in r.pool.all()] == [0, 0]
 
     run(work)
 
@@ -249,7 +250,7 @@ def test_roles_are_by_url_and_outlast_an_agent():
     for loads in ({"n": engines.load(0.0, {})}, {}, {"n": EngineLoads().load(0.0, {})}):
         pool.update_from_agents(loads)
         assert {one.url: one.role for one in pool.all()} == {"http://prefill": "prefill", "http://decode": "decode"}
-        assert [one.role for one in pool.candidates("m").values()] == ["decode"]
+        assert [one.role for one in pool.eligible("m")] == ["decode"]
 
 
 @pytest.mark.parametrize("prompt", ["x" * 600, [1] * 600], ids=["text", "tokens"])
@@ -263,7 +264,7 @@ def test_a_list_of_one_prompt_is_disaggregated(prompt):
 @pytest.mark.parametrize(("node", "why"), [("p", "no prefill engine is available"), ("d", "agent is draining")])
 def test_a_draining_node_takes_no_part_in_a_handover(node, why):
     async def work(r):
-        r.pool.loads[node].is_draining = True
+        r.pool.loads[node] = msgspec.structs.replace(r.pool.loads[node], is_draining=True)
         assert why in (await r.ask())[2]["x-kvmesh-reason"]
         assert r.got(r.p) == []
 

@@ -20,13 +20,14 @@ from grpc_health.v1 import health_pb2
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
 from kvmesh.router import bodies
-from kvmesh.router.engines import EnginePool
+from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.router.gateway import EndpointPicker
-from kvmesh.router.health import FAILURES_MAX
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.route import PromptRouter
 from tests.support.chunks import SPACE
+from tests.support.engine import occupy
 
 BODY = json.dumps({"model": "m", "prompt": [*range(64)]}).encode()
 A, B = "10.0.0.1:8000", "[fd00::2]:8000"
@@ -145,7 +146,7 @@ def test_a_buffered_body_comes_after_the_answer_to_the_headers() -> None:
 @pytest.mark.parametrize("mode", ["NONE", "STREAMED"])
 def test_gateway_routes_by_load_if_body_comes_too_late(mode: str) -> None:
     world = World()
-    world.engines.all()[1].running_requests = 1
+    occupy(world.engines.all()[1], 1)
     said = world.talk(headers(), *[body()] * (mode == "STREAMED"), mode=mode)
     assert named(said[1]) == B, "a has a long queue"
 
@@ -182,7 +183,7 @@ def test_only_engines_of_the_subset_are_chosen() -> None:
 def test_without_an_engine_that_answers_there_is_none() -> None:
     world = World()
     for engine in world.engines.all():
-        engine.is_up = False
+        engine.unreachable("gone")
     assert refused(world.talk(headers(), body()))[0] == 503
     world.engines = EnginePool(None, [])  # type: ignore[arg-type]
     world.picker = EndpointPicker(Proxy(world.engines, world.routes, lambda *_: None, None))
@@ -210,10 +211,10 @@ def test_gateway_handles_sleep_and_stored_responses_like_proxy() -> None:
         return named(next(one for one in said if not isinstance(one, str)))
 
     world = World()
-    world.engines.all()[1].is_asleep = True
+    world.engines.all()[1].state.slept(0, is_asleep=True)
     answer = [{"response_headers": {}}, {"response_body": {"body": b'{"id": "resp_1"}'}}]
     assert chosen(world.talk(*request("/v1/responses", b"{}"), *answer)) == A
-    world.engines.all()[1].is_asleep = False
+    world.engines.all()[1].state.slept(0, is_asleep=False)
     assert chosen(world.talk(*request("/v1/responses", b'{"previous_response_id": "resp_1"}'))) == A
     assert chosen(world.talk(*request("/v1/responses", b'{"previous_response_id": "resp_2"}'))) == B
     assert refused(world.talk(*request("/sleep?level=1", b"")))[0] == 400
@@ -240,7 +241,7 @@ def test_grpc_readiness_follows_engine_health() -> None:
     services = ["", "liveness", "readiness", "envoy.service.ext_proc.v3.ExternalProcessor"]
     assert [*map(status, services)] == ["SERVING"] * 4
     for engine in world.engines.all():
-        engine.is_up = False
+        engine.unreachable("gone")
     assert [*map(status, services)] == ["SERVING"] * 2 + ["NOT_SERVING"] * 2
     with pytest.raises(LookupError):
         status("x")

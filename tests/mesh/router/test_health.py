@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 
 import aiohttp
 import pytest
+from aiohttp import web
 
-from kvmesh.router import engines as module
-from kvmesh.router.engines import Engine, EnginePool
-from kvmesh.router.health import FAILURES_MAX, REST_MAX_S, REST_S, STALL_S, Attempt, Health
+from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.router import pool as module
+from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.engine_state import FAILURES_MAX, STALL_S, EngineState
+from kvmesh.router.pool import EnginePool
+from kvmesh.routing.body import Body
+from kvmesh.routing.tokenizer import TokenizerClient
 from tests.support.engine import StubEngine
 
 KEY = {"Authorization": "Bearer sk-1"}
@@ -33,75 +39,78 @@ async def look(pool: EnginePool) -> None:
     await asyncio.gather(*map(pool._check, pool.all()))
 
 
-def test_an_engine_rests_after_failures_in_a_row_and_then_for_longer() -> None:
-    health = Health()
-    for _ in range(FAILURES_MAX - 1):
-        health.add(0, ok=False)
-    health.add(0, ok=True)
-    for _ in range(FAILURES_MAX):
-        assert not health.rests(0)
-        health.add(0, ok=False)
-    health.add(0, ok=False)  # one that was sent before: it does not count again
-    assert health.rests(REST_S - 0.1)
-    assert not health.rests(REST_S)
-    health.add(REST_S, ok=False)
-    assert health.rests(3 * REST_S - 0.1)
-    assert not health.rests(3 * REST_S)
-    for _ in range(100):
-        health.add(1e9, ok=False)
-    assert not health.rests(1e9 + REST_MAX_S)
-    health.add(2e9, ok=True)
-    assert not health.rests(2e9)
+def nodes(pool, model, excluded=()):
+    return [engine.node for engine in pool.eligible(model, excluded)]
+
+
+def test_a_suspect_engine_gets_one_probe_after_each_rest() -> None:
+    state, probes = EngineState(), []
+    for has_failed in (True, True, False, True, True, True):
+        assert state.name == "up"
+        state.failed("", "error", 0) if has_failed else state.answered("", 0)
+    for now in range(200):
+        if state.admits("", now):
+            probes.append(now)
+            state.sent("", now, is_stream=False)
+    assert probes == [5, 15, 35, 75, 135, 195]
+    state.answered("", 200)
+    assert state.name == "up"
 
 
 @pytest.mark.parametrize(
-    ("status", "is_broken", "seconds", "failed"),
-    [(200, False, 99, False), (404, False, 1, False), (501, False, 1, False), (503, False, 1, True),
-     (200, True, 1, True), (0, True, 1, True), (0, False, STALL_S, True), (0, False, STALL_S - 1, False)],
+    ("is_stream", "report", "name"),
+    [(True, None, "suspect"), (False, None, "up"), (True, EngineReport(0, 1, since_step_s=1), "up"),
+     (False, EngineReport(0, 1, since_step_s=STALL_S), "suspect"), (False, EngineReport(is_leaving=True), "leaving")],
 )  # fmt: skip
-def test_errors_and_stalls_count_as_failures(status: int, is_broken: bool, seconds: float, failed: bool) -> None:
-    health = Health()
-    for _ in range(FAILURES_MAX):
-        attempt = Attempt(health, 0)
-        attempt.status, attempt.is_broken = status, is_broken
-        attempt.end(seconds)
-    assert health.rests(seconds) == failed
+def test_silence_is_a_stall_only_where_output_is_due(is_stream, report, name) -> None:
+    state = EngineState()
+    state.sent("", 0, is_stream=is_stream)
+    state.polled(report, STALL_S)
+    assert state.name == name
 
 
 def test_clients_that_leave_do_not_count_against_an_engine_that_answers_others() -> None:
-    health = Health()
-    attempts = [Attempt(health, 0) for _ in range(FAILURES_MAX)]
-    Attempt(health, 0).answer(200, 99)
-    for attempt in attempts:
-        attempt.end(100)
-    assert not health.rests(100)
+    state = EngineState()
+    for _ in range(FAILURES_MAX):
+        state.sent("", 0, is_stream=True)
+    state.generated(99.5)
+    for _ in range(FAILURES_MAX):
+        state.ended(0, 100, is_stream=True, is_abandoned=True)
+    state.polled(None, 1000)
+    assert state.name == "up"
 
 
-def test_an_engine_that_begins_no_stream_rests() -> None:
-    health = Health()
-    Attempt(health, 0)  # this answer may take minutes
-    stream, other = Attempt(health, 0, is_stream=True), Attempt(health, 9, is_stream=True)
-    assert [health.rests(now) for now in (STALL_S - 1, STALL_S)] == [False, True]
-    other.answer(200, STALL_S)
-    assert [health.rests(now) for now in (STALL_S, 2 * STALL_S)] == [False, True]
-    stream.end(2 * STALL_S)  # the client has left
-    other.end(2 * STALL_S)
-    assert not health.rests(2 * STALL_S)
+def test_an_engine_without_its_agent_survives_a_failed_check() -> None:
+    state = EngineState()
+    state.checked("status 503", 0)
+    state.polled(None, 10, is_listed=False)
+    state.checked("", 11)
+    assert state.name == "up"
 
 
-def test_an_engine_may_fail_for_one_model_alone() -> None:
+def test_an_engine_may_fail_for_one_adapter_alone() -> None:
     pool = EnginePool(None, [("a", "http://1"), ("b", "http://2")])  # type: ignore[arg-type]
     a, b = pool.all()
     a.models = b.models = {"base", "adapter"}
     for _ in range(FAILURES_MAX):
-        with a.request("adapter") as attempt:
-            assert a.running_requests == 1
-            attempt.status = 500
-    assert (a.running_requests, pool.candidates("adapter"), len(pool.candidates("base"))) == (0, {"b": b}, 2)
-    assert pool.candidates("adapter", [b]) == {"a": a}  # better than none
-    for name in ("any", "name"):
-        a.health_for(name)
-    assert set(a.health) == {"adapter", "base", ""}
+        with Attempt(a, "adapter") as attempt:
+            attempt.begin(500, {})
+        attempt.blame()
+    assert [nodes(pool, "adapter"), nodes(pool, "base"), nodes(pool, "adapter", [b])] == [["b"], ["a", "b"], ["a"]]
+
+
+@pytest.mark.parametrize("status", [403, 429, 500])
+def test_one_clients_key_changes_nothing_for_others(status) -> None:
+    async def work(pool: EnginePool, stubs: list[StubEngine]) -> None:
+        stub, engine, client = stubs[0], pool.all()[0], TokenizerClient(pool.session, 10)
+        stub.handler = lambda *_: web.Response(status=status) if "Authorization" in stub.asked[-1][2] else None
+        await pool.check_now(engine, KEY)
+        with contextlib.suppress(aiohttp.ClientError):
+            await client.tokenize(stub.url, Body(prompt="a"), KEY)
+        assert (engine.state.name, engine.models) == ("up", {"m", "a"})
+        assert await client.tokenize(stub.url, Body(prompt="a"), {}) == [97]
+
+    checked(work)
 
 
 def test_an_engine_that_hangs_or_only_fails_is_not_up(
@@ -114,26 +123,27 @@ def test_an_engine_that_hangs_or_only_fails_is_not_up(
         assert [engine.is_up for engine in pool.all()] == [True, True]
         a.hangs = True
         await look(pool)
-        assert list(pool.candidates("m")) == ["b"]
+        assert nodes(pool, "m") == ["b"]
         assert [engine.is_up for engine in pool.all()] == [False, True]
         assert f"{a.url} on a is down" in caplog.text
         a.hangs = False
         await look(pool)
-        assert list(pool.candidates("m")) == ["a", "b"]
+        assert nodes(pool, "m") == ["a", "b"]
 
     checked(work)
 
 
 def test_engine_with_unknown_models_is_only_a_fallback() -> None:
     def engine(*models: str, is_up: bool = True) -> Engine:
-        return Engine("n", "http://x", models=models, is_up=is_up)
+        (made := Engine("n", "http://x", models=models)).unreachable("" if is_up else "gone")
+        return made
 
     def chosen(model: str, *engines: Engine) -> list[int]:
         pool = EnginePool(None, [])  # type: ignore[arg-type]
         pool._known = {(str(place), ""): one for place, one in enumerate(engines)}
         for place, one in enumerate(engines):
             one.node = str(place)
-        return sorted(map(int, pool.candidates(model)))
+        return sorted(map(int, nodes(pool, model)))
 
     assert chosen("m", engine("m"), engine(), engine("other")) == [0]
     assert chosen("m", engine("m", is_up=False), engine(), engine("other")) == [0]  # it may come back
@@ -149,12 +159,12 @@ def test_engines_tell_their_models_to_those_who_have_the_key() -> None:
         for engine in pool.all():
             engine.models = ()
         await look(pool)
-        assert list(pool.candidates("a")) == ["a", "b"]
+        assert nodes(pool, "a") == ["a", "b"]
         await pool.read_models({"Authorization": "Bearer wrong"})
-        assert list(pool.candidates("a")) == ["a", "b"]
+        assert nodes(pool, "a") == ["a", "b"]
         await asyncio.gather(pool.read_models(KEY), pool.read_models(KEY))
         await look(pool)
-        assert list(pool.candidates("a")) == ["a"]
+        assert nodes(pool, "a") == ["a"]
         asked = len(stubs[0].asked)
         await pool.read_models(KEY)  # they are known
         assert len(stubs[0].asked) == asked

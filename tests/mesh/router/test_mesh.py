@@ -58,7 +58,7 @@ def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents, monkeypatch, tp
             aiohttp.ClientSession() as session,
             session.post(url, json={"model": "m", "prompt": TEXT, "cache_salt": salt}) as answer,
         ):
-            return answer.headers.get("x-kvmesh-node", ""), answer.headers.get("x-kvmesh-reason", "")
+            return answer.headers.get("x-kvmesh-node", await answer.text()), answer.headers.get("x-kvmesh-reason", "")
 
     with engine(agents, "a") as at_a, engine(agents, "b") as at_b:
         a.engines.urls, b.engines.urls = (at_a.url,), (at_b.url,)
@@ -68,9 +68,8 @@ def test_a_prompt_goes_to_its_chunks_or_they_go_after_it(agents, monkeypatch, tp
         url = f"http://{addresses['proxy_address']}/v1/completions"
         try:
             agents.run(node.discovery.wait_for(lambda: node.discovery.map.has("a", chain[-1]), timeout_s=10))
-            while (found := agents.run(ask())) == ("", ""):
-                pass  # the agents have not reported their engines yet
-            assert found == ("a", "4 of 4 chunks cached")
+            agents.wait_for(lambda: len(node.discovery.agents()) == 2 and node.is_prepared())  # as /readyz does
+            assert agents.run(ask()) == ("a", "4 of 4 chunks cached")
             mesh_a.tell_load(100_000)
             while (found := agents.run(ask()))[0] == "a":
                 pass  # nor the new load

@@ -14,6 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvmesh.router import bodies, statistics
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.refusal import error_text
 from kvmesh.routing import prompt
 from kvmesh.web import metrics
@@ -71,14 +72,13 @@ def test_metrics_count_requests_decisions_and_engines():
             await b.stop()
             await ask()
             seen = await scrape(session, port)
-            assert (seen["requests_total", "", "502"], seen["engines", "up"], seen["engine_up", "a"]) == (1, 0, 0)
+            assert (seen["requests_total", "", "503"], seen["engines", "up"], seen["engine_up", "a"]) == (1, 0, 0)
 
     asyncio.run(scene())
 
 
 def test_the_manual_lists_the_metrics_and_the_causes_of_fallbacks():
-    stats = {"epoch": 0, "router": statistics.Statistics().document([], 0)}
-    stats["router"]["engines"] = [{"node": "a", "url": "u", "state": "up", "open_requests": 0, "statuses": {}}]
+    stats = {"epoch": 0, "router": statistics.Statistics().document(EnginePool(None, [("a", "u")]), 0)}
     stats["router"]["models"] = {"m": {"statuses": {"200": 1}, "ttft": statistics.Histogram().document()}}
     names = re.findall(r"^# TYPE (kvmesh_router\w+)", metrics.exposition_text(stats, {}, "")[0].decode(), re.MULTILINE)
     manual = (DOCS / "metrics.md").read_text()
@@ -219,7 +219,7 @@ def test_the_order_of_very_many_documents_is_no_header():
     asyncio.run(scene())
 
 
-def test_errors_of_tls_name_tls():
+def test_errors_of_tls_name_tls(caplog):
     async def scene():
         async with (
             StubEngine() as a,
@@ -227,7 +227,7 @@ def test_errors_of_tls_name_tls():
             aiohttp.ClientSession() as session,
             session.post(url + CHAT, json=ASKED) as answer,
         ):
-            assert "the TLS handshake failed" in await answer.text()
+            assert (answer.status, "the TLS handshake failed" in caplog.text) == (503, True)
 
     asyncio.run(scene())
     untrusted = aiohttp.ClientConnectorCertificateError(None, ssl.SSLCertVerificationError(1, "self-signed"))

@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvmesh.router.engines import Engine
+from kvmesh.router.engine import Engine
 from kvmesh.router.prompt_reader import PromptReader
 from kvmesh.routing.prompt import InferenceRequest
 from tests.support.engine import StubEngine
@@ -45,9 +45,10 @@ def text(request: InferenceRequest) -> str:
     return bytes(request.tokens).decode()
 
 
-def test_an_engine_that_is_unreachable_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 2)
-    assert sum("on gone is down" in message for message in caplog.messages) == 1
+def test_equal_tools_with_another_system_prompt_are_no_known_prefix() -> None:
+    tools = [{"type": "function", "function": {"name": "f", "description": "long " * 2000}}]
+    asked = [(CHAT, {"tools": tools, "messages": [{"role": "system", "content": name}, HELLO]}) for name in "ab"]
+    assert bytes(read(*asked)[0][1].tokens).startswith(b"<system>b")
 
 
 def test_messages_are_counted_with_the_engines_template() -> None:
@@ -136,7 +137,7 @@ def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.Lo
         requests, engine = read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 3, routes=())
     assert [(one.tokens, one.fallback) for one in requests] == [(None, "no_tokenizer")] * 3
     assert engine.paths() == [f"{CHAT}/render", "/tokenize"]
-    assert [record.getMessage() for record in caplog.records[1:]] == [  # the first is about the engine "gone"
+    assert [record.getMessage() for record in caplog.records] == [
         f"{engine.url} has no /tokenize endpoint: such requests are routed by load only"
     ]
 

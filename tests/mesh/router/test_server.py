@@ -15,13 +15,13 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvmesh.router.engines import EnginePool
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.process import open_router
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.settings import RouterSettings
 from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
 from kvmesh.transport.errors import SettingsError
-from tests.support.engine import StubEngine
+from tests.support.engine import StubEngine, occupy
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until_async
 
@@ -157,7 +157,7 @@ async def test_another_engine_gets_what_one_has_not_begun_to_answer(
     a.drops = b.drops = 1
     async with session.post(url + CHAT, json=ASKED) as answer:
         assert answer.status == 502  # both were tried, once
-        assert [engine.url in (await answer.json())["error"]["message"] for engine in engines] == [True, True]
+        assert [f"{engine.name}: " in (await answer.json())["error"]["message"] for engine in engines] == [True, True]
     a.drops = 1
     for _ in range(5):
         async with session.post(url + CHAT, json=ASKED) as answer:
@@ -190,8 +190,7 @@ async def test_an_engine_that_is_gone(session: aiohttp.ClientSession, url: str, 
             assert (answer.status, answer.headers["x-kvmesh-node"]) == (200, "b")
     await b.stop()
     async with session.post(url + CHAT, json=ASKED) as answer:
-        assert answer.status == 502
-        assert f"{b.url}: Connection refused" in (await answer.json())["error"]["message"]
+        assert (answer.status, answer.headers["Retry-After"]) == (503, "5")
 
 
 @through(3)
@@ -228,7 +227,7 @@ def test_an_engine_that_refuses_a_request_is_logged_as_down(
         async with router(f"a=http://127.0.0.1:{free_port()}") as url, aiohttp.ClientSession() as session:
             for _ in range(2):
                 async with session.get(f"{url}/health") as answer:
-                    assert answer.status == 502
+                    assert answer.status == 503
 
     asyncio.run(run())
     assert sum("on a is down" in message for message in caplog.messages) == 1
@@ -252,18 +251,18 @@ def test_an_engine_outlives_its_agent() -> None:
     engines.update_from_agents({"a": NodeLoad(engines=("http://1", "http://2")), "b": NodeLoad(engines=("http://3",))})
     assert {(engine.node, engine.url[-1]) for engine in engines.all()} == {("a", "1"), ("a", "2"), ("b", "3")}
     busy = engines.all()[1]
-    busy.running_requests = 1
-    assert engines.candidates("")["a"].url == "http://1"
+    occupy(busy, 1)
+    assert engines.least_busy("").url == "http://1"
     engines.update_from_agents({"a": NodeLoad()})  # it may have started again, and b does not answer
     assert [engine.url[-1] for engine in engines.all()] == ["1", "2", "3"]
-    busy.is_up = False
+    busy.unreachable("gone")
     engines.update_from_agents({"a": NodeLoad()})
     assert [engine.url for engine in engines.all()] == ["http://1", "http://3"]
     engines.update_from_agents({"c": NodeLoad(engines=("http://3",))})  # b has started again, and has another name
     assert {(engine.node, engine.url) for engine in engines.all()} == {("a", "http://1"), ("c", "http://3")}
-    engines.all()[1].is_up = False
+    engines.all()[1].unreachable("gone")
     engines.update_from_agents({})
-    assert [engine.url for engine in engines.all()] == ["http://1"]
+    assert [engine.url for engine in engines.all()] == ["http://1", "http://3"], "without an agent it may come back"
 
 
 @pytest.mark.parametrize("url", ["http://x..y:1", "http://x:99999", "http://["])

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from kvmesh.router import prompt_reader, token_cache
-from kvmesh.router.engines import Engine
+from kvmesh.router.engine import Engine
 from kvmesh.router.prompt_reader import PromptReader
 from kvmesh.router.token_cache import BLOCK_BYTES, TokenCache
 from tests.support.engine import StubEngine, tokens_of

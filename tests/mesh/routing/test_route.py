@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -33,8 +34,8 @@ def test_a_node_has_the_mean_load_of_its_engines() -> None:
     assert engines.load(0.0, {}) == NodeLoad()
     engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=100, rate=1000.0)
     engines.tell(ProcessId(2, "id"), 1.0, queue_tokens=300)
-    assert engines.load(2.0, {"b": 5.0}) == NodeLoad(200, 1000.0, {"b": 5.0})
-    assert engines.load(QUEUE_KEPT_S + 0.5, {}) == NodeLoad(300, 1000.0)
+    assert engines.load(2.0, {"b": 5.0}) == NodeLoad(200, 1000.0, {"b": 5.0}, ranks=2, reports=mock.ANY)
+    assert engines.load(QUEUE_KEPT_S + 0.5, {}) == NodeLoad(300, 1000.0, reports=mock.ANY)
     for engine in range(3, ENGINES_MAX + 3):
         engines.tell(ProcessId(engine, "id"), 2.0, queue_tokens=0)
     assert engines.load(2.0, {}).queue_tokens == 0
@@ -58,7 +59,9 @@ def test_unresponsive_agent_is_not_polled_again_at_once(monkeypatch: pytest.Monk
             )
         )
 
-    assert asyncio.run(ask()) == [{"there": NodeLoad(5), "here": NodeLoad()}] * 3
+    assert (
+        asyncio.run(ask()) == [{"there": NodeLoad(5, reported_at=mock.ANY), "here": NodeLoad(reported_at=mock.ANY)}] * 3
+    )
     assert sorted(asked) == ["gone", "odd", "there"]
 
 

@@ -167,7 +167,7 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     assert (samples["kvmesh_nodes", "alive"], samples["kvmesh_nodes", "failed"]) == (1, 0)
     assert samples["kvmesh_build_info", version("kvmesh")] == 1
     # A static membership has no gossip, and this agent no disk.
-    elsewhere = {name for name in metrics.NAMES if name.startswith("kvmesh_disk")} | {"kvmesh_gossip_health"}
+    elsewhere = {name for name in metrics.NAMES if name.startswith(("kvmesh_disk", "kvmesh_gossip"))}
     by_tenant = {"kvmesh_tenant_evicted_chunks_total", "kvmesh_tenant_used_bytes"}
     assert {sample[0] for sample in samples} == set(metrics.NAMES) - elsewhere | by_tenant
 
@@ -177,7 +177,7 @@ def test_the_manual_lists_all_metrics() -> None:
     assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
         metrics.NAMES
     )
-    assert len(metrics.NAMES) <= 33
+    assert len(metrics.NAMES) <= 36
 
 
 def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from kvmesh.limits import METRICS_MODELS_MAX
-from kvmesh.router.engines import Engine
+from kvmesh.router.engine import Engine
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.statistics import Record, Statistics
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.tiers.support import SPACE
@@ -32,7 +33,7 @@ def test_the_router_names_only_models_that_an_engine_lists():
         record = Record()
         record.engine, record.model, record.status, record.is_inference, record.ttft_s = engine, model, status, True, 1
         statistics.end(record, "POST", "/v1/completions", None, "")
-    stats = {"epoch": 0, "router": statistics.document([engine], 0)}
+    stats = {"epoch": 0, "router": statistics.document(EnginePool(None, []), 0)}
     assert samples(stats, "kvmesh_router_model_requests_total") == [
         'kvmesh_router_model_requests_total{model="chat",status="200"} 2.0',
         'kvmesh_router_model_requests_total{model="other",status="404"} 2.0',

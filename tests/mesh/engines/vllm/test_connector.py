@@ -91,6 +91,9 @@ class _BlockPool:
         self.blocks = [Fields(ref_cnt=0, block_id=number) for number in range(BLOCKS)]
         self.watchers: dict[int, Callable[[Any], None]] = {}
 
+    def get_num_free_blocks(self) -> int:
+        return sum(not block.ref_cnt for block in self.blocks)
+
     def touch(self, blocks: list[Any]) -> None:
         for block in blocks:
             block.ref_cnt += 1

@@ -61,7 +61,7 @@ class Hosts:
         spaces = CacheSpaces(caches, model="m", revision="r", tenant="", chunk_tokens=256)
         mesh, whole = self.agents.mesh("a"), NamespaceSet(spaces.namespace_set().groups, is_local)
         mesh.tell_load(0, 1.0, serves=spaces.served(["m"]), namespaces=whole)
-        load = msgspec.convert(mesh._ask(queries.LoadQuery()), NodeLoad)
+        load = msgspec.json.decode(msgspec.json.encode(mesh._ask(queries.LoadQuery())), type=NodeLoad)
         return prompt_maker(InferenceRequest("m", tokens=TOKENS), len(TOKENS))(load)
 
     def put(self, node, ranks, caches=CACHES, chunks=slice(None)):

@@ -7,8 +7,8 @@ import pytest
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm import lookup_wait, refresher
-from kvmesh.engines.vllm.reports import EngineLoad
 from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
@@ -177,7 +177,7 @@ def test_a_new_node_uses_its_peers_prefill_rate_and_warming_saves_no_time(pair):
 def test_an_idle_engine_does_not_report_the_rate_of_its_peers_as_its_own(pair):
     """Routers would move conversations to it as soon as the peer measures a lower rate."""
     pair.b.planner._rate.assume(500.0)
-    pair.b.planner._reporter.send(EngineLoad(7))
+    pair.b.planner._reporter.send(EngineReport(7))
     mesh = pair.agents.mesh("b")
     space = space_of(next(iter(pair.b.ranks.values())), "m", "r", "", CHUNK)
 

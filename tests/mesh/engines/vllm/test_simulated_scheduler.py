@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import itertools
 import logging
+import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,8 +14,9 @@ from hypothesis import settings
 
 from kvmesh.engines import hints
 from kvmesh.engines.vllm import lookup_wait
-from kvmesh.engines.vllm.reports import EngineLoad
+from kvmesh.engines.vllm.engine_core import endpoint_of
 from kvmesh.keys.namespace import salted
+from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.vllm import fixtures
 from tests.mesh.engines.vllm.fixtures import Start, text
 from tests.mesh.engines.vllm.pool import BLOCK, HYBRID, MODELS, ONE_WINDOW, PLAIN, WINDOWS, Kind
@@ -200,9 +203,9 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
     def fail() -> dict[str, Any]:
         raise ValueError("an adapter's configuration is being written")
 
-    engine.planner._reporter._serves = fail
+    engine.planner._reporter._serving = engine.planner._serving._replace(models=fail)
     for _ in range(8):
-        engine.planner._reporter.send(EngineLoad(0))
+        engine.planner._reporter.send(EngineReport(0))
     wait_until(lambda: caplog.text.count("internal error in kvmesh") == 8, 10, "all were taken")
     engine.planner._reporter._serves = dict
     engine.answer(text(50))
@@ -215,7 +218,7 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
 def test_an_engine_reports_whether_one_namespace_and_its_shards_have_all_chunks(
     start: Start, shelf: Shelf, changes: dict[str, Any], serves_all: bool
 ) -> None:
-    start(**changes).planner._reporter.send(EngineLoad(0))
+    start(**changes).planner._reporter.send(EngineReport(0))
     wait_until(lambda: shelf.loads, 10, "the agent is told")
     assert shelf.serves_all is serves_all
 
@@ -464,3 +467,25 @@ def test_the_agent_is_told_how_busy_the_engine_is(start: Start, shelf: Shelf) ->
     engine.answer(text(50))
     wait_until(lambda: len(shelf.loads) > 1 and shelf.loads[-1] == 0, 10, "the queue is told, and empty again")
     assert shelf.loads[0] > 0
+
+
+def test_the_report_leaves_out_cached_tokens_and_shows_a_stall(start, monkeypatch):
+    a, b, reports = start(), start(), []
+    a.answer(text(50))
+    b.ask(text(50))
+    b.wait_lookups()
+    monkeypatch.setattr(b.planner._reporter, "send", reports.append)
+    monkeypatch.setattr(b.planner, "_clock", lambda: time.monotonic() + 40)
+    b.planner._report_load()
+    assert (reports[0].queue_tokens, reports[0].open_requests, reports[0].free_blocks) == (2, 1, 128)
+    assert min(reports[0].oldest_wait_s, b.planner._since_step_s()) >= 40
+
+
+@pytest.mark.parametrize(
+    ("mode", "ports", "expected"),
+    [("", 1, (8000, 11)), ("hybrid", 1, (8000, 3)), ("external", 1, (8000, 0)), ("external", 8, (8003, 0))],
+)
+def test_a_rank_reports_how_it_is_reached(mode, ports, expected):
+    fields = {"index": 11, "rank_local": 3, "hybrid_lb": mode == "hybrid", "external_lb": mode == "external"}
+    parallel = SimpleNamespace(**{f"data_parallel_{name}": value for name, value in fields.items()})
+    assert endpoint_of(parallel, "http://[::1]:8000", ports) == (f"http://[::1]:{expected[0]}", expected[1])

@@ -1,4 +1,4 @@
-"""The engines that a router knows, each with its node, its models, and the requests that it has.
+"""The engines that a router knows, and which of them can take a request.
 
 Engines come from ``--backend`` or from agents (`kvmesh agent --engine`). The router polls each engine's models every
 few seconds, so it notices a dead or hung engine before a request goes there. A new or failed engine triggers an
@@ -13,9 +13,10 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from math import inf
 from typing import Final
 
 import aiohttp
@@ -23,9 +24,11 @@ import msgspec
 from yarl import URL
 
 from kvmesh.node.addresses import join_host_port
-from kvmesh.router.health import FAILED, Attempt, Health
+from kvmesh.router.engine import Engine
+from kvmesh.router.engine_state import STATES, EngineState, State
 from kvmesh.router.refusal import error_text
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.router.response_reader import FAILED
+from kvmesh.routing.loads import NO_LOAD, NO_REPORT, SERVED_KEPT_S, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 
 CHECK_INTERVAL_S: Final = 5.0
@@ -35,6 +38,7 @@ CONNECT_TIMEOUT_S: Final = 2.0
 MODELS_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
 UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 """Errors that mean that there is no engine."""
+LOST_MODELS_MAX: Final = 1024
 KEY_HEADERS: Final = ("authorization", "x-api-key")
 
 log = logging.getLogger(__name__)
@@ -54,73 +58,6 @@ class ModelList(msgspec.Struct):
     data: list[ModelCard]
 
 
-@dataclass(eq=False, slots=True)
-class Engine:
-    """One engine."""
-
-    node: str
-    url: str
-    running_requests: int = 0
-    """Requests sent to this engine whose response is not complete."""
-    is_up: bool = True
-    """The engine passed its last health check."""
-    models: Collection[str] = ()
-    """The served model names; empty if unknown."""
-    base_models: Collection[str] = ()
-    """`models` without the LoRA adapters."""
-    is_asleep: bool = False
-    """The engine reports that it is asleep or paused."""
-    is_released: bool = False
-    """A request through this router made the engine release its GPU memory."""
-    statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
-    """The HTTP statuses of the engine's responses to clients."""
-    address: str = ""
-    """``IP:PORT``, as gateways name it. Empty until the first check."""
-    wants_key: bool = False
-    """The engine lists its models only with an API key."""
-    read_at: float = -CHECK_INTERVAL_S
-    """When its models were last read with a client's key."""
-    role: str = "both"
-    """"prefill", "decode" or "both", as the engine last reported to its agent: see `disaggregation`."""
-    health: dict[str, Health] = field(default_factory=dict)
-
-    @property
-    def state(self) -> str:
-        """ "up", "asleep" or "down"."""
-        return "down" if not self.is_up else "asleep" if self.is_asleep or self.is_released else "up"
-
-    def may_have(self, model: str) -> bool:
-        """False if it is known not to serve `model`."""
-        return not model or not self.models or model in self.models
-
-    def health_for(self, model: str) -> Health:
-        """The engine's health for `model`. All names that it does not serve share one entry: clients may invent any."""
-        name = model if model in self.models else ""
-        return self.health.get(name) or self.health.setdefault(name, Health())
-
-    def note(self, fault: str) -> None:
-        """Set `is_up` after a check or a failed connection, and log a change. `fault`: empty if the engine is up."""
-        if self.is_up == bool(fault):
-            if fault:
-                log.warning("%s on %s is down, so other engines get its requests: %s", self.url, self.node, fault)
-            else:
-                log.info("%s on %s is up again", self.url, self.node)
-                self.health.clear()  # the engine may have restarted
-                self.is_released = False
-        self.is_up = not fault
-
-    @contextmanager
-    def request(self, model: str, *, is_stream: bool = False) -> Iterator[Attempt]:
-        """Count a request for `model` as running until the block ends, and then its result."""
-        attempt = Attempt(self.health_for(model), time.monotonic(), is_stream=is_stream)
-        self.running_requests += 1
-        try:
-            yield attempt
-        finally:
-            self.running_requests -= 1
-            attempt.end(time.monotonic())
-
-
 class EnginePool:
     """All engines."""
 
@@ -131,8 +68,12 @@ class EnginePool:
         """What agents last reported, by node."""
         self.has_roles = False
         """Whether some engine only prefills or only decodes."""
+        self.changes: Counter[str] = Counter(dict.fromkeys(STATES, 0))
+        """How often an engine has entered each state."""
         self._backends = dict.fromkeys(backends)
-        self._known = {backend: Engine(*backend) for backend in self._backends}
+        self._known = {(node, url, 0): self._new(node, url, 0) for node, url in self._backends}
+        self._lost_models: dict[str, float] = {}
+        """The models of forgotten engines, and until when they count as known."""
         self.shared_nodes = self._shared_nodes()
         """The nodes with several engines."""
         self._must_check = asyncio.Event()
@@ -141,29 +82,49 @@ class EnginePool:
 
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
         """Take over the engines that agents report, by node. An engine works without its agent, so it stays in the pool
-        for as long as it passes its own check, whether that agent is gone, has restarted or refuses it."""
-        self.loads = loads
-        keys = self._backends | dict.fromkeys((node, url) for node, load in loads.items() for url in load.engines)
-        urls = {url for _, url in keys}  # an agent that starts again may have another name
-        keys |= {(engine.node, engine.url): None for engine in self.all() if engine.url not in urls and engine.is_up}
+        until its state is "forgotten", whether that agent is gone, has restarted or refuses it."""
+        self.loads, now = loads, time.monotonic()
+        listed = [*self._backends, *((node, url) for node, load in loads.items() for url in load.engines)]
+        keys = {(node, url, rank): None for node, url in listed for rank in loads.get(node, NO_LOAD).ranks_at(url)}
+        urls = {url for _, url in listed}  # an agent that starts again may have another name
         if not keys.keys() <= self._known.keys():
             self.check_soon()
-        self._known = {key: self._known.get(key) or Engine(*key) for key in keys}
-        for engine in self.all():
+        for key in keys:
+            self._known[key] = self._known.get(key) or self._new(*key)
+        ranked, named = {url for _, url, rank in self._known if rank}, {(url, rank) for _, url, rank in keys}
+        for key, engine in list(self._known.items()):
+            load = self.load_of(engine)
+            report = None if load is None or load.report is NO_REPORT else load.report
+            engine.needs_rank = engine.url in ranked and (report is not None or load is None)
+            engine.state.polled(report, now, is_listed=key in keys, has_agent=load is not None)
+            is_replaced = key not in keys and (key[1:] in named or (load is not None and engine.url in urls))
+            if is_replaced or engine.state.name == "forgotten":
+                del self._known[key]
+                lost = self._lost_models | dict.fromkeys(() if is_replaced else engine.models, now + SERVED_KEPT_S)
+                self._lost_models = dict(list(lost.items())[-LOST_MODELS_MAX:])
             engine.role = (engine.node in loads and loads[engine.node].role_of(engine.url)) or engine.role
         self.has_roles = any(engine.role != "both" for engine in self.all())
         self.shared_nodes = self._shared_nodes()
 
+    def _new(self, node: str, url: str, rank: int) -> Engine:
+        def on_change(state: State, why: str) -> None:
+            self.changes[state] += 1
+            level = logging.WARNING if state in ("suspect", "down") else logging.INFO
+            log.log(level, "%s on %s is %s: %s", engine.name, node, state, why)
+
+        engine = Engine(node, url, rank, state=EngineState(on_change))
+        return engine
+
     def _shared_nodes(self) -> set[str]:
-        return {node for node, engines in Counter(node for node, _ in self._known).items() if engines > 1}
+        return {node for node, engines in Counter(node for node, _, _ in self._known).items() if engines > 1}
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
         """The engine's load as its agent last reported it; None if that agent does not respond."""
-        return None if (load := self.loads.get(engine.node)) is None else load.of(engine.url)
+        return None if (load := self.loads.get(engine.node)) is None else load.of(engine.url, engine.rank)
 
     def loads_of(self, engines: Mapping[str, Engine]) -> dict[str, NodeLoad]:
         """As `load_of`, by node, for one engine on each node."""
-        return {node: load.of(one.url) for node, one in engines.items() if (load := self.loads.get(node)) is not None}
+        return {node: load for node, one in engines.items() if (load := self.load_of(one)) is not None}
 
     def has_working_agent(self, engine: Engine) -> bool:
         """Whether the engine's agent stores and fetches chunks, as a handover needs at both ends."""
@@ -173,25 +134,43 @@ class EnginePool:
         """All engines, in any order."""
         return list(self._known.values())
 
-    def candidates(self, model: str, excluded: Collection[Engine] = ()) -> dict[str, Engine]:
-        """For each node the `eligible` engine with the fewest requests."""
-        return {one.node: one for one in sorted(self.eligible(model, excluded), key=lambda one: -one.running_requests)}
+    def servers(self) -> list[Engine]:
+        """One engine for each URL."""
+        return list({engine.url: engine for engine in reversed(self._known.values())}.values())[::-1]
 
-    def eligible(self, model: str, excluded: Collection[Engine] = ()) -> list[Engine]:
+    def ranks_of(self, server: Engine) -> list[Engine]:
+        """The engines with the URL of `server`."""
+        return [engine for engine in self._known.values() if engine.url == server.url]
+
+    def unavailable_models(self) -> set[str]:
+        """The models that this router or an agent has seen, and that no live engine serves."""
+        now, engines = time.monotonic(), self.all()
+        known = {name for name, until in self._lost_models.items() if until > now}.union(
+            *(one.models for one in engines)
+        )
+        # An engine goes on reporting an adapter that was unloaded.
+        known.update(
+            name for load in self.loads.values() for name, space in load.serves.items() if " lora " not in space
+        )
+        live = [engine for engine in engines if engine.is_up and engine.state.name != "leaving"]
+        return {name for name in known if not any(engine.may_have(name) for engine in live)}
+
+    def eligible(self, model: str, excluded: Collection[Engine] = (), *, may_probe: bool = True) -> list[Engine]:
         """The engines that could take a request for `model`.
 
-        Prefers engines known to serve the model, then those whose models are unknown. If there are none, all are
-        candidates, and the chosen one returns the error. Engines that are down, then sleeping, then unhealthy, then
-        prefill-only ones are left out as long as others remain."""
+        Prefers engines known to serve the model, then those whose models are unknown. For a model that nobody has seen,
+        all are candidates, and the chosen one returns the error. Engines that are down, then sleeping, then suspect,
+        then prefill-only ones are left out as long as others remain. `may_probe`: see `EngineState`."""
         found = self.all()
         if model:
             unknown = (engine for engine in found if not engine.models and engine.is_up)
-            found = [engine for engine in found if model in engine.models] or list(unknown) or found
-        found = [engine for engine in found if engine not in excluded] if excluded else found
+            serving = [engine for engine in found if model in engine.models] or list(unknown)
+            found = serving if serving or model in self.unavailable_models() else found
+        found = [engine for engine in found if engine.state.name != "leaving" and engine not in excluded]
         found = [engine for engine in found if engine.is_up] or found
-        found = [engine for engine in found if not (engine.is_asleep or engine.is_released)] or found
-        now = time.monotonic()
-        found = [engine for engine in found if not (engine.health and engine.health_for(model).rests(now))] or found
+        found = [engine for engine in found if engine.state.name != "asleep"] or found
+        now = time.monotonic() if may_probe else -inf
+        found = [engine for engine in found if engine.state.admits(engine.known_name(model), now)] or found
         return [engine for engine in found if engine.role != "prefill"] or found
 
     def prefillers(self, model: str, decoder: Engine, excluded: Collection[Engine] = ()) -> list[Engine]:
@@ -201,7 +180,7 @@ class EnginePool:
         found = [
             engine
             for engine in self.all()
-            if engine.state == "up" and self.has_working_agent(engine) and not engine.health_for(model).rests(now)
+            if engine.state.admits(engine.known_name(model), now) and self.has_working_agent(engine)
             if engine.may_have(model) and engine not in excluded
         ]
         roles = {"decode": ("prefill", "both"), "both": ("prefill",)}.get(decoder.role, ())
@@ -213,7 +192,7 @@ class EnginePool:
 
     def least_busy(self, model: str) -> Engine | None:
         """The engine with the fewest requests of those that have the model."""
-        return min(self.candidates(model).values(), key=lambda engine: engine.running_requests, default=None)
+        return min(self.eligible(model, may_probe=False), key=lambda engine: engine.running_requests, default=None)
 
     def check_soon(self) -> None:
         """Check all engines soon, because one may have died."""
@@ -223,7 +202,7 @@ class EnginePool:
         """Health-check all engines periodically. Never returns."""
         while True:
             self._must_check.clear()
-            await asyncio.gather(*map(self._check, self.all()))
+            await asyncio.gather(*map(self._check, self.servers()))
             await asyncio.sleep(CHECK_INTERVAL_MIN_S)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._must_check.wait(), CHECK_INTERVAL_S)
@@ -233,7 +212,7 @@ class EnginePool:
         while True:
             await asyncio.sleep(SLEEP_FRESH_S / 4)
             self._sleep.keep_only(engine.url for engine in self.all() if engine.is_up)
-            await asyncio.gather(*(self._ask_sleep(one) for one in self.all() if one.is_up and one.address))
+            await asyncio.gather(*(self._ask_sleep(one) for one in self.servers() if one.is_up and one.address))
 
     async def check_now(self, engine: Engine, key: Mapping[str, str]) -> None:
         """Check an engine whose LoRA adapters or state have changed. `key`: the client's API key headers."""
@@ -242,33 +221,35 @@ class EnginePool:
 
     async def _ask_sleep(self, engine: Engine) -> None:
         await self._sleep.ask(self.session, engine.url)
-        if (is_asleep := self._sleep.is_asleep(engine.url)) != engine.is_asleep:
-            engine.is_asleep = is_asleep
-            log.info("%s on %s is %s", engine.url, engine.node, "asleep or paused" if is_asleep else "awake again")
+        for rank in self.ranks_of(engine):
+            rank.state.slept(time.monotonic(), is_asleep=self._sleep.is_asleep(engine.url))
 
     async def read_models(self, key: Mapping[str, str]) -> None:
         """Read the models of the engines that require an API key, using a client's `key` headers."""
         if key and any(map(_must_read, self.all())):
             async with self._reading:  # concurrent requests wait for the same read
-                await asyncio.gather(*(self._check(engine, key) for engine in self.all() if _must_read(engine)))
+                await asyncio.gather(*(self._check(engine, key) for engine in self.servers() if _must_read(engine)))
 
-    async def _check(self, engine: Engine, key: Mapping[str, str] | None = None) -> None:
+    async def _check(self, server: Engine, key: Mapping[str, str] | None = None) -> None:
+        """A check with a client's `key` can only add knowledge: its failure may be that client's fault."""
+        address, status, cards, is_gone = server.address, 0, [], False
         try:
-            engine.address = await _address(URL(engine.url))
-            async with self.session.get(f"{engine.url}/v1/models", timeout=MODELS_TIMEOUT, headers=key) as answer:
-                text = await answer.read()
-            is_refused = answer.status in (401, 403)
-            if answer.status not in FAILED and not is_refused:
-                cards = _models(text)
+            address = await _address(URL(server.url))
+            async with self.session.get(f"{server.url}/v1/models", timeout=MODELS_TIMEOUT, headers=key) as answer:
+                status, cards = answer.status, _models(await answer.read())
+            fault = f"status {status}" if status in FAILED else ""
+        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
+            if is_own_fault(error):
+                return
+            fault, is_gone = error_text(error), isinstance(error, UNREACHABLE)
+        for engine in self.ranks_of(server):
+            if status == 200:
                 engine.models = {card.id for card in cards}
                 engine.base_models = {card.id for card in cards if card.parent is None}
-                if key is not None:
-                    engine.read_at = time.monotonic()
-            engine.wants_key = is_refused or (key is not None and engine.wants_key)
-            engine.note(f"status {answer.status}" if answer.status in FAILED else "")
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
-            if not is_own_fault(error):
-                engine.note(error_text(error))
+                engine.read_at = engine.read_at if key is None else time.monotonic()
+            if key is None:
+                engine.address, engine.wants_key, engine.is_checked = address, status in (401, 403), True
+                engine.state.checked(fault, time.monotonic(), is_gone=is_gone)
 
 
 def is_own_fault(error: Exception) -> bool:
@@ -288,6 +269,8 @@ def _models(text: bytes) -> list[ModelCard]:
 
 
 async def _address(url: URL) -> str:
+    with suppress(ValueError):
+        return join_host_port(str(ip_address(url.host or "")), url.port or 0)
     resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
     first = min(await asyncio.wait_for(resolving, CONNECT_TIMEOUT_S))  # IPv4 if there are both
     return join_host_port(*first[4][:2])

@@ -1,0 +1,39 @@
+"""What the connector reads of vLLM's engine core, to which vLLM gives it no reference: its shutdown and its rank."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import urlsplit
+
+
+def calling_engine() -> Any:
+    """The engine core that is constructing the caller; None if none is on the call stack."""
+    frame = inspect.currentframe()
+    while frame is not None and not hasattr(type(frame.f_locals.get("self")), "set_weight_version"):
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals["self"]
+
+
+def shutdown_watch() -> Callable[[], bool]:
+    """Returns whether the calling engine has had SIGTERM (``EngineCoreProc.is_running``)."""
+    if not hasattr(engine := calling_engine(), "is_running"):
+        return bool
+    alive = weakref.ref(engine)
+    return lambda: (core := alive()) is None or not core.is_running()
+
+
+def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:
+    """The URL of this data-parallel rank, and its number among the ranks there. `ports`: the setting `engine_ports`.
+
+    An API server numbers the ranks that it serves from 0 (``v1/engine/input_processor.py``). With a port for each, a
+    host's ranks take consecutive ports (``entrypoints/launchers/dp_supervisor.py``).
+    """
+    index = int(getattr(parallel, "data_parallel_index", 0))
+    if ports > 1 and (parts := urlsplit(url)).port:
+        return parts._replace(netloc=f"{parts.netloc.rpartition(':')[0]}:{parts.port + index % ports}").geturl(), 0
+    if not index or parallel.data_parallel_external_lb:
+        return url, 0
+    return url, (parallel.data_parallel_rank_local or 0) if parallel.data_parallel_hybrid_lb else index

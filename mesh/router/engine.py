@@ -1,0 +1,143 @@
+"""One engine as a router knows it, and one request at it. A data-parallel rank is an engine. Runs on the loop."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from typing import Self
+
+from kvmesh.router.engine_state import EngineState
+from kvmesh.router.response_reader import ResponseReader
+from kvmesh.routing.account import EngineAccount, SentRequest
+from kvmesh.routing.prompt import ChunkedPrompt
+
+
+@dataclass(eq=False, slots=True)
+class Engine:
+    """One engine."""
+
+    node: str
+    url: str
+    rank: int = 0
+    needs_rank: bool = False
+    """Other ranks have its URL, so a request selects it by a header."""
+    state: EngineState = field(default_factory=EngineState)
+    account: EngineAccount = field(default_factory=EngineAccount)
+    models: Collection[str] = ()
+    """The served model names; empty if unknown."""
+    base_models: Collection[str] = ()
+    """`models` without the LoRA adapters."""
+    statuses: Counter[int] = field(default_factory=lambda: Counter({200: 0}))
+    """The HTTP statuses of the engine's responses to clients."""
+    failures: int = 0
+    """Requests that have failed by its fault, also inside a stream or before a retry."""
+    address: str = ""
+    """``IP:PORT``, as gateways name it. Empty until the first check."""
+    is_checked: bool = False
+    wants_key: bool = False
+    """The engine lists its models only with an API key."""
+    read_at: float = -inf
+    """When its models were last read with a client's key."""
+    role: str = "both"
+    """"prefill", "decode" or "both", as the engine last reported to its agent: see `disaggregation`."""
+
+    @property
+    def name(self) -> str:
+        """For logs and metrics."""
+        return f"{self.url}#{self.rank}" if self.rank else self.url
+
+    @property
+    def is_up(self) -> bool:
+        """Its HTTP server responds."""
+        return self.state.name not in ("down", "forgotten")
+
+    @property
+    def running_requests(self) -> int:
+        """This router's requests whose response is not complete."""
+        return len(self.account.open)
+
+    def may_have(self, model: str) -> bool:
+        """False if it is known not to serve `model`."""
+        return not model or not self.models or model in self.models
+
+    def known_name(self, model: str) -> str:
+        """The name under which failures count. Only adapters have their own: clients may invent any."""
+        return model if model in self.models and model not in self.base_models else ""
+
+    def unreachable(self, fault: str) -> None:
+        """A connection has failed."""
+        self.state.checked(fault, time.monotonic(), is_gone=True)
+
+
+class Attempt:
+    """One request at one engine, which counts as open until the ``with`` block ends. `work`: what it adds to the
+    engine's load, if that is known."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        model: str,
+        work: SentRequest | None = None,
+        *,
+        is_stream: bool = False,
+        is_inference: bool = True,
+    ) -> None:
+        self.engine = engine
+        self.response: ResponseReader | None = None
+        self.broken = ""
+        """Why the response is missing or incomplete, if its connection has failed."""
+        self._model, self._is_stream, self._is_inference = engine.known_name(model), is_stream, is_inference
+        self._work = work or SentRequest(ChunkedPrompt((), 0), 0.0, is_stream=False)
+        self._work.is_stream &= is_stream
+        engine.account.add(self._work, now := time.monotonic())
+        if is_inference:
+            engine.state.sent(self._model, now, is_stream=is_stream)
+
+    @property
+    def fault(self) -> str:
+        """An error that may be the engine's fault."""
+        return self.broken or ("" if self.response is None else self.response.fault)
+
+    @property
+    def has_output(self) -> bool:
+        """Whether the engine has generated something."""
+        return self.response is not None and self.response.has_output
+
+    def begin(self, status: int, headers: Mapping[str, str]) -> ResponseReader:
+        """The response's headers have come."""
+        self.response = ResponseReader(status, headers)
+        return self.response
+
+    def feed(self, data: bytes) -> None:
+        """The next bytes of the response have come."""
+        if self.response is not None and self._is_inference and self.response.feed(data):
+            self._work.begun_at = min(self._work.begun_at, now := time.monotonic())
+            self.engine.state.generated(now)
+
+    def blame(self) -> None:
+        """Count an error before any output against the engine. By itself it does not: the request may be at fault."""
+        if self.fault and not self.has_output and self._is_inference:
+            self._fail()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        state, now = self.engine.state, time.monotonic()
+        self.engine.account.end(self._work, now)
+        if not self._is_inference:
+            return
+        is_abandoned = not self.broken and (self.response is None or not self.response.is_decided)
+        state.ended(self._work.sent_at, now, is_stream=self._is_stream, is_abandoned=is_abandoned)
+        state.doubts += bool(self.fault)
+        if self.has_output and self.fault:
+            self._fail()
+        elif self.has_output:
+            state.answered(self._model, now)
+
+    def _fail(self) -> None:
+        self.engine.failures += 1
+        self.engine.state.failed(self._model, self.fault, time.monotonic())

@@ -1,0 +1,168 @@
+"""The state of one engine, for the proxy and the endpoint picker: whether it should get requests.
+
+| state | begins when | gets | ends when |
+|---|---|---|---|
+| up | | requests | |
+| suspect | requests fail in a row, or it has work and makes no progress | probes | it generates output |
+| asleep | it says so, or has released its GPU memory | nothing | it wakes up |
+| leaving | it reports that it shuts down | nothing | it is down, or has restarted |
+| down | a health check or a connection fails | nothing | it passes a check |
+| forgotten | it stays down, and nothing names it | | never: it leaves the pool |
+
+A probe is a client's request, after a rest that doubles. An HTTP server responds even if its engine is frozen or
+broken, so only generated output or a complete 2xx response to an inference request counts as an answer. An engine may
+fail for one LoRA adapter alone, so failures are counted by model. No I/O, no clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Final, Literal, get_args
+
+from kvmesh.protocol.engine_report import EngineReport
+
+FAILURES_MAX: Final = 3
+"""An engine is suspect after so many failures in a row."""
+REST_S: Final = 5.0
+REST_MAX_S: Final = 60.0
+STALL_S: Final = 30.0
+"""An engine has stalled if it makes no progress for this long, while streams are open or clients give up."""
+GIVE_UP_S: Final = 1.0
+"""A client that leaves sooner has not waited for the engine."""
+LEAVING_S: Final = 30.0
+"""How long an engine counts as leaving after it has last said so: it may have restarted without its agent."""
+FORGET_S: Final = 300.0
+
+State = Literal["up", "suspect", "asleep", "leaving", "down", "forgotten"]
+STATES: Final[tuple[State, ...]] = get_args(State)
+
+
+@dataclass(slots=True)
+class _Suspicion:
+    why: str
+    probe_at: float
+    rest_s: float = REST_S
+
+
+class EngineState:
+    """`on_change` gets each new state and its cause."""
+
+    def __init__(self, on_change: Callable[[State, str], None] = lambda _state, _why: None) -> None:
+        self.name: State = "up"
+        self.doubts = 0
+        """Errors since its last answer, whether they were its fault or the requests'. Retries go where it is lowest."""
+        self._on_change = on_change
+        self._fault, self._down_at, self._is_gone = "", inf, False
+        self._is_asleep = self._is_released = self._is_forgotten = self._reports_stall = False
+        self._leaving_until = -inf
+        self._failures: dict[str, int] = {}
+        self._suspicions: dict[str | None, _Suspicion] = {}
+        """By model; under None a stall, which concerns all models."""
+        self._streams = self._abandoned = 0
+        self._progress_at, self._silent_since = -inf, inf
+
+    def admits(self, model: str, now: float) -> bool:
+        """Whether a request for `model` should go there."""
+        if self.name != "suspect":
+            return self.name == "up"
+        return not self._reports_stall and all(now >= one.probe_at for one in self._suspicions_of(model))
+
+    # --- checks and reports ------------------------------------------------------------------------------------------
+    def checked(self, fault: str, now: float, *, is_gone: bool = False) -> None:
+        """The result of a health check or a connection; no `fault`: it has passed. `is_gone`: nothing listens there."""
+        if self._is_gone and not fault:  # it has restarted
+            self._failures.clear()
+            self._suspicions.clear()
+            self._is_released, self._leaving_until, self.doubts = False, -inf, 0
+            self._progress(now)
+        self._fault, self._down_at = fault, min(self._down_at, now) if fault else inf
+        self._is_gone = bool(fault) and (is_gone or self._is_gone)
+        self._update(now)
+
+    def slept(self, now: float, *, is_asleep: bool | None = None, is_released: bool | None = None) -> None:
+        """It says whether it is asleep or paused, or a request has released or restored its GPU memory."""
+        self._is_asleep = self._is_asleep if is_asleep is None else is_asleep
+        self._is_released = self._is_released if is_released is None else is_released
+        if self.name == "asleep":
+            self._progress(now)  # requests that waited meanwhile are no stall
+        self._update(now)
+
+    def polled(
+        self, report: EngineReport | None, now: float, *, is_listed: bool = True, has_agent: bool = True
+    ) -> None:
+        """Call at short intervals, with its report if there is one. `is_listed`: a flag or an agent names it."""
+        since_step_s = None if report is None else report.since_step_s
+        had_stalled, self._reports_stall = self._reports_stall, (since_step_s or 0.0) >= STALL_S
+        if report is not None:
+            self._leaving_until = now + LEAVING_S if report.is_leaving else -inf
+            if since_step_s is not None and not self._reports_stall and (report.open_requests or had_stalled):
+                self._progress(max(now - since_step_s, self._progress_at))
+        is_awaited = self._streams or self._abandoned >= FAILURES_MAX
+        if self._reports_stall or (is_awaited and now - self._silent_since >= STALL_S):
+            self._suspicions.setdefault(None, _Suspicion(f"no progress for {STALL_S:g} s", now + REST_S))
+        # If its agent is there, that will name it again after a restart. Meanwhile another pod may get its address.
+        self._is_forgotten = not is_listed and ((has_agent and self._is_gone) or now - self._down_at >= FORGET_S)
+        self._update(now)
+
+    # --- inference requests ------------------------------------------------------------------------------------------
+    def sent(self, model: str, now: float, *, is_stream: bool) -> None:
+        """A request goes there. `ended` must follow."""
+        if not self._streams and self._abandoned < FAILURES_MAX:
+            self._silent_since = min(self._silent_since, now) if now - self._silent_since < STALL_S / 2 else now
+        self._streams += is_stream
+        for suspicion in self._suspicions_of(model):
+            if now >= suspicion.probe_at:
+                suspicion.rest_s = min(2 * suspicion.rest_s, REST_MAX_S)
+                suspicion.probe_at = now + suspicion.rest_s
+
+    def generated(self, now: float) -> None:
+        """Output of any request has arrived."""
+        self._progress(now)
+        if self.name != "up":
+            self._update(now)
+
+    def answered(self, model: str, now: float) -> None:
+        """A request has ended with output, and without an error."""
+        self.doubts = 0
+        self._failures.pop(model, None)
+        self._suspicions.pop(model, None)
+        self._update(now)
+
+    def failed(self, model: str, why: str, now: float) -> None:
+        """A request has failed by the engine's fault."""
+        self._failures[model] = self._failures.get(model, 0) + 1
+        if self._failures[model] >= FAILURES_MAX:
+            self._suspicions.setdefault(model, _Suspicion(f"{FAILURES_MAX} failures in a row ({why})", now + REST_S))
+        self._update(now)
+
+    def ended(self, sent_at: float, now: float, *, is_stream: bool, is_abandoned: bool) -> None:
+        """The end of a request. `is_abandoned`: its client has left before any output or error."""
+        self._streams -= is_stream
+        if is_abandoned and now - (since := max(sent_at, self._progress_at)) >= GIVE_UP_S:
+            self._abandoned += 1
+            self._silent_since = min(self._silent_since, since)
+
+    # --- inside ------------------------------------------------------------------------------------------------------
+    def _progress(self, at: float) -> None:
+        self._progress_at = self._silent_since = at
+        self._abandoned = 0
+        self._suspicions.pop(None, None)
+
+    def _suspicions_of(self, model: str) -> list[_Suspicion]:
+        return [one for name, one in self._suspicions.items() if name in (None, model)]
+
+    def _update(self, now: float) -> None:
+        causes: tuple[tuple[State, str], ...] = (
+            ("forgotten", "it is down, and no agent names it" if self._is_forgotten else ""),
+            ("down", self._fault),
+            ("leaving", "it is shutting down" if now < self._leaving_until else ""),
+            ("asleep", "it sleeps or is paused" if self._is_asleep or self._is_released else ""),
+            ("suspect", next((one.why for one in self._suspicions.values()), "")),
+            ("up", "it works again"),
+        )
+        name, why = next(one for one in causes if one[1])
+        if name != self.name:
+            self.name = name
+            self._on_change(name, why)

@@ -1,0 +1,70 @@
+"""The tries of one request in the proxy: whether another engine may get it, and who is to blame. Runs on the loop."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import aiohttp
+from aiohttp import web
+
+from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.pool import UNREACHABLE, is_own_fault
+from kvmesh.router.refusal import error_text, refusal
+
+TRIES_MAX: Final = 2
+"""A request is given up after failing at this many engines, since it may be what crashes them."""
+
+log = logging.getLogger(__name__)
+
+
+class Tries:
+    """The engines at which one request has failed. `may_repeat`: the request has no side effects."""
+
+    def __init__(self, may_repeat: bool) -> None:
+        self.failed: dict[Engine, str] = {}
+        self.gone: set[Engine] = set()
+        """The failed engines that have certainly not processed the request."""
+        self._may_repeat = may_repeat
+        self._counted: list[Attempt] = []
+
+    @property
+    def is_first(self) -> bool:
+        """Whether the request can still be retried after the next failure."""
+        return self._may_repeat and not self._counted
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further engine may get the request."""
+        return len(self._counted) >= (TRIES_MAX if self._may_repeat else 1)
+
+    def fail(self, attempt: Attempt, *, counts: bool) -> None:
+        """Record a failure. `counts`: the engine may have processed the request."""
+        engine = attempt.engine
+        self.failed[engine] = attempt.fault or "not found"
+        if counts:
+            self._counted.append(attempt)
+            log.warning("request to %s on %s failed: %s", engine.name, engine.node, attempt.fault)
+        else:
+            self.gone.add(engine)
+
+    def broke(self, attempt: Attempt, error: Exception) -> web.Response | None:
+        """Record a failure without a response. Returns an error for the client if no other engine would help."""
+        if isinstance(error, aiohttp.WSServerHandshakeError):
+            return refusal(max(error.status, 400), f"{attempt.engine.node} refused the WebSocket: {error.message}")
+        if is_own_fault(error):
+            return refusal(503, f"the router cannot open another connection: {error_text(error)}")
+        attempt.broken = error_text(error)
+        if isinstance(error, UNREACHABLE):
+            attempt.engine.unreachable(attempt.broken)
+        self.fail(attempt, counts=not isinstance(error, UNREACHABLE))
+        return None
+
+    def settle(self, last: Attempt) -> None:
+        """If the last try has output, the request was not at fault, so the earlier engine was."""
+        while last.has_output and self._counted:
+            self._counted.pop().blame()
+
+    def error(self) -> web.Response:
+        """The response after the last failure. It names nodes, not the engines' internal addresses."""
+        return refusal(502, "; ".join(f"{one.node}: {why}" for one, why in self.failed.items() if one not in self.gone))

@@ -1,0 +1,115 @@
+"""A router's account of one engine: how long a new prompt would wait there.
+
+The router knows at once what it has sent itself, but not what other routers and direct clients have. The engine's
+report has all of it, but is up to a second old. So each figure is the router's own, plus what the report had beyond the
+router's own figure at the time of that report. No I/O, no clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.prompt import ChunkedPrompt
+
+ENDED_KEPT_S: Final = 5.0
+"""How long an ended request is remembered, since a report may still include it."""
+LATE_SHARE: Final = 0.25
+"""A stream without a token has at least this share of its prefill left, however late it is."""
+LATE_STREAMS_MIN: Final = 3
+"""So many late streams show a queue. One alone may wait for its own image or grammar."""
+DECODE_S_ASSUMED: Final = 2.0
+DECODE_NEW_SHARE: Final = 0.05
+
+
+@dataclass(eq=False, slots=True)
+class SentRequest:
+    """One request at one engine."""
+
+    prompt: ChunkedPrompt
+    prefill_s: float
+    is_stream: bool
+    """The router will see its first token. Otherwise that is assumed to come when it is due."""
+    sent_at: float = 0.0
+    due_at: float = 0.0
+    begun_at: float = inf
+    ended_at: float = inf
+
+    def prefill_left_s(self, now: float) -> float:
+        """The engine's time that it still needs before its first token."""
+        if now >= self.begun_at:
+            return 0.0
+        return min(max(self.due_at - now, LATE_SHARE * self.prefill_s if self.is_stream else 0.0), self.prefill_s)
+
+
+class EngineAccount:
+    """The requests of one engine."""
+
+    def __init__(self) -> None:
+        self.open: dict[SentRequest, None] = {}
+        """This router's, the oldest first."""
+        self._ended: deque[SentRequest] = deque()
+        self._load = NodeLoad()
+        self._reported: list[SentRequest] = []
+        """This router's requests that the last report includes."""
+        self._reported_prefill_s = 0.0
+        self._rate = inf
+        self._decode_s, self._decoded = DECODE_S_ASSUMED, 0
+
+    def add(self, request: SentRequest, now: float) -> None:
+        """A request is sent."""
+        request.sent_at, request.due_at = now, now + self._prefill_wait_s(now) + request.prefill_s
+        self.open[request] = None
+
+    def end(self, request: SentRequest, now: float) -> None:
+        """A request has ended in any way."""
+        del self.open[request]
+        request.ended_at = now
+        self._ended.append(request)
+        while self._ended[0].ended_at < now - ENDED_KEPT_S:
+            self._ended.popleft()
+        if request.begun_at <= now:
+            decode_s = max(now - (request.begun_at if request.is_stream else request.due_at), 0.0)
+            self._decoded += 1
+            self._decode_s += max(DECODE_NEW_SHARE, 1 / self._decoded) * (decode_s - self._decode_s)
+
+    def correct(self, load: NodeLoad, prefill_tokens_per_s: float) -> None:
+        """Take the engine's latest report. Call this before reading a figure."""
+        self._rate = prefill_tokens_per_s
+        if load is not self._load:
+            self._load, at = load, load.reported_at
+            self._reported = [one for one in (*self._ended, *self.open) if one.sent_at <= at < one.ended_at]
+            self._reported_prefill_s = sum(one.prefill_left_s(at) for one in self._reported)
+
+    @property
+    def requests(self) -> float:
+        """The open requests of all clients, for each rank."""
+        return len(self.open) / self._load.ranks + self._foreign_requests
+
+    def wait_s(self, now: float) -> float:
+        """Until the engine would begin to prefill one more prompt."""
+        return max(self._prefill_wait_s(now), self._slot_wait_s(now))
+
+    @property
+    def _foreign_requests(self) -> float:
+        return max(self._load.open_requests - len(self._reported) / self._load.ranks, 0.0)
+
+    def _prefill_wait_s(self, now: float) -> float:
+        own_s = sum(one.prefill_left_s(now) for one in self.open if one.begun_at > now) / self._load.ranks
+        is_all_ours = self._reported_prefill_s and not self._foreign_requests
+        if is_all_ours and all(one.begun_at <= now for one in self._reported):
+            return own_s  # whatever else the report had, it belonged to requests that have begun since
+        reported_s = (self._load.queue_tokens or 0.0) / self._rate
+        return own_s + max(reported_s - self._reported_prefill_s / self._load.ranks, 0.0)
+
+    def _slot_wait_s(self, now: float) -> float:
+        report = self._load.report
+        if not report.slots:
+            late = [now - one.due_at for one in self.open if one.is_stream and one.begun_at > now]
+            return late[LATE_STREAMS_MIN - 1] if len(late) >= LATE_STREAMS_MIN else 0.0
+        if (ahead := self.requests - report.slots + 1) <= 0:
+            return 0.0
+        return max(report.oldest_wait_s, self._decode_s * ahead / report.slots)

@@ -1,0 +1,212 @@
+"""Real proxies and pickers in front of stub engines, over loopback, for tests in virtual time.
+
+The stubs fail as vLLM 0.32 does: errors in a stream are events (``entrypoints/openai/*/serving.py``), a frozen core
+still sends ``response.created``, and a core that shuts down aborts new requests (``_reject_add_in_shutdown``).
+"""
+
+import asyncio
+import json
+import time
+from contextlib import AsyncExitStack, suppress
+from random import Random
+from typing import NamedTuple
+
+import aiohttp
+import msgspec
+from aiohttp import web
+from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest
+
+from kvmesh.discovery import ClusterMap
+from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.router.connections import open_session
+from kvmesh.router.gateway import EndpointPicker
+from kvmesh.router.pool import EnginePool
+from kvmesh.router.server import Proxy
+from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
+from kvmesh.routing.route import PromptRouter
+from tests.support.ports import free_port
+
+CHAT, MESSAGES, RESPONSES = APIS = "/v1/chat/completions", "/v1/messages", "/v1/responses"
+EVENTS = {  # the first one, output, an error, an abort
+    CHAT: (
+        {"choices": [{"delta": {"role": "assistant", "content": ""}}]},
+        {"choices": [{"delta": {"content": "word"}}]},
+        {"error": {"code": 500}},
+        {"choices": [{"delta": {"content": ""}, "finish_reason": "abort"}]},
+    ),
+    MESSAGES: (
+        {"type": "message_start"},
+        {"type": "content_block_delta", "delta": {"text": "word"}},
+        {"type": "error", "error": {"type": "internal_error"}},
+        {"type": "message_delta", "delta": {"stop_reason": None}, "usage": {"output_tokens": 0}},
+    ),
+    RESPONSES: (
+        {"type": "response.created", "response": {"error": None}},
+        {"type": "response.output_text.delta", "delta": "word"},
+        {"type": "response.failed", "response": {"error": {"code": "server_error"}}},
+        {"type": "response.completed", "response": {"status": "cancelled", "usage": {"output_tokens": 0}}},
+    ),
+}
+
+
+def event(document):
+    return f"data: {json.dumps(document)}\n\n".encode()
+
+
+async def listen(app, port):
+    await (runner := web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)).setup()
+    await web.TCPSite(runner, "127.0.0.1", port).start()
+    return runner
+
+
+class Stub:
+    """`mode`: works, fails, frozen or drains. `reports`: "all", "old" (only its queue), or "" without an agent."""
+
+    def __init__(self, name, slots=64, reports="all", model="m"):
+        self.name, self.slots, self.reports, self.model, self.mode = name, slots, reports, model, "works"
+        self.port, self.runner = free_port(), None
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.asked, self.open, self._stepped_at = [], 0, 0.0
+        self._slots = asyncio.Semaphore(slots)
+
+    async def start(self):
+        (app := web.Application()).router.add_route("*", "/{path:.*}", self._handle)
+        self.mode, self.runner = "works", self.runner or await listen(app, self.port)
+
+    async def stop(self):
+        if runner := self.runner:
+            self.runner = None
+            await runner.cleanup()
+
+    def load(self):
+        table, now = EngineLoads(), time.monotonic()
+        self._stepped_at = self._stepped_at if self.mode == "frozen" else now
+        report = EngineReport(
+            0, self.open, self.slots, since_step_s=now - self._stepped_at, is_leaving=self.mode == "drains"
+        )
+        if self.runner:
+            text = msgspec.json.encode(report) if self.reports == "all" else b""
+            table.tell(ProcessId(1, "id"), now, queue_tokens=0, open_requests=self.open, url=self.url, report=text)
+        load = msgspec.json.decode(table.load(now, {}).encode(), type=NodeLoad)
+        load.reported_at = now
+        return load
+
+    async def _handle(self, request):
+        if request.path not in APIS:
+            response = web.json_response(
+                {"data": [{"id": self.model}]}, status=200 if "models" in request.path else 404
+            )
+            response.enable_compression()
+            return response
+        body, (first, output, error, abort) = await request.json(), EVENTS[request.path]
+        self.asked.append(time.monotonic())
+        end = error if self.mode == "fails" or body.get("poison") else abort if self.mode == "drains" else None
+        if end and not body["stream"]:
+            return web.Response(status=500)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+
+        async def send(document):
+            if body["stream"]:
+                with suppress(ConnectionError):
+                    await response.prepare(request)
+                    await response.write(event(document))
+
+        await send(first)
+        if end:
+            await send(end)
+            return response
+        self.open += 1
+        try:
+            async with self._slots:
+                for _ in range(body["seconds"]):
+                    while self.mode == "frozen":  # noqa: ASYNC110
+                        await asyncio.sleep(0.5)
+                    await send(output)
+                    await asyncio.sleep(1)
+        finally:
+            self.open -= 1
+        return response if body["stream"] else web.json_response(output)
+
+
+class Result(NamedTuple):
+    status: int
+    """0: the client has given up."""
+    body: bytes = b""
+    headers: dict = {}  # noqa: RUF012
+
+    @property
+    def is_ok(self):
+        return b"word" in self.body
+
+
+class Fleet(AsyncExitStack):
+    def __init__(self, *stubs):
+        super().__init__()
+        self.stubs = stubs
+
+    async def __aenter__(self):
+        for stub in self.stubs:
+            await stub.start()
+            self.push_async_callback(stub.stop)
+        self.client = await self.enter_async_context(aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)))
+        return self
+
+    def spawn(self, work):
+        task = asyncio.create_task(work)
+        self.push_async_callback(asyncio.wait, [task])
+        self.callback(task.cancel)
+
+    async def router(self, max_wait_s=1e9):
+        pooled, fresh = [await self.enter_async_context(open_session(keep=keep)) for keep in (True, False)]
+        pool = EnginePool(pooled, [(stub.name, stub.url) for stub in self.stubs if not stub.reports])
+        proxy = Proxy(pool, PromptRouter(ClusterMap(random=Random(1))), lambda *_: None, fresh, max_wait_s)
+        self.push_async_callback((await listen(proxy.app(), port := free_port())).cleanup)
+        proxy.url = f"http://127.0.0.1:{port}"
+
+        async def poll():
+            while True:
+                pool.update_from_agents({stub.name: stub.load() for stub in self.stubs if stub.reports})
+                await asyncio.sleep(0.5)
+
+        self.spawn(poll())
+        self.spawn(pool.watch())
+        await asyncio.sleep(1)
+        return proxy
+
+    async def ask(self, to, path=CHAT, *, picks=False, patience_s=3, **fields):
+        body = {"model": "m", "stream": True, "seconds": 1} | fields
+        with suppress(TimeoutError):
+            async with asyncio.timeout(patience_s):
+                if picks:
+                    return await self._through_gateway(to, path, body)
+                async with self.client.post(to.url + path, json=body) as response:
+                    return Result(response.status, await response.read(), response.headers)
+        return Result(0)
+
+    async def _through_gateway(self, proxy, path, body):
+        def headers(values):
+            return {"headers": {"headers": [{"key": name, "value": value} for name, value in values.items()]}}
+
+        async def parts():
+            yield ProcessingRequest(request_headers=headers({":path": path}))
+            yield ProcessingRequest(request_body={"body": json.dumps(body).encode(), "end_of_stream": True})
+            async with self.client.post(f"http://{addresses[0]}{path}", json=body) as response:
+                values = {":status": str(response.status), "content-type": response.content_type}
+                yield ProcessingRequest(response_headers=headers(values))
+                async for data in response.content.iter_any():
+                    received.append(data)
+                    yield ProcessingRequest(response_body={"body": data})
+
+        addresses, received = [], []
+        async for reply in EndpointPicker(proxy).process(parts(), None):
+            if "envoy.lb" in reply.dynamic_metadata:
+                addresses += reply.dynamic_metadata["envoy.lb"].values()
+        return Result(200, b"".join(received))
+
+
+async def traffic(ask, per_s, seconds):
+    tasks = []
+    for _ in range(per_s * seconds):
+        tasks.append(asyncio.create_task(ask()))
+        await asyncio.sleep(1 / per_s)
+    return await asyncio.gather(*tasks)

@@ -1,0 +1,140 @@
+"""Routing while engines freeze, fail, drain, restart and scale, in virtual time: single cases, then a seeded model."""
+
+import asyncio
+import functools
+import json
+import random
+import time
+
+import pytest
+
+from kvmesh.router.engine_state import FORGET_S, REST_MAX_S
+from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, Fleet, Stub, traffic
+from tests.support.virtual_time import run_in_virtual_time
+
+pytestmark = pytest.mark.slow  # hundreds of requests over HTTP
+
+
+def virtual(test):
+    return functools.wraps(test)(lambda **arguments: run_in_virtual_time(test(**arguments)))
+
+
+@pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
+@pytest.mark.parametrize(("mode", "path"), [*(("fails", path) for path in APIS), ("drains", CHAT)])
+@virtual
+async def test_an_engine_that_fails_inside_its_streams_gets_only_probes(picks, mode, path, caplog):
+    async with Fleet(broken := Stub("a", reports=""), Stub("b", reports=""), Stub("c", reports="")) as fleet:
+        router, broken.mode = await fleet.router(), mode
+        results = await traffic(lambda: fleet.ask(router, path, picks=picks), 5, 40)
+    assert (len(broken.asked), sum(not one.is_ok for one in results)) == (6, 6 if picks else 0)
+    assert caplog.text.count("on a is suspect") == router.stats()["state_changes"]["suspect"] == 1
+
+
+@pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
+@pytest.mark.parametrize(
+    ("path", "stream", "reports"), [*((path, True, "") for path in APIS), (CHAT, False, "old"), (CHAT, True, "all")]
+)
+@virtual
+async def test_a_frozen_engine_stays_out_though_its_clients_leave(picks, path, stream, reports):
+    async with Fleet(frozen := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
+        router, frozen.mode = await fleet.router(), "frozen"
+        results = await traffic(lambda: fleet.ask(router, path, picks=picks, stream=stream), 5, 42)
+    assert sum(not one.is_ok for one in results[-30:]) <= (reports != "all")
+
+
+@virtual
+async def test_a_request_that_fails_everywhere_counts_against_no_engine():
+    async with Fleet(Stub("a"), Stub("b")) as fleet:
+        router = await fleet.router()
+        await traffic(lambda: fleet.ask(router, poison=True), 5, 4)
+    assert [(one["state"], one["failures"]) for one in router.stats()["engines"]] == [("up", 0)] * 2
+    assert [len(stub.asked) for stub in fleet.stubs] == [20, 20]
+
+
+@pytest.mark.parametrize("reports", ["all", "old"])
+@virtual
+async def test_a_new_router_sees_the_requests_of_others(reports):
+    async with Fleet(full := Stub("a", 32, reports), idle := Stub("b", 32, reports)) as fleet:
+        for _ in range(32):
+            fleet.spawn(fleet.ask(full, seconds=20, patience_s=30))
+        router = await fleet.router()
+        await traffic(lambda: fleet.ask(router, seconds=2), 16, 1)
+    assert len(idle.asked) == 16
+
+
+@virtual
+async def test_servers_of_different_sizes_fill_their_slots():
+    async with Fleet(Stub("big", 32), Stub("small", 8)) as fleet:
+        router = await fleet.router()
+        assert all(one.is_ok for one in await traffic(lambda: fleet.ask(router, seconds=6, patience_s=7), 12, 3))
+
+
+@pytest.mark.parametrize(("reports", "patience_s"), [("all", 5), ("old", 12), ("", 12)])
+@virtual
+async def test_max_wait_covers_waiting_for_a_slot(reports, patience_s):
+    async with Fleet(Stub("a", 8, reports)) as fleet:
+        router = await fleet.router(max_wait_s=2)
+        results = await traffic(lambda: fleet.ask(router, MESSAGES, seconds=2, patience_s=patience_s + 2), 16, 6)
+    assert {one.status for one in results} == {200, 429}
+    error = json.loads(next(one.body for one in results if one.status == 429))
+    assert (error["type"], error["error"]["type"]) == ("error", "rate_limit_error")
+
+
+@pytest.mark.parametrize("reports", ["all", ""])
+@virtual
+async def test_a_model_without_a_live_engine_gets_503(reports):
+    async with Fleet(only := Stub("a"), Stub("b", model="other")) as fleet:
+        router, only.reports = await fleet.router(), reports
+        async with fleet.client.get(f"{router.url}/v1/models") as response:  # the engines compress their lists
+            assert len((await response.json())["data"]) == 2
+        await only.stop()
+        for wait_s in (0, 20, FORGET_S):
+            await asyncio.sleep(wait_s)
+            result = await fleet.ask(router)
+            assert (result.status, result.headers["Retry-After"], b"127.0" in result.body) == (503, "5", False)
+        assert (len(router.engines.all()), router.stats()["unavailable_models"]) == (1, 1)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+@virtual
+async def test_two_routers_keep_their_promises_under_random_faults(seed, rng):
+    rng.seed(f"{rng.random()} {seed}")
+    random.seed(rng.random())
+    async with Fleet(*(Stub(name, slots) for name, slots in zip("abcd", (8, 16, 24, 32), strict=True))) as fleet:
+        routers = [await fleet.router(), await fleet.router()]
+
+        async def serve(seconds):
+            """The results of clients that wait, and the requests that each engine got."""
+            before = [len(stub.asked) for stub in fleet.stubs]
+
+            async def ask():
+                leaves, how = rng.random() < 0.1, {"stream": rng.random() < 0.7, "seconds": rng.choice((1, 2, 3))}
+                result = await fleet.ask(rng.choice(routers), rng.choice(APIS), patience_s=0.5 if leaves else 8, **how)
+                return None if leaves else result
+
+            results = [one for one in await traffic(ask, 2, int(seconds)) if one is not None]
+            assert all(one.is_ok or not one.status for one in results), "a request that could be retried has failed"
+            return results, {stub: len(stub.asked) - old for stub, old in zip(fleet.stubs, before, strict=True)}
+
+        for _ in range(3):
+            broken = rng.sample(fleet.stubs, rng.choice((1, 2)))
+            for stub in broken:
+                for one in fleet.stubs:
+                    one.reports = rng.choice(("all", "all", "old", "")) if one.runner else one.reports
+                stub.mode = rng.choice(("fails", "frozen", "drains", "exits"))
+                if stub.mode == "exits":
+                    await stub.stop()
+                print(f"{time.monotonic():.0f}", [(one.name, one.mode, one.reports) for one in fleet.stubs])
+                await serve(90)
+            results, asked = await serve(REST_MAX_S)
+            assert all(asked[stub] <= 4 * len(routers) for stub in broken), "a broken engine gets more than probes"
+            assert sum(not one.is_ok for one in results) <= sum(asked[one] for one in broken if one.mode == "frozen")
+            for stub in broken:
+                await stub.start()
+            await asyncio.sleep(REST_MAX_S)
+            results, asked = await serve(60)
+            assert all(one.is_ok for one in results)
+            assert min(asked.values()) >= 10, "a recovered engine does not get its share"
+            await asyncio.sleep(1)
+            engines = [engine for router in routers for engine in router.engines.all()]
+            assert [(one.running_requests, one.state._streams, one.state.name) for one in engines] == [(0, 0, "up")] * 8

@@ -1,0 +1,87 @@
+"""Real vLLM servers behind the router: a rolling update, and data-parallel ranks."""
+
+import itertools
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import openai
+
+from kvmesh.client.controller_client import open_cluster_client
+from tests.support.cluster import Cluster
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+from tests.vllm.servers import Servers
+
+
+def start(servers, agent, name, core, *flags):
+    extra = {"engine_url": f"http://127.0.0.1:{(port := free_port())}"}
+    flags = ("--served-model-name", "m", *flags)
+    return servers.start(name, agent.socket, core=core, port=port, flags=flags, extra=extra, wait=False)
+
+
+def router_of(cluster, agent):
+    router = cluster.router("r", join=[agent.gossip_address], flags=["--port", "0"])
+    return router, openai.OpenAI(base_url=f"http://{router.ready['proxy_address']}/v1", api_key="-", max_retries=0)
+
+
+def wait_for_two(router):
+    with open_cluster_client(None, router.address, None) as client:
+        wait_until(
+            lambda: [one["state"] for one in client.stats()["router"]["engines"]] == ["up"] * 2, 300, "two are up"
+        )
+
+
+def test_no_request_fails_in_a_rolling_update(tmp_path, model):
+    is_over = threading.Event()
+
+    def load(prompt, stream):
+        for count in itertools.count():
+            if is_over.is_set():
+                return count
+            response = client.completions.create(
+                model="m", prompt=prompt, max_tokens=24, stream=stream, extra_body={"ignore_eos": True}
+            )
+            assert (list(response)[-1] if stream else response).choices[0].finish_reason == "length"
+        return 0
+
+    with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
+        agent, drains = cluster.agent("a", memory="1GiB"), "--shutdown-timeout=300"
+        old = [start(servers, agent, f"old-{core}", core, drains) for core in (0, 1)]
+        router, client = router_of(cluster, agent)
+        for server in old:
+            server.wait_ready()
+        wait_for_two(router)
+        with client, ThreadPoolExecutor(4) as threads:
+            clients = [threads.submit(load, *how) for how in itertools.product(("Once upon", [1, 2, 3]), (False, True))]
+            try:
+                for core, server in enumerate(old):
+                    wait_until(lambda server=server: server.metric("vllm:request_success_total"), 120, "it has load")
+                    server._process.terminate()  # as the kubelet does: only the first process
+                    server._process.wait(120)
+                    start(servers, agent, f"new-{core}", core, drains).wait_ready()
+                    wait_for_two(router)
+            finally:
+                is_over.set()
+            print("requests:", counts := [one.result() for one in clients], router.log)
+            assert min(counts) > 2
+
+
+def test_conversations_stay_on_their_data_parallel_rank(tmp_path, model):
+    def rank_of(prompt):
+        response = client.completions.with_raw_response.create(model="m", prompt=prompt, max_tokens=1)
+        return response.headers["x-kvmesh-rank"]
+
+    with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
+        agent = cluster.agent("a", memory="1GiB")
+        (server := start(servers, agent, "dp", "0|1", "--data-parallel-size=2", "--api-server-count=1")).wait_ready()
+        router, client = router_of(cluster, agent)
+        wait_for_two(router)
+        chats = [random.Random(seed).choices(range(1000), k=300) for seed in range(8)]
+        with closing(client), ThreadPoolExecutor(4) as threads:
+            first, second = list(threads.map(rank_of, chats)), [rank_of([*chat, 1, 2, 3]) for chat in chats]
+        assert (set(first), second) == ({"0", "1"}, first)
+        wait_until(
+            lambda: server.metric("vllm:request_success_total", engine="1") == 2 * first.count("1"), 20, "vLLM agrees"
+        )
