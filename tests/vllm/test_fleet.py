@@ -7,12 +7,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import openai
+import pytest
 
 from kvmesh.client.controller_client import open_cluster_client
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm.servers import Servers
+
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")  # OpenAI's client, of /v1/completions
 
 
 def start(servers, agent, name, core, *flags):
@@ -46,6 +49,10 @@ def test_no_request_fails_in_a_rolling_update(tmp_path, model):
             assert (list(response)[-1] if stream else response).choices[0].finish_reason == "length"
         return 0
 
+    def has_load(server):
+        assert not [one.result() for one in clients if one.done()]
+        return server.metric("vllm:request_success_total")
+
     with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
         agent, drains = cluster.agent("a", memory="1GiB"), "--shutdown-timeout=300"
         old = [start(servers, agent, f"old-{core}", core, drains) for core in (0, 1)]
@@ -57,7 +64,7 @@ def test_no_request_fails_in_a_rolling_update(tmp_path, model):
             clients = [threads.submit(load, *how) for how in itertools.product(("Once upon", [1, 2, 3]), (False, True))]
             try:
                 for core, server in enumerate(old):
-                    wait_until(lambda server=server: server.metric("vllm:request_success_total"), 120, "it has load")
+                    wait_until(lambda server=server: has_load(server), 120, "it has load", every_s=0.5)
                     server._process.terminate()  # as the kubelet does: only the first process
                     server._process.wait(120)
                     start(servers, agent, f"new-{core}", core, drains).wait_ready()
