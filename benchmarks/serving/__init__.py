@@ -2,9 +2,9 @@
 
     client ──▶ proxy ──▶ (router) ──▶ N x vLLM ──▶ agents, or a rival's servers
 
-`workloads` and `traces` say what is sent, and `testbed` on what. `systems` and `rivals` start the servers on `hosts`,
-with `paced_worker` in place of a GPU. `runner` measures one run through `proxy`, or a `sweep` of them, and `results`
-saves it. `goals`, `report` and `chart` read only saved results.
+`workloads`, `traces` and `agents` say what is sent, and `testbed` on what. `systems` and `rivals` start the servers on
+`hosts`, with `engine` in place of a GPU. `runner` measures one run through `proxy`, and `results` saves it. `goals`,
+`report` and `chart` read only saved results.
 
 Systems run one after the other, since a start takes longer than a run. So compare times only on a quiet machine.
 """

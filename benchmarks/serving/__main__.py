@@ -17,16 +17,15 @@ import time
 from pathlib import Path
 
 from benchmarks.serving import report
+from benchmarks.serving.agents import read_sessions
 from benchmarks.serving.chart import chart
 from benchmarks.serving.hosts import Hosts, LinkedHosts
 from benchmarks.serving.model import small_model, token_bytes
 from benchmarks.serving.processes import RunError, isolate
 from benchmarks.serving.results import SYSTEMS, load_runs
 from benchmarks.serving.runner import plan_runs, run_all
-from benchmarks.serving.sweep import TTFT_LIMIT_MS
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.testbed import Pace, Testbed
-from benchmarks.serving.traces import read_trace
 from benchmarks.serving.workloads import WORKLOADS
 from kvmesh.demo.model import cache_folder
 
@@ -48,7 +47,7 @@ def _testbed(parser: argparse.ArgumentParser, told: argparse.Namespace) -> Testb
         return (
             Testbed(engines, None, told.model.name, token_bytes(told.model))
             if told.model
-            else Testbed(engines, told.pace)
+            else Testbed(engines, told.pace, long_prefill_tokens=told.long_prefill)
         )
     except ValueError as error:
         parser.error(f"--model: {error}")
@@ -72,16 +71,13 @@ def _parser() -> argparse.ArgumentParser:
     )  # fmt: skip
     engines.add_argument("--model", type=Path, metavar="FOLDER", help="serve this model, on one GPU for each engine")
     add("--engines", type=int, metavar="N", help="default 4 with --pace, else 2")
-    add(
-        "--sweep", nargs="*", choices=[*SYSTEMS], metavar="SYSTEM",
-        help=f"search the highest rate of chat and agent with a p90 TTFT under {TTFT_LIMIT_MS:g} ms (default all)",
-    )  # fmt: skip
-    add("--trace", type=Path, metavar="FILE", help="for the workload agent: Mooncake's format, plain or gzip")
+    add("--long-prefill", type=int, default=0, metavar="TOKENS", help="with --pace: long_prefill_token_threshold")
+    add("--trace", type=Path, metavar="FILE", help="for agents: what benchmarks.agent_trace writes")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
     folders.add_argument("--from", dest="saved", type=Path, metavar="DIR", help="run nothing: report saved results")
     add("--json", action="store_true", help="print one JSON document instead of a table")
-    add("--chart", type=Path, metavar="FILE", help="write TTFT and throughput as SVG")
+    add("--chart", type=Path, metavar="FILE", help="write the TTFT of agents as SVG")
     return parser
 
 
@@ -91,7 +87,7 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
         parser.error("--scale: more than 0, and at most 1")
     try:
         if told.trace:
-            read_trace(told.trace, WORKLOADS["agent"].requests)
+            read_sessions(told.trace)
     except ValueError as error:
         parser.error(f"--trace: {error}")
     systems, workloads = [*dict.fromkeys(told.system or SYSTEMS)], [*dict.fromkeys(told.workload or WORKLOADS)]
@@ -117,7 +113,7 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
             parser.error(str(error))
     with contextlib.closing(hosts):
         installation = Installation(python, Path(sys.prefix, "serving"), model, testbed, hosts)
-        return out, run_all(runs, installation, told.trace, out, systems if told.sweep == [] else told.sweep or ())
+        return out, run_all(runs, installation, told.trace, out)
 
 
 def main(words: list[str] | None = None) -> int:

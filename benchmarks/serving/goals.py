@@ -1,56 +1,65 @@
-"""What kvmesh is to reach under load, as figures. A goal whose runs are missing or saturated stays, and says so."""
+"""What kvmesh is to reach under load, in the mean of the seeds. A goal whose runs are missing or saturated says so."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from statistics import fmean
 
 from benchmarks.figures import Figure
-from benchmarks.serving import sweep
-from benchmarks.serving.results import DISAGGREGATING, SYSTEMS
-from benchmarks.serving.sweep import Row
+from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
 from benchmarks.serving.workloads import DISAGGREGATED, DRAIN
 
-OURS = ROUND_ROBIN, ROUTER = ("kvmesh", "kvmesh-router")
-RIVALS = ("lmcache", "mooncake")
-"""Behind round robin."""
-WITH_REUSE = ("prefix", "queue", "chat", "wide", "agent")
-SWEPT_RATE = "rate_within_limit"
+OURS = ROUND_ROBIN, ROUTER, TWO_ROUTERS = ("kvmesh", "kvmesh-router", "kvmesh-routers")
+RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")))
 MEASURES = {
-    "cached_percent": ("cached share", "%"),
+    "cached_percent": ("hit rate", "%"),
     "requests_per_s": ("throughput", "req/s"),
-    SWEPT_RATE: ("rate within the TTFT limit", "req/s"),
     "ttft_mean_ms": ("mean TTFT", "ms"),
-    "ttft_p50_ms": ("median TTFT of first turns", "ms"),
+    "ttft_p50_ms": ("median TTFT", "ms"),
+    "ttft_p90_ms": ("p90 TTFT", "ms"),
     "itl_mean_ms": ("mean inter-token latency", "ms"),
-    "itl_p99_ms": ("inter-token p99 of first turns", "ms"),
+    "itl_p99_ms": ("p99 inter-token latency", "ms"),
     "later_computed_tokens": ("computed prompt tokens of later turns", "tokens"),
 }
-COUNTS = ("cached_percent", "ideal_blocks_percent", "later_computed_tokens", "failed", "killed_node_percent")
+COUNTS = ("cached_percent", "later_computed_tokens", "failed", "killed_node_percent")
 """These hold also if the cores were saturated."""
+GOALS: list[tuple[str, str, str, Sequence[str], float]] = [
+    ("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.7),
+    ("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.5),
+    ("agents", "ttft_p50_ms", ROUTER, RIVALS, 1.05),
+    ("agents", "ttft_mean_ms", TWO_ROUTERS, [ROUTER], 1.1),
+    ("agents-busy", "requests_per_s", ROUTER, RIVALS, 1.15),
+    ("agents-200", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
+    ("chat", "requests_per_s", ROUTER, RIVALS, 1),
+    ("chat", "requests_per_s", ROUTER, ["oracle"], 0.95),
+    ("chat", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
+    ("queue", "cached_percent", ROUND_ROBIN, ["lmcache", "mooncake"], 1),
+    ("random", "ttft_mean_ms", ROUND_ROBIN, ["none"], 1.03),
+    ("random", "itl_mean_ms", ROUND_ROBIN, ["none"], 1.03),
+    (DISAGGREGATED, "itl_p99_ms", "kvmesh-pd", ["nixl-pd"], 1.5),
+    (DISAGGREGATED, "ttft_p50_ms", "kvmesh-pd", ["nixl-pd"], 1.5),
+    (DISAGGREGATED, "later_computed_tokens", "kvmesh-pd", ["nixl-pd"], 1),
+]
+"""A workload, and the arguments of `Results.against`."""
 
 
 class Results:
-    """The runs of one workload and seed."""
+    """The runs of one workload."""
 
-    def __init__(self, rows: Sequence[Row]) -> None:
-        self._rows = rows
+    def __init__(self, rows: Sequence[Row], workload: str) -> None:
+        self._rows = [row for row in rows if row["workload"] == workload]
 
     def value(self, system: str, field: str) -> float | str:
-        """A system's figure, or why there is none."""
-        rows = [row for row in self._rows if row["system"] == system and bool(row["rate"]) == (field == SWEPT_RATE)]
-        if not rows:
-            return f"{system} was not {'swept' if field == SWEPT_RATE else 'run'}"
-        if field != SWEPT_RATE:
-            if rows[0]["skipped"]:
-                return str(rows[0]["skipped"])
-            value = float(rows[0][field])
-        elif ends := sweep.bracket(rows):
-            rows, value = list(ends), sweep.rate_within_limit(*ends)
-        else:
-            return f"{system} {'met' if sweep.meets_limit(rows[0]) else 'missed'} the limit at every rate"
-        is_saturated = field not in COUNTS and any(row["is_saturated"] for row in rows)
-        return f"the cores were saturated with {system}" if is_saturated else value
+        """A system's mean over all seeds of the workload, or why there is none."""
+        rows = [row for row in self._rows if row["system"] == system]
+        if not rows or {row["seed"] for row in rows} != {row["seed"] for row in self._rows}:
+            return f"{system} was not run{' with every seed' * bool(rows)}"
+        if why := next((row["skipped"] for row in rows if row["skipped"]), ""):
+            return str(why)
+        if field not in COUNTS and any(row["is_saturated"] for row in rows):
+            return f"the cores were saturated with {system}"
+        return fmean(row[field] for row in rows)
 
     def against(self, field: str, system: str, others: Sequence[str], times: float) -> Figure:
         """The goal that a system has at least `times` the figure of the best of `others`; for a time, at most."""
@@ -64,12 +73,6 @@ class Results:
             return replace(figure, skipped=own if isinstance(own, str) else str(theirs[best]))
         return replace(figure, value=own, baseline_value=known[best], goal=round(times * known[best], 2))
 
-    def of_ideal(self, system: str, goal_ratio: float) -> Figure:
-        """The goal that a system caches so much of the ideal."""
-        figure = self.alone(f"cached share, {system}", system, "cached_percent", "%")
-        ideal = None if figure.skipped else float(self.value(system, "ideal_blocks_percent"))
-        return replace(figure, baseline="the ideal in vLLM's blocks", baseline_value=ideal, goal_ratio=goal_ratio)
-
     def alone(self, name: str, system: str, field: str, unit: str, goal: float | None = None) -> Figure:
         """A figure without a baseline."""
         value = self.value(system, field)
@@ -80,65 +83,34 @@ class Results:
         )
 
 
-def results_of(rows: Sequence[Row]) -> dict[tuple[str, int], Results]:
-    """By workload and seed."""
-    keys = dict.fromkeys((row["workload"], row["seed"]) for row in rows)
-    return {key: Results([row for row in rows if (row["workload"], row["seed"]) == key]) for key in keys}
-
-
 def goal_figures(rows: Sequence[Row]) -> list[Figure]:
-    """The goals of the workloads that were chosen, for each seed."""
-    runs = results_of(rows)
+    """The goals of the workloads that were chosen."""
     figures = [
-        replace(figure, name=f"{workload}, seed {seed}: {figure.name}")
-        for (workload, seed), results in runs.items()
-        for figure in (
-            _drain_goals(results, runs.get((DISAGGREGATED, seed))) if workload == DRAIN else _goals(workload, results)
-        )
+        replace(figure, name=f"{workload}: {figure.name}")
+        for workload in dict.fromkeys(row["workload"] for row in rows)
+        for figure in _goals(rows, workload)
     ]
-    return figures + [
-        _top_error(seed, [row for row in rows if row["seed"] == seed]) for seed in sorted({row["seed"] for row in rows})
-    ]
+    return [*figures, _top_error(rows)]
 
 
-def _goals(workload: str, results: Results) -> Iterator[Figure]:
-    if workload == "queue":
-        yield results.against("cached_percent", ROUND_ROBIN, RIVALS, 1)
-        yield results.of_ideal(ROUTER, 0.95)
-    if workload in ("prefix", "chat", "agent"):
-        yield from (results.of_ideal(system, 0.98) for system in OURS)
-    if workload in WITH_REUSE:
-        yield results.against("requests_per_s", ROUND_ROBIN, RIVALS, 1.15)
-        yield results.against("requests_per_s", ROUND_ROBIN, ["local"], 1)
-        yield results.against("ttft_mean_ms", ROUND_ROBIN, RIVALS, 0.85)
-        yield results.against("requests_per_s", ROUTER, ["limit"], 0.9)
-        yield results.against("requests_per_s", ROUTER, [ROUND_ROBIN], 1)
-    if workload in sweep.SWEPT:
-        yield results.against(SWEPT_RATE, ROUTER, RIVALS, 1.3)
-        yield results.against(SWEPT_RATE, ROUTER, ["mooncake-router"], 1.1)
-    if workload == "random":
-        yield from (results.against(field, ROUND_ROBIN, ["none"], 1.03) for field in ("ttft_mean_ms", "itl_mean_ms"))
-    if workload == DISAGGREGATED:
-        for field, times in (("itl_p99_ms", 1.5), ("ttft_p50_ms", 1.5), ("later_computed_tokens", 1)):
-            yield results.against(field, DISAGGREGATING[0], DISAGGREGATING[1:], times)
+def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
+    results, system = Results(rows, workload), DISAGGREGATING[0]
+    yield from (results.against(*goal[1:]) for goal in GOALS if goal[0] == workload)
     if workload == "kill":
         yield results.alone("failed requests", ROUTER, "failed", "lost", goal=0)
         yield results.alone("its engine's share of later requests", ROUTER, "killed_node_percent", "%", goal=25)
+    if workload == DRAIN:
+        yield results.alone("failed requests", system, "failed", "lost", goal=0)
+        figure = results.alone("p99 TTFT of first turns", system, "ttft_p99_ms", "ms")
+        if isinstance(usual := Results(rows, DISAGGREGATED).value(system, "ttft_p99_ms"), float):
+            figure = replace(figure, baseline=f"{DISAGGREGATED}, times 3", baseline_value=usual, goal=round(3 * usual))
+        yield figure
 
 
-def _drain_goals(results: Results, undisturbed: Results | None) -> Iterator[Figure]:
-    system = DISAGGREGATING[0]
-    yield results.alone("failed requests", system, "failed", "lost", goal=0)
-    figure = results.alone("p99 TTFT of first turns", system, "ttft_p99_ms", "ms")
-    if isinstance(usual := (undisturbed or Results([])).value(system, "ttft_p99_ms"), float):
-        figure = replace(figure, baseline=f"{DISAGGREGATED}, times 3", baseline_value=usual, goal=round(3 * usual, 2))
-    yield figure
-
-
-def _top_error(seed: int, rows: Sequence[Row]) -> Figure:
+def _top_error(rows: Sequence[Row]) -> Figure:
     """The run in which ``top`` is farthest from the client. A killed agent takes its counts along, and a
     disaggregated prompt is counted at two engines."""
-    name = f"any, seed {seed}: error of top per 100 prompt tokens"
+    name = "any: error of top per 100 prompt tokens"
     counted = [
         row
         for row in rows

@@ -33,6 +33,9 @@ class Hosts:
         """The start of a command that runs on a host."""
         return []
 
+    def scale_links(self, times: float) -> None:
+        """Give all links so many times their first bandwidth."""
+
     def close(self) -> None:
         """Remove the hosts."""
 
@@ -45,12 +48,13 @@ class LinkedHosts(Hosts):
     def __init__(self, count: int, bits_per_s: float, logs: Path) -> None:
         if not os.environ.get(ISOLATED):
             raise RunError("--pace needs network namespaces for its links: run it as root, or allow user namespaces")
-        self._holders = Processes(logs)
+        self._holders, self._bits_per_s = Processes(logs), bits_per_s
         try:
             _run(f"ip link add name {BRIDGE} mtu {MTU_BYTES} up type bridge")
             _run(f"ip address add {self.hub}/24 dev {BRIDGE}")
             for node in range(count):
-                self._add(node, bits_per_s)
+                self._add(node)
+            self.scale_links(1)
         except BaseException:
             self.close()
             raise
@@ -61,25 +65,28 @@ class LinkedHosts(Hosts):
     def enter(self, node: int) -> list[object]:
         return ["nsenter", f"--net={self._namespace(node)}"]
 
+    def scale_links(self, times: float) -> None:
+        limit = f"root tbf rate {times * self._bits_per_s:.0f}bit burst {BURST_BYTES} latency {QUEUE_MS}ms"
+        for node, name in enumerate(self._holders.running):
+            _run(f"tc qdisc replace dev {name} {limit}")
+            _run(f"nsenter --net={self._namespace(node)} tc qdisc replace dev eth0 {limit}")
+
     def close(self) -> None:
         self._holders.stop(*self._holders.running)
 
     def _namespace(self, node: int) -> str:
         return f"/proc/{self._holders.running[f'host{node}'].pid}/ns/net"
 
-    def _add(self, node: int, bits_per_s: float) -> None:
+    def _add(self, node: int) -> None:
         name, ours = f"host{node}", os.readlink("/proc/self/ns/net")
         self._holders.start(name, ["unshare", "--net", "sleep", "infinity"])
         self._holders.wait_until(lambda: os.readlink(self._namespace(node)) != ours, "a host has its namespace")
         peer = f"peer name eth0 mtu {MTU_BYTES} netns {self._holders.running[name].pid}"
-        limit = f"root tbf rate {bits_per_s:.0f}bit burst {BURST_BYTES} latency {QUEUE_MS}ms"
         _run(f"ip link add name {name} mtu {MTU_BYTES} master {BRIDGE} up type veth {peer}")
-        _run(f"tc qdisc add dev {name} {limit}")
         for command in (
             "ip link set dev lo up",
             f"ip address add {self.address(node)}/24 dev eth0",
             "ip link set dev eth0 up",
-            f"tc qdisc add dev eth0 {limit}",
         ):
             _run(f"nsenter --net={self._namespace(node)} {command}")
 

@@ -1,4 +1,4 @@
-"""The proxy in front of every system: it deals requests out in turn, and records each response.
+"""The proxy in front of every system: it balances requests, and records each response.
 
 The client reports neither cached tokens nor who served a request, and cannot wait for a conversation's previous turn.
 Streams are parsed after the run, so that the proxy takes little CPU from the engines. Runs on one event loop.
@@ -36,12 +36,14 @@ class Exchange:
     error: str = ""
     pieces: list[tuple[float, bytes]] = field(default_factory=list)
     """Of the response, each with its time."""
+    prompt: Sequence[int] = ()
+    """Its tokens, if the response does not have them."""
 
 
 class Proxy:
     """Sends completions to `targets` in turn, and all else to `engine`. `on_request` gets the number of requests that
-    were sent before. `first_turns`: see `ClientPlan`. `is_sticky`: a conversation, or prompts that begin alike, stay
-    with their first target."""
+    were sent before. `first_turns`: see `ClientPlan`. `balancer`: with "sticky", a conversation, or prompts that begin
+    alike, stay with their first target; "least" takes the target with the fewest open requests."""
 
     def __init__(
         self,
@@ -51,13 +53,13 @@ class Proxy:
         on_request: Callable[[int], None],
         first_turns: int = 0,
         *,
-        is_sticky: bool = False,
+        balancer: str = "",
     ) -> None:
-        self._chosen: dict[int | str, tuple[int, str]] | None = {} if is_sticky else None
-        """By the index of a request, and by the start of a prompt."""
+        self._balancer, self._open = balancer, [0] * len(targets)
+        self._chosen: dict[int | str, int] = {}
         self._first_turns = first_turns
         self.exchanges: list[Exchange] = []
-        self._targets = itertools.cycle(enumerate(targets))
+        self._targets, self._turns = targets, itertools.cycle(range(len(targets)))
         self._engine, self._previous_turns, self._on_request = engine, previous_turns, on_request
         self._ended: defaultdict[int, asyncio.Event] = defaultdict(asyncio.Event)
 
@@ -82,13 +84,17 @@ class Proxy:
         async with self._session.request(request.method, url, data=body, headers=JSON) as response:
             return web.Response(status=response.status, body=await response.read(), content_type=response.content_type)
 
-    def _target(self, index: int, body: bytes) -> tuple[int, str]:
-        if self._chosen is None:
-            return next(self._targets)
-        # The conversations of a trace may all begin with one system prompt.
-        owner = self._previous_turns.get(index, index) if self._previous_turns else json.loads(body)["prompt"][:256]
-        self._chosen[index] = self._chosen[owner] = self._chosen.get(owner) or next(self._targets)
-        return self._chosen[index]
+    def _session_of(self, index: int, body: bytes) -> int | str:
+        while index in self._previous_turns:
+            index = self._previous_turns[index]
+        return index if self._previous_turns else str(json.loads(body)["prompt"][:256])
+
+    def _target(self, session: int | str) -> int:
+        if self._balancer == "least":
+            return self._open.index(min(self._open))
+        if self._balancer != "sticky" or session not in self._chosen:
+            self._chosen[session] = next(self._turns)
+        return self._chosen[session]
 
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         body = await request.read()
@@ -97,38 +103,46 @@ class Proxy:
             await self._ended[self._previous_turns[index]].wait()
         for first in range(self._first_turns if index >= self._first_turns else 0):
             await self._ended[first].wait()
-        self._on_request(len(self.exchanges))
-        node, url = self._target(index, body)
-        self.exchanges.append(exchange := Exchange(f"n{node}", time.monotonic()))
-        stream = web.StreamResponse(status=502)
+        stream = web.StreamResponse()
+        await stream.prepare(request)
         try:
-            async with self._session.post(url + request.path, data=body, headers=JSON) as response:
-                exchange.node = response.headers.get("x-kvmesh-node", exchange.node)
-                exchange.reason = response.headers.get("x-kvmesh-reason", "")
-                exchange.error = "" if response.ok else f"status {response.status}"
-                stream.set_status(response.status)
-                await stream.prepare(request)
-                async for piece in response.content.iter_any():
-                    exchange.pieces.append((time.monotonic(), piece))
-                    await stream.write(piece)
-        except (aiohttp.ClientError, OSError) as error:
-            exchange.error = repr(error)
+            await self.send(self._session_of(index, body), body, stream=stream)
         finally:
             self._ended[index].set()
         return stream
 
+    async def send(
+        self, session: int | str, body: bytes, prompt: Sequence[int] = (), stream: web.StreamResponse | None = None
+    ) -> None:
+        """Send one request while `serving`, record its response, and copy it to `stream`."""
+        self._on_request(len(self.exchanges))
+        self._open[node := self._target(session)] += 1
+        self.exchanges.append(exchange := Exchange(f"n{node}", time.monotonic(), prompt=prompt))
+        try:
+            async with self._session.post(f"{self._targets[node]}/v1/completions", data=body, headers=JSON) as response:
+                exchange.node = response.headers.get("x-kvmesh-node", exchange.node)
+                exchange.reason = response.headers.get("x-kvmesh-reason", "")
+                exchange.error = "" if response.ok else f"status {response.status}"
+                async for piece in response.content.iter_any():
+                    exchange.pieces.append((time.monotonic(), piece))
+                    if stream is not None:
+                        await stream.write(piece)
+        except (aiohttp.ClientError, OSError) as error:
+            exchange.error = repr(error)
+        self._open[node] -= 1
 
-def parse_exchanges(exchanges: Sequence[Exchange]) -> list[Request]:
-    """The requests in the order in which they were sent, with times from the first one's start."""
-    parsed = [_parse(exchange, exchanges[0].start_s) for exchange in exchanges]
+
+def parse_exchanges(exchanges: Sequence[Exchange], warm_up: int = 0) -> list[Request]:
+    """The requests after the first `warm_up`, in the order in which they were sent. Times count from the first."""
+    parsed = [_parse(exchange, exchanges[warm_up].start_s) for exchange in exchanges]
     for (request, _), ideal in zip(parsed, ideal_tokens([prompt for _, prompt in parsed]), strict=True):
         request.ideal_tokens = ideal
-    return [request for request, _ in parsed]
+    return [request for request, _ in parsed[warm_up:]]
 
 
 def _parse(exchange: Exchange, zero_s: float) -> tuple[Request, list[int]]:
     request = Request(exchange.node, exchange.start_s - zero_s, reason=exchange.reason, error=exchange.error)
-    prompt: list[int] = []
+    prompt = list(exchange.prompt)
     rest = b""
     for at_s, piece in exchange.pieces:
         *lines, rest = (rest + piece).split(b"\n")

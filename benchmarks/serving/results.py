@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
@@ -17,22 +17,32 @@ from benchmarks.serving.workloads import WORKLOADS
 
 SYSTEMS = {
     "none": "no connector",
-    "local": "local offloading",
+    "local-sticky": "local offloading, sticky",
     "kvmesh": "kvmesh, round robin",
     "kvmesh-router": "kvmesh, router",
-    "lmcache": "LMCache P2P",
-    "mooncake": "Mooncake Store",
+    "kvmesh-routers": "kvmesh, two routers",
+    "lmcache": "LMCache, round robin",
+    "lmcache-sticky": "LMCache, sticky",
+    "lmcache-least": "LMCache, fewest requests",
+    "mooncake": "Mooncake, round robin",
+    "mooncake-sticky": "Mooncake, sticky",
+    "mooncake-least": "Mooncake, fewest requests",
     "mooncake-router": "Mooncake, vllm-router",
-    "limit": "unlimited GPU cache",
+    "oracle": "oracle, round robin",
+    "oracle-least": "oracle, fewest requests",
     "kvmesh-pd": "kvmesh, disaggregated",
     "nixl-pd": "NixlConnector, disaggregated",
 }
+"""A name is a cache and its balancer."""
 DISAGGREGATING = ("kvmesh-pd", "nixl-pd")
 """One engine prefills, and the other one decodes. These systems run the workload `disaggregated`, and no other."""
 COMPUTED = "vllm:prompt_tokens_by_source_total/local_compute"
-SATURATED_SHARE = 0.9
+SATURATED_SHARE = 0.75
 """If the machine's cores were busy for more of a paced run, it has measured them and not the system."""
 KILLED_NODE = "n0"
+
+Row = Mapping[str, Any]
+"""See `Run.summary`."""
 
 
 @dataclass(slots=True)
@@ -79,15 +89,14 @@ class Run:
     client: dict[str, Any] = field(default_factory=dict)
     """The client's own summary. Its TTFT includes the wait for a previous turn."""
     testbed: Testbed = field(default_factory=Testbed)
-    rate: float | None = None
-    """Requests a second, if the run is a step of a sweep."""
+    link_bytes: int = 0
     block_tokens: int = 1
     busy_share: float = 0.0
     """Of the machine's cores, from the first request to the last response."""
 
     def path(self, folder: Path) -> Path:
         """The run's file."""
-        return folder / f"{self.workload}.{self.seed}.{self.system}{f'.{self.rate:g}' if self.rate else ''}.run.json"
+        return folder / f"{self.workload}.{self.seed}.{self.system}.run.json"
 
     def save(self, folder: Path) -> None:
         """Write the file, or replace it."""
@@ -97,11 +106,11 @@ class Run:
 
     def summary(self) -> dict[str, Any]:
         """The run's row. Shares are percent of the prompt tokens of the requests that succeeded. With
-        `first_turns`, latencies are those of the first turns."""
+        `first_turns`, latencies are those of the first turns. Times are as measured, in the run's `Scale`."""
         good = [request for request in self.requests if not request.error]
         row: dict[str, Any] = {"system": self.system, "workload": self.workload, "seed": self.seed, "scale": self.scale}
         row |= {"ok": len(good), "failed": len(self.requests) - len(good), "skipped": self.skipped}
-        row |= {"rate": self.rate, "is_saturated": self.testbed.pace is not None and self.busy_share > SATURATED_SHARE}
+        row |= {"is_saturated": self.testbed.pace is not None and self.busy_share > SATURATED_SHARE}
         if not good:
             return row | {"skipped": self.skipped or f"all {len(self.requests)} requests failed"}
         percent = 100 / sum(request.prompt_tokens for request in good)
@@ -124,6 +133,7 @@ class Run:
             "ttft_mean_ms": 1e3 * fmean(ttft_s),
             "ttft_p90_ms": 1e3 * percentile(ttft_s, 0.9),
             "itl_mean_ms": 1e3 * fmean(itl_s),
+            "link_mb": self.link_bytes / 1e6,
             "busy_percent": 100 * self.busy_share,
             "ttft_p50_ms": 1e3 * percentile(ttft_s, 0.5),
             "ttft_p99_ms": 1e3 * percentile(ttft_s, 0.99),
@@ -139,7 +149,7 @@ class Run:
 def load_runs(folder: Path) -> list[Run]:
     """The saved runs, by workload, seed and system."""
     runs = [msgspec.json.decode(path.read_bytes(), type=Run) for path in folder.glob("*.run.json")]
-    runs.sort(key=lambda run: ([*SYSTEMS].index(run.system), run.rate or 0))
+    runs.sort(key=lambda run: [*SYSTEMS].index(run.system))
     return sorted(runs, key=lambda run: ([*WORKLOADS].index(run.workload), run.seed))
 
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from benchmarks.serving.processes import free_port
-from benchmarks.serving.systems import WARM_UP_TIMEOUT_S, Connector, Deployment, complete, new_prompt
+from benchmarks.serving.processes import RunError, free_port
+from benchmarks.serving.systems import WARM_UP_TIMEOUT_S, Connector, Deployment, complete, fetch, new_prompt
 
 TRANSFERRED = "vllm:external_prefix_cache_hits_total"
 
@@ -26,7 +30,7 @@ class BehindVllmRouter(Deployment):
 class NixlDeployment(BehindVllmRouter):
     """Every other engine prefills and the others decode, with vLLM's NixlConnector (UCX over TCP)."""
 
-    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+    def prepare(self, system: str) -> list[str]:
         self._reset_engines(reset_external=False)
         roles = [word for node, url in enumerate(self.engines) for word in (("--prefill", "--decode")[node % 2], url)]
         router = self._start_router("--vllm-pd-disaggregation", *roles)
@@ -55,9 +59,10 @@ class RivalDeployment(BehindVllmRouter):
     """A cache that vLLM empties through its connector. A system whose name ends with ``-router`` runs behind
     vllm-router's prefix-aware policy."""
 
-    has_fixed_pool = True
+    engine_flags = ("--enable-scale-out",)
+    """Without this, vllm-router gets no tokens, and silently routes by load alone."""
 
-    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+    def prepare(self, system: str) -> list[str]:
         self.processes.stop("router")
         self._reset_engines(reset_external=True)
         self._wait_until_sharing()
@@ -65,7 +70,27 @@ class RivalDeployment(BehindVllmRouter):
             return self.engines
         router = self._start_router("--policy=cache_aware", "--worker-urls", *self.engines)
         self.processes.wait_until(lambda: complete(router, new_prompt()), "the router responds", WARM_UP_TIMEOUT_S)
+        check_routes_by_cache(lambda prompt: complete(router, prompt), self._served)
         return [router]
+
+    def _served(self) -> Counter[str]:
+        pattern = r'http_requests_total{handler="/v1/completions".*} (\d+)'
+        return Counter({url: sum(map(int, re.findall(pattern, fetch(f"{url}/metrics")[0]))) for url in self.engines})
+
+
+def check_routes_by_cache(send: Callable[[str], object], served: Callable[[], Counter[str]]) -> None:
+    """Raises `RunError` unless prompts return to their engines. `served`: each engine's requests so far."""
+    prompts = [" ".join(map(str, new_prompt()[:100])) for _ in range(8)]
+    with ThreadPoolExecutor(len(prompts)) as pool:  # at once, so that they spread
+        list(pool.map(send, prompts))
+    homes = set()
+    for prompt in prompts:
+        before = served()
+        for _ in range(2):
+            send(prompt)
+        homes.add(tuple(served() - before))
+    if len(homes) < 2 or any(len(engines) != 1 for engines in homes):
+        raise RunError("the router does not route by cache: repeated prompts did not return to their engines")
 
 
 class LMCacheDeployment(RivalDeployment):
@@ -90,6 +115,7 @@ class LMCacheDeployment(RivalDeployment):
             command += ["--supported-transfer-mode", "engine_driven", "--shm-name", f"{self._scratch.name}_{node}"]
             command += ["--coordinator-url", f"http://{hub}:{coordinator}", "--coordinator-advertise-ip", host]
             command += ["--p2p-advertise-url", f"{host}:{free_port()}", "--p2p-transfer-engine", "mooncake_te"]
+            command += ["--chunk-size=128"] * (self._units.tokens > 1)
             self._start_on(node, "lmcache", command, **environment)
             settings = {"host": f"tcp://{host}", "port": port, "mp_transfer_mode": "engine_driven"}
             connector = {
@@ -102,7 +128,7 @@ class LMCacheDeployment(RivalDeployment):
 
 
 class MooncakeDeployment(RivalDeployment):
-    """Mooncake Store over TCP: a master, and the pools inside the engines."""
+    """Mooncake Store over TCP: a master, and the pools inside the engines. Paced engines save to their own pool."""
 
     def _start_cache(self) -> list[Connector]:
         hub, port, file = self._hosts.hub, free_port(), self._scratch / "mooncake.json"
@@ -112,6 +138,7 @@ class MooncakeDeployment(RivalDeployment):
         }  # fmt: skip
         file.write_text(json.dumps(settings))
         environment = self._installation.rival_environment() | {"MOONCAKE_CONFIG_PATH": str(file)}
+        environment |= {"VLLM_MOONCAKE_LOAD_RECV_THREADS": "4", "MC_STORE_MEMCPY": "1"}
         command = [self._installation.rivals / "mooncake/mooncake_master", f"--rpc_address={hub}"]
         command += [f"--rpc_port={port}", f"--metrics_host={hub}", f"--metrics_port={free_port()}"]
         self.processes.start("master", command, **environment)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import Any
 import psutil  # type: ignore[import-untyped]
 
 from benchmarks.figures import machine
-from benchmarks.serving import sweep
+from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.processes import RunError, child_environment
 from benchmarks.serving.proxy import Proxy, parse_exchanges
 from benchmarks.serving.results import DISAGGREGATING, Run, top_tokens
@@ -28,9 +29,9 @@ from benchmarks.serving.systems import (
     DisaggregatedDeployment,
     Installation,
     KVMeshDeployment,
-    UnlimitedDeployment,
+    OracleDeployment,
 )
-from benchmarks.serving.testbed import Testbed
+from benchmarks.serving.testbed import Scale, Testbed
 from benchmarks.serving.workloads import DISAGGREGATED, DRAIN, WORKLOADS, ClientPlan, client_plan
 from kvmesh import KVMeshError
 
@@ -38,15 +39,14 @@ TOP_TIMEOUT_S = 3.0
 """How long the agents' counts may lag behind the last response."""
 TOP_QUIET_S = 0.6
 EXPLAIN_ROWS = 1000
+QUIET_BYTES = 1_000_000
 DEPLOYMENTS: dict[str, type[Deployment]] = {
     "none": Deployment,
     "local": KVMeshDeployment,
     "kvmesh": KVMeshDeployment,
-    "kvmesh-router": KVMeshDeployment,
     "lmcache": LMCacheDeployment,
     "mooncake": MooncakeDeployment,
-    "mooncake-router": MooncakeDeployment,
-    "limit": UnlimitedDeployment,
+    "oracle": OracleDeployment,
     "kvmesh-pd": DisaggregatedDeployment,
     "nixl-pd": NixlDeployment,
 }
@@ -102,46 +102,45 @@ def plan_runs(
     ]
 
 
-def run_all(
-    runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path, swept: Sequence[str] = ()
-) -> bool:
-    """Measure and save the runs, and sweep the request rate of the systems `swept`. Returns whether no run broke; one
-    that did ends no other deployment."""
-    groups: dict[tuple[type[Deployment], int], list[Run]] = {}
+def run_all(runs: Sequence[Run], installation: Installation, trace: Path | None, out: Path) -> bool:
+    """Measure and save the runs. Returns whether no run broke; one that did ends no other deployment."""
+    groups: dict[tuple[type[Deployment], Scale], list[Run]] = {}
     for run in runs:
-        lacks_trace = run.workload == "agent" and trace is None
-        run.skipped = "it needs --trace FILE" if lacks_trace else installation.missing(run.system)
+        workload = WORKLOADS[run.workload]
+        lacks_trace = not (workload.concurrency or (trace and run.testbed.pace))
+        run.skipped = "it needs --pace and --trace FILE" if lacks_trace else installation.missing(run.system)
         if run.skipped is None:
-            kind = DEPLOYMENTS[run.system]
-            groups.setdefault((kind, WORKLOADS[run.workload].pool_tokens * kind.has_fixed_pool), []).append(run)
+            groups.setdefault((deployment_of(run.system), workload.units if run.testbed.pace else Scale()), []).append(
+                run
+            )
         elif not run.path(out).exists():
             run.save(out)
     if not groups:
         return True
     with contextlib.closing(Client(installation, out / "client.log")) as client:
-        order = sorted(groups.values(), key=lambda group: [*DEPLOYMENTS].index(group[0].system))
-        results = [_run_group(group, installation, client, trace, out, swept) for group in order]
+        results = [_run_group(group, units, installation, client, trace, out) for (_, units), group in groups.items()]
     return all(results)
 
 
+def deployment_of(system: str) -> type[Deployment]:
+    """The servers that a system needs."""
+    return DEPLOYMENTS.get(system) or DEPLOYMENTS[system.partition("-")[0]]
+
+
 def _run_group(
-    runs: list[Run], installation: Installation, client: Client, trace: Path | None, out: Path, swept: Sequence[str]
+    runs: list[Run], units: Scale, installation: Installation, client: Client, trace: Path | None, out: Path
 ) -> bool:
     """The runs of one deployment."""
     first, started_s, done = runs[0], time.monotonic(), 0
     with tempfile.TemporaryDirectory(prefix="serving") as name:  # a short path, for sockets
-        scratch, pool_tokens = Path(name), WORKLOADS[first.workload].pool_tokens
-        deployment = DEPLOYMENTS[first.system](installation, pool_tokens, scratch, out / "logs" / first.system)
+        deployment = deployment_of(first.system)(installation, units, Path(name), out / "logs" / first.system)
         try:
             deployment.start()
             _say(f"{first.system}: started in {time.monotonic() - started_s:.0f} s")
-            for planned in runs:
-                for run in _steps(planned, out, is_swept=planned.system in swept and planned.workload in sweep.SWEPT):
-                    workload, engines = WORKLOADS[run.workload], run.testbed.engines
-                    plan = client_plan(workload, run.seed, run.scale, trace, scratch, engines=engines, rate=run.rate)
-                    _measure(run, deployment, client, plan)
-                    run.save(out)
-                    _say(_outcome(run))
+            for run in map(replace, runs):
+                _measure(run, deployment, client, _plan(run, installation.model, trace, Path(name)))
+                run.save(out)
+                _say(_outcome(run))
                 done += 1
         except (RunError, KVMeshError, OSError, subprocess.CalledProcessError) as error:
             _say(f"{first.system}: {error}")
@@ -152,16 +151,14 @@ def _run_group(
     return done == len(runs)
 
 
-def _steps(planned: Run, out: Path, *, is_swept: bool) -> Iterator[Run]:
-    """A copy of the run, and then those of its sweep. Each is measured before the next is asked for."""
-    yield (first := replace(planned))
-    if is_swept and not (row := first.summary())["skipped"]:
-        for path in out.glob(first.path(out).name.replace(".run.json", ".*.run.json")):  # an earlier sweep
-            path.unlink()
-        rows: list[sweep.Row] = []
-        while rate := sweep.next_rate(rows, sweep.SWEPT[planned.workload] * row["requests_per_s"]):
-            yield (step := replace(planned, rate=rate))
-            rows.append(step.summary())
+def _plan(run: Run, model: Path, trace: Path | None, scratch: Path) -> ClientPlan | AgentReplay:
+    workload, engines = WORKLOADS[run.workload], run.testbed.engines
+    if workload.concurrency or trace is None:
+        return client_plan(workload, run.seed, run.scale, scratch, engines=engines)
+    replay = AgentReplay(trace, model, workload.units, run.seed, math.ceil(workload.requests * run.scale * engines / 2))
+    if not replay.sessions:
+        raise RunError(f"{trace} has no request in the window of seed {run.seed}: it must last an hour")
+    return replay
 
 
 def _outcome(run: Run) -> str:
@@ -169,17 +166,20 @@ def _outcome(run: Run) -> str:
     figures = (
         "{cached_percent:.1f} % cached, {requests_per_s:.1f} req/s, mean TTFT {ttft_mean_ms:.0f} ms, {failed} failed"
     )
-    name = f"{run.system}, {run.workload}{f' at {run.rate:g} req/s' if run.rate else ''}, seed {run.seed}"
-    saturated = "; the cores were saturated" * row["is_saturated"]
+    name, saturated = (
+        f"{run.system}, {run.workload}, seed {run.seed}",
+        "; the cores were saturated" * row["is_saturated"],
+    )
     return f"{name}: {row['skipped'] or figures.format_map(row)}, in {run.wall_s:.0f} s{saturated}"
 
 
-def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan) -> None:
+def _measure(run: Run, deployment: Deployment, client: Client, load: ClientPlan | AgentReplay) -> None:
     """Fill in `run`."""
-    started_s, processes = time.monotonic(), deployment.processes
-    targets = deployment.prepare(run.system, WORKLOADS[run.workload].pool_tokens)
-    has_top = run.system != "local" and not run.rate  # agents that have not joined know only themselves
-    run.top_before, counters = _settled_top(deployment) if has_top else None, deployment.counters()
+    started_s, processes, workload = time.monotonic(), deployment.processes, WORKLOADS[run.workload]
+    deployment.pace("set-up", workload.link_times)
+    targets = deployment.prepare(run.system)
+    warm_up = len(load.earlier) if isinstance(load, AgentReplay) else 0
+    plan = ClientPlan([], sum(map(len, load.sessions)), {}) if isinstance(load, AgentReplay) else load
     run.first_turns, run.block_tokens = plan.first_turns, deployment.block_tokens()
     run.killed_after = plan.requests // 2 if run.workload == "kill" else None
     cpu_before_s: dict[str, float] = {}
@@ -187,7 +187,7 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
     restarts: list[Future[None]] = []
 
     def on_request(sent: int) -> None:
-        if sent == 0:  # not before: the client takes seconds to make its prompts
+        if sent == warm_up:  # not before: the client takes seconds to make its prompts
             cpu_before_s.update(processes.cpu_s())
             psutil.cpu_percent()
         if sent == plan.first_turns > 0:
@@ -198,15 +198,25 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
             assert isinstance(deployment, DisaggregatedDeployment)
             restarts.append(beside.submit(deployment.drain_and_restart, 0))
 
-    engine, is_sticky = deployment.engines[0], run.system == "limit"
-    proxy = Proxy(targets, engine, plan.previous_turns, on_request, plan.first_turns, is_sticky=is_sticky)
+    engine, (cache, _, balancer) = deployment.engines[0], run.system.partition("-")
+    proxy = Proxy(targets, engine, plan.previous_turns, on_request, plan.first_turns, balancer=balancer)
+    if isinstance(load, AgentReplay):
+        deployment.pace("warm-up", workload.link_times)
+        asyncio.run(load.warm_up(proxy))
+    deployment.pace("run", workload.link_times)
+    link_before = _settled_link_bytes()
+    has_top = cache != "local" and not warm_up  # agents that have not joined know only themselves
+    run.top_before, counters = _settled_top(deployment) if has_top else None, deployment.counters()
     with ThreadPoolExecutor(1) as beside:
-        run.client = asyncio.run(client.run(proxy, plan))
+        if isinstance(load, AgentReplay):
+            asyncio.run(load.run(proxy, workload.speed))
+        else:
+            run.client = asyncio.run(client.run(proxy, plan))
     for restart in restarts:
         restart.result()
     run.busy_share = psutil.cpu_percent() / 100
     run.cpu_s = {name: seconds - cpu_before_s.get(name, 0.0) for name, seconds in processes.cpu_s().items()}
-    run.requests = parse_exchanges(proxy.exchanges)
+    run.requests, run.link_bytes = parse_exchanges(proxy.exchanges, warm_up), _settled_link_bytes() - link_before
     if len(run.requests) != plan.requests:
         raise RunError(f"the client sent {len(run.requests)} of {plan.requests} requests")
     run.top, run.explain = _settled_top(deployment) if has_top else None, deployment.explain(EXPLAIN_ROWS)
@@ -216,6 +226,17 @@ def _measure(run: Run, deployment: Deployment, client: Client, plan: ClientPlan)
             name: count - later_before.get(name, 0.0) for name, count in deployment.counters().items()
         }
     run.wall_s = time.monotonic() - started_s
+
+
+def _settled_link_bytes() -> int:
+    """The bytes that all hosts have received, once the links are quiet."""
+    before = -QUIET_BYTES
+    while True:
+        links = psutil.net_io_counters(pernic=True).items()
+        if (sent := sum(one.bytes_sent for name, one in links if name.startswith("host"))) < before + QUIET_BYTES:
+            return int(sent)
+        before = sent
+        time.sleep(0.2)
 
 
 def _settled_top(deployment: Deployment) -> dict[str, Any] | None:

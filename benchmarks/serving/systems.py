@@ -21,12 +21,14 @@ from typing import Any
 import kvmesh
 from benchmarks.serving.hosts import Hosts
 from benchmarks.serving.processes import Processes, child_environment, free_port
-from benchmarks.serving.testbed import Testbed
+from benchmarks.serving.testbed import Scale, Testbed
 
 ENGINE_CACHE_TOKENS = 10_240
 """Less than the prefixes of a workload."""
-UNLIMITED_CACHE_TOKENS = 131_072
-"""More than an engine's share of any workload."""
+AGENTS_CACHE_TOKENS = 13_312
+POOL_TOKENS = 65_536
+"""The shared cache of each node."""
+ENGINE_MODULES = Path(__file__).with_name("engine").absolute()
 REQUEST_TIMEOUT_S = 90.0
 WARM_UP_TIMEOUT_S = 120.0
 WARM_UP_TOKENS = 520
@@ -55,8 +57,10 @@ class Installation:
         """Why a system cannot run, if it cannot. LMCache's peers use Mooncake's transfer engine."""
         if not self.python.is_file():
             return "vLLM is not installed: make bench-serving"
-        needs = {"lmcache": ("lmcache", "mooncake"), "mooncake": ("mooncake",), "nixl-pd": ("nixl",)}
-        for package in needs.get(system.removesuffix("-router"), ()):
+        needs = {"lmcache": ("lmcache", "mooncake"), "mooncake": ("mooncake",), "nixl": ("nixl",)}
+        if system.startswith("oracle") and self.testbed.pace is None:
+            return "it needs --pace"
+        for package in needs.get(system.partition("-")[0], ()):
             if not (self.rivals / package).is_dir():
                 return f"{package} is not installed: make bench-serving"
         return None
@@ -76,16 +80,16 @@ def fetch(url: str, document: object = None) -> tuple[str, Any]:
 
 
 class Deployment:
-    """Engines without a connector. Subclasses add a shared cache of `pool_tokens` to each node."""
+    """Engines without a connector. Subclasses add a shared cache to each node."""
 
-    has_fixed_pool = False
-    """Whether another size of the pool needs another deployment."""
-    engine_cache_tokens = ENGINE_CACHE_TOKENS
+    engine_flags: tuple[str, ...] = ()
 
-    def __init__(self, installation: Installation, pool_tokens: int, scratch: Path, logs: Path) -> None:
+    def __init__(self, installation: Installation, units: Scale, scratch: Path, logs: Path) -> None:
+        self._units, testbed = units, installation.testbed
+        self._pace = {"PACE": json.dumps(testbed.timing(units))} if testbed.pace else {}
         self.processes = Processes(logs)
         self._installation, self._scratch, self._hosts = installation, scratch, installation.hosts
-        self._pool_bytes = pool_tokens * installation.testbed.token_bytes
+        self._pool_bytes = POOL_TOKENS * testbed.token_bytes
         self._nodes = range(installation.testbed.engines)
         self._ports = [free_port() for _ in self._nodes]
         self.engines = [f"http://{self._hosts.address(node)}:{self._ports[node]}" for node in self._nodes]
@@ -96,7 +100,15 @@ class Deployment:
             self._start_engine(node, *connector)
         self.processes.wait_until(lambda: [fetch(f"{url}/health") for url in self.engines], "the engines respond")
 
-    def prepare(self, system: str, pool_tokens: int) -> list[str]:
+    def pace(self, phase: str, link_times: float) -> None:
+        """Tell paced engines that the "set-up", the "warm-up" or the "run" begins, and set the links' bandwidth."""
+        self._hosts.scale_links(link_times * self._units.seconds / self._units.tokens)
+        long_prefill = self._installation.testbed.long_prefill_tokens // self._units.tokens * (phase == "run")
+        call = {"method": "pace", "args": [phase, str(long_prefill)]}
+        if self._pace:
+            self._on_each_engine(lambda url, _: fetch(f"{url}/collective_rpc", call))
+
+    def prepare(self, system: str) -> list[str]:
         """Empty the caches and warm up. Returns the URLs that get the requests in turn."""
         self._reset_engines(reset_external=False)
         self._on_each_engine(lambda url, _: complete(url, new_prompt()))
@@ -145,10 +157,14 @@ class Deployment:
     def _start_engine(self, node: int, connector: dict[str, Any], environment: dict[str, str]) -> None:
         testbed = self._installation.testbed
         command: list[Any] = [self._installation.python, "-m", "vllm.entrypoints.openai.api_server"]
-        command += ["--model", self._installation.model, "--served-model-name=m", "--max-model-len=6144"]
+        command += ["--model", self._installation.model, "--served-model-name=m", "--max-model-len=7168"]
         command += ["--host", self._hosts.address(node), "--port", self._ports[node], "--disable-uvicorn-access-log"]
-        command += ["--kv-cache-memory-bytes", self.engine_cache_tokens * testbed.token_bytes]
-        command += ["--enable-prompt-tokens-details"]
+        is_scaled = self._units.tokens > 1
+        cache_bytes = (AGENTS_CACHE_TOKENS if is_scaled else ENGINE_CACHE_TOKENS) * testbed.token_bytes
+        command += ["--kv-cache-memory-bytes", cache_bytes, "--enable-prompt-tokens-details", *self.engine_flags]
+        if is_scaled:
+            command += ["--block-size=32", "--disable-log-stats", "--max-num-seqs=64"]
+            command += ["--max-num-batched-tokens", 8192 // self._units.tokens]
         if connector:
             command += ["--kv-transfer-config", json.dumps(connector | {"kv_role": "kv_both"})]
         environment = environment | {"VLLM_SERVER_DEV_MODE": "1"}
@@ -160,10 +176,9 @@ class Deployment:
             # Scheduler and model share a process, as on one GPU. On a CPU the default is two, which spin.
             environment |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         if testbed.pace is not None:
-            (self._scratch / "paced_worker.py").write_text(Path(__file__).with_name("paced_worker.py").read_text())
             command += ["--worker-cls=paced_worker.PacedWorker"]
-            environment |= {f"PACE_{name.upper()}": str(value) for name, value in testbed.pace._asdict().items()}
-            environment["PYTHONPATH"] = ":".join(filter(None, [str(self._scratch), environment.get("PYTHONPATH")]))
+            environment |= self._pace
+            environment["PYTHONPATH"] = ":".join(filter(None, [str(ENGINE_MODULES), environment.get("PYTHONPATH")]))
         elif not testbed.model:
             cores = sorted(os.sched_getaffinity(0))
             command = ["taskset", "-c", cores[node % len(cores)], *command]
@@ -192,29 +207,44 @@ class Deployment:
         self._on_each_engine(lambda *pair: self.processes.wait_until(lambda: shares(*pair), what, WARM_UP_TIMEOUT_S))
 
 
-class UnlimitedDeployment(Deployment):
-    """The limit of any shared cache: each engine's own holds everything, and the proxy keeps a prefix on one engine."""
+class OracleDeployment(Deployment):
+    """See `engine.oracle`."""
 
-    engine_cache_tokens = UNLIMITED_CACHE_TOKENS
+    def prepare(self, system: str) -> list[str]:
+        self._empty_table()
+        return super().prepare(system)
+
+    def _empty_table(self) -> None:
+        with (self._scratch / "table").open("wb") as file:
+            file.truncate(1 << 28)  # sparse
+
+    def _start_cache(self) -> list[Connector]:
+        self._empty_table()
+        connector: dict[str, Any] = {"kv_connector": "OracleConnector", "kv_connector_module_path": "oracle"}
+        connector["kv_connector_extra_config"] = {"table": str(self._scratch / "table")}
+        return [(connector, {}) for _ in self._nodes]
 
 
 class KVMeshDeployment(Deployment):
     """An agent for each engine, with a key and over TCP, as on several hosts. Each run has new agents and a new router.
     For the system ``local`` the agents do not join each other: each host only offloads to its own memory."""
 
-    def prepare(self, system: str, pool_tokens: int) -> list[str]:
-        self.processes.stop("router", *self._agents())
-        self._pool_bytes = pool_tokens * self._installation.testbed.token_bytes
-        self._start_agents(joins=system != "local")
-        router = self._start_router() if system == "kvmesh-router" else None
+    def prepare(self, system: str) -> list[str]:
+        self.processes.stop("router", "router2", *self._agents())
+        self._start_agents(joins=not system.startswith("local"))
+        names = {"kvmesh-router": ["router"], "kvmesh-routers": ["router", "router2"]}.get(system, [])
+        routers = [*map(self._start_router, names)]
         self._reset_engines(reset_external=False)  # a reset of the connector would stop the sharing for good
-        if system == "local":
+        if system.startswith("local"):
             self._on_each_engine(lambda url, _: self._wait_until_offloading(url))
             return self.engines
         self._wait_for_agents()
         self._wait_until_sharing()
-        if router is None:
-            return self.engines
+        for router in routers:
+            self._wait_for_router(router)
+        return routers or self.engines
+
+    def _wait_for_router(self, router: str) -> None:
         nodes: set[str] = set()
 
         def reaches_all() -> bool:
@@ -222,7 +252,6 @@ class KVMeshDeployment(Deployment):
             return len(nodes) == len(self.engines)
 
         self.processes.wait_until(reaches_all, "the router uses all engines", WARM_UP_TIMEOUT_S)
-        return [router]
 
     def top(self) -> dict[str, Any] | None:
         with kvmesh.connect(self._scratch / "agent1.sock") as mesh:  # agent0 may have been killed
@@ -244,12 +273,14 @@ class KVMeshDeployment(Deployment):
         connector = {"kv_connector": "MeshConnector", "kv_connector_module_path": "kvmesh.engines.vllm"}
         environment = {"PYTHONPATH": str(Path(kvmesh.__path__[0]).parent)}  # the links of the editable install
         sockets = [str(self._scratch / f"agent{node}.sock") for node in self._nodes]
-        return [(connector | {"kv_connector_extra_config": {"socket": path}}, environment) for path in sockets]
+        more = {"chunk_tokens": 128} if self._units.tokens > 1 else {}
+        return [(connector | {"kv_connector_extra_config": {"socket": path, **more}}, environment) for path in sockets]
 
-    def _start_router(self) -> str:
+    def _start_router(self, name: str = "router") -> str:
         hub, port = self._hosts.hub, free_port()
-        flags = self._node_flags("router", f"{hub}:0", self._seeds)
-        self.processes.start("router", [*KVMESH, "router", "--port", port, *flags])
+        flags = self._node_flags(name, f"{hub}:0", self._seeds)
+        program = (sys.executable, ENGINE_MODULES / "scaled.py") if self._pace else KVMESH
+        self.processes.start(name, [*program, "router", "--port", port, *flags], **self._pace)
         return f"http://{hub}:{port}"
 
     def _start_agents(self, *, joins: bool) -> None:
@@ -291,8 +322,8 @@ class KVMeshDeployment(Deployment):
 class DisaggregatedDeployment(KVMeshDeployment):
     """Every other engine prefills and the others decode, behind ``kvmesh router``."""
 
-    def prepare(self, system: str, pool_tokens: int) -> list[str]:
-        super().prepare(system, pool_tokens)
+    def prepare(self, system: str) -> list[str]:
+        super().prepare(system)
         router = self._start_router()
 
         def disaggregates() -> bool:
@@ -322,7 +353,7 @@ def new_prompt() -> list[int]:
     return _warm_up_tokens.choices(range(1000, 40_000), k=WARM_UP_TOKENS)
 
 
-def complete(url: str, prompt: list[int]) -> tuple[int, str]:
+def complete(url: str, prompt: list[int] | str) -> tuple[int, str]:
     """The cached tokens of one request, and the node that the router chose."""
     body, headers = fetch(
         f"{url}/v1/completions", {"model": "m", "prompt": prompt, "max_tokens": 8, "ignore_eos": True}

@@ -12,6 +12,16 @@ REFERENCE_LINK_BITS_PER_S: Final = 25e9
 """A paced run stands for Llama 3.1 8B in bfloat16, on hosts with this link."""
 TRANSFER_SHARE: Final = REFERENCE_TOKEN_BYTES * 8 / REFERENCE_LINK_BITS_PER_S * REFERENCE_TOKENS_PER_S
 """There, a token's transfer takes this share of its prefill time."""
+REFERENCE_BUS_BYTES_PER_S: Final = 25e9
+"""From the host's memory to the GPU."""
+
+
+class Scale(NamedTuple):
+    """How many real ones a token, a second and a decode step of a paced run stand for."""
+
+    tokens: int = 1
+    seconds: float = 1.0
+    steps: int = 1
 
 
 class Pace(NamedTuple):
@@ -39,6 +49,20 @@ class Testbed:
     """The name of the user's model, which runs on GPUs. Empty: the benchmark's own, on the CPU."""
     token_bytes: int = 8 << 10
     """Of the model's KV cache."""
+    long_prefill_tokens: int = 0
+    """vLLM's ``long_prefill_token_threshold`` in a paced run; 0 is none."""
+
+    def timing(self, scale: Scale) -> dict[str, float]:
+        """What the servers of a paced run need to know, in its units."""
+        assert self.pace is not None
+        bandwidth_share = self.token_bytes / REFERENCE_TOKEN_BYTES * scale.seconds / scale.tokens
+        return scale._asdict() | {
+            "step_s": self.pace.step_s * scale.steps / scale.seconds,
+            "tokens_per_s": self.pace.tokens_per_s * scale.seconds / scale.tokens,
+            "decode_share": scale.steps / scale.tokens,
+            "copy_s": self.token_bytes / (REFERENCE_BUS_BYTES_PER_S * bandwidth_share),
+            "bandwidth_share": bandwidth_share,
+        }
 
     @property
     def link_bits_per_s(self) -> float | None:
@@ -46,10 +70,10 @@ class Testbed:
         return None if self.pace is None else self.token_bytes * 8 * self.pace.tokens_per_s / TRANSFER_SHARE
 
     def __str__(self) -> str:
-        if self.pace is None or self.link_bits_per_s is None:
+        if self.pace is None:
             return f"{self.engines} vLLM servers, {f'{self.model} on GPUs' if self.model else 'on the CPU'}"
         return (
             f"{self.engines} vLLM servers, GPUs simulated by their timing: {self.pace.step_s * 1000:g} ms a step and "
-            f"{self.pace.tokens_per_s:,g} tokens/s. Links of {self.link_bits_per_s / 1e9:.2f} Gbit/s: a transfer takes "
+            f"{self.pace.tokens_per_s:,g} tokens/s. At 25 Gbit/s a transfer takes "
             f"{TRANSFER_SHARE:.2f} of the prefill time"
         )

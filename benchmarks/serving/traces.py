@@ -1,19 +1,11 @@
-"""Traces in Mooncake's format, at a size that the small model can serve. Knows no tokens: the client makes them.
-
-Equal ids from the start of two prompts mean an equal prefix. So a trace is scaled down by giving each id fewer tokens.
-"""
+"""Generated conversations in Mooncake's format. Knows no tokens: the client makes them from the ids."""
 
 from __future__ import annotations
 
-import gzip
-import itertools
 import json
 from dataclasses import dataclass
-from pathlib import Path
 from random import Random
 
-PROMPT_TOKENS_MEAN = 1000
-PROMPT_TOKENS_MAX = 4096
 OUTPUT_TOKENS = 16
 TURN_TOKENS = 400 + OUTPUT_TOKENS
 
@@ -48,22 +40,6 @@ class Trace:
             for earlier, old in enumerate(self.prompts[:index])
             if ids[: max(1, len(old) - 1)] == old[: max(1, len(old) - 1)]
         }
-
-
-def read_trace(path: Path, requests: int) -> Trace:
-    """The first requests of a plain or gzip file, scaled down. Raises `ValueError` if it is no trace."""
-    try:
-        with path.open("rb") as file:
-            is_gzip = file.read(2) == b"\x1f\x8b"
-        with gzip.open(path, "rt") if is_gzip else path.open() as lines:
-            rows = map(json.loads, itertools.islice(filter(str.strip, lines), requests))
-            prompts = [[int(one) for one in row["hash_ids"]] for row in rows]
-    except (OSError, EOFError, ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{path} is not a trace with hash_ids on each line: {error}") from None
-    if not prompts or not all(prompts):
-        raise ValueError(f"{path} has no requests, or one without hash_ids")
-    tokens_per_id = max(1, round(PROMPT_TOKENS_MEAN * len(prompts) / sum(map(len, prompts))))
-    return Trace([ids[: PROMPT_TOKENS_MAX // tokens_per_id] for ids in prompts], tokens_per_id)
 
 
 def chat_trace(chats: int, turns: int, *, first_ids: int = 1, output_tokens: int = OUTPUT_TOKENS) -> Trace:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gzip
+import itertools
 import json
 import sys
+from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -16,15 +20,20 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as StubServer
 
 from benchmarks.figures import Figure, machine
-from benchmarks.serving import report, sweep, testbed
+from benchmarks.serving import report, testbed
 from benchmarks.serving.__main__ import main
+from benchmarks.serving.agents import AgentReplay
 from benchmarks.serving.chart import BAR_WIDTH, chart
+from benchmarks.serving.engine import scaled
+from benchmarks.serving.processes import RunError
 from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
 from benchmarks.serving.results import Request, Run, ideal_tokens, load_runs, top_tokens
+from benchmarks.serving.rivals import check_routes_by_cache
 from benchmarks.serving.runner import plan_runs, run_all
 from benchmarks.serving.systems import Installation
-from benchmarks.serving.traces import PROMPT_TOKENS_MAX, Trace, chat_trace, read_trace
+from benchmarks.serving.traces import Trace, chat_trace
 from benchmarks.serving.workloads import WORKLOADS, client_plan
+from tests.deploy.support import ROOT
 
 HERE = machine()
 PACED = testbed.Testbed(4, testbed.Pace())
@@ -46,10 +55,6 @@ def verdicts(*runs: Run, of: str = "") -> list[bool | None]:
     return [figure["met"] for figure in report.document(runs)["figures"] if of in figure["name"]]
 
 
-def step(system: str, rate: float, ttft_s: float, **more: Any) -> Run:
-    return run(system, "chat", rate=rate, requests=[Request("n0", 0.0, [ttft_s], 1000)], **more)
-
-
 def stream(prompt: list[int], cached: int) -> bytes:
     usage = {"prompt_tokens": len(prompt), "prompt_tokens_details": {"cached_tokens": cached}}
     events = [{"choices": [{"prompt_token_ids": prompt}]}, {"choices": [{}]}, {"choices": [], "usage": usage}]
@@ -62,14 +67,35 @@ def test_the_ideal_is_the_longest_earlier_prefix_without_the_last_token() -> Non
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_a_trace_is_scaled_down_and_keeps_its_prefixes(tmp_path: Path, pack: Any) -> None:
-    prompts = [*[[0, 1]] * 9, list(range(982)), [7]]
-    path = tmp_path / "trace"
-    path.write_bytes(pack("".join(json.dumps({"hash_ids": ids}) + "\n\n" for ids in prompts).encode()))
-    trace = read_trace(path, 10)
-    assert trace == Trace([*prompts[:9], list(range(PROMPT_TOKENS_MAX // 10))], 10)
-    first, second = (json.loads(trace.lines(seed).splitlines()[0]) for seed in (1, 2))
-    assert first["input_length"] == 20
-    assert not set(first["hash_ids"]) & set(second["hash_ids"])
+    turns = [(500, range(20)), (610, range(22)), (620, [*range(5), *range(50, 70)]), (950, range(24))]
+    rows = [
+        {"timestamp": 1000 * at_s, "input_length": 1024 * len(ids), "output_length": 100, "hash_ids": [*ids]}
+        for at_s, ids in turns
+    ]
+    (tmp_path / "trace").write_bytes(pack("\n\n".join(map(json.dumps, rows)).encode()))
+    (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": ["\u0120one", "\u0120two", "x"]}}))
+    replay = AgentReplay(tmp_path / "trace", tmp_path, WORKLOADS["agents"].units, 1, 300)
+    assert sorted([row.timestamp for row in rows] for rows in replay.sessions) == [[610_000], [620_000]]
+    ((session, before),) = replay.earlier.items()
+    first, second = (json.loads(replay._request(row)[0]) for row in (before, *replay.sessions[session]))
+    assert (len(second["prompt"].split()), second["max_tokens"]) == (22 * 32, 50)
+    assert second["prompt"].startswith(first["prompt"])
+
+
+def test_the_scaled_constants_exist() -> None:
+    source = "".join(path.read_text() for path in ROOT.glob("mesh/**/*.py"))
+    assert not [name for name in scaled.SECONDS + scaled.TOKENS + scaled.BYTES_PER_S if f"\n{name}" not in source]
+
+
+@pytest.mark.parametrize("policy", ["cache", "turns", "first idle"])
+def test_a_router_that_ignores_the_cache_fails_the_run(policy: str) -> None:
+    served, homes, turns = Counter(), {}, itertools.cycle("abcd")
+
+    def send(prompt):
+        served[{"turns": (turn := next(turns)), "cache": homes.setdefault(prompt, turn)}.get(policy, "a")] += 1
+
+    with contextlib.nullcontext() if policy == "cache" else pytest.raises(RunError, match="does not route by cache"):
+        check_routes_by_cache(send, served.copy)
 
 
 @pytest.mark.parametrize("content", [b"", b"words", b"{}", b"[]", b'{"hash_ids": []}', b"\x1f\x8b"])
@@ -89,9 +115,9 @@ def test_a_turn_follows_the_one_before_it() -> None:
 
 @pytest.mark.parametrize("scale", [0.001, 0.1, 0.3, 1.0])
 def test_plans_repeat_and_have_seeds_of_their_own(tmp_path: Path, scale: float) -> None:
-    workloads = [workload for workload in WORKLOADS.values() if workload.name != "agent"]
-    plans = [client_plan(workload, seed, scale, None, tmp_path) for seed in (1, 2) for workload in workloads]
-    assert plans[0] == client_plan(workloads[0], 1, scale, None, tmp_path)
+    workloads = [workload for workload in WORKLOADS.values() if workload.concurrency]
+    plans = [client_plan(workload, seed, scale, tmp_path) for seed in (1, 2) for workload in workloads]
+    assert plans[0] == client_plan(workloads[0], 1, scale, tmp_path)
     assert len({plan.flags[-1] for plan in plans}) == len(plans)
     assert all(2 <= plan.requests <= max(6, 150 * scale) for plan in plans)
 
@@ -144,18 +170,20 @@ def test_the_row_of_a_run() -> None:
 
 
 def test_goals_are_held_against_the_best_rival() -> None:
-    rivals = run("lmcache", "queue", 100, seconds=1.3), run("mooncake", "queue", 560)
-    ours = run("kvmesh", "queue", seconds=1.25), run("kvmesh-router", "queue")
-    assert verdicts(*ours, *rivals, of="cached share") == [False, True]
-    assert verdicts(*ours, *rivals, of="throughput, kvmesh") == [False, None, None, False]
-    assert verdicts(*ours, rivals[1], run("local", "queue"), of="throughput, kvmesh")[:2] == [True, True]
+    def seeds(system, *seconds):
+        return [replace(run(system, "agents-busy", seconds=one), seed=seed) for seed, one in enumerate(seconds)]
+
+    ours, slow = seeds("kvmesh-router", 1.3, 2.2), seeds("mooncake", 2, 2)
+    assert verdicts(*ours, *slow, of="throughput") == [True]
+    assert verdicts(*ours, *slow, *seeds("local-sticky", 1.7, 1.7), of="throughput") == [False]
+    assert verdicts(ours[0], *slow, of="throughput") == [None], "a seed is missing"
 
 
-@pytest.mark.parametrize(("busy_share", "met"), [(0.85, True), (0.95, None)])
+@pytest.mark.parametrize(("busy_share", "met"), [(0.7, True), (0.8, None)])
 def test_the_times_of_a_saturated_run_do_not_count(busy_share: float, met: bool | None) -> None:
-    runs = run("kvmesh", "queue", seconds=1.3, testbed=PACED), run("mooncake", "queue", testbed=PACED)
+    runs = run("kvmesh-router", "chat", seconds=1.3, testbed=PACED), run("mooncake", "chat", testbed=PACED)
     runs[1].busy_share = busy_share
-    assert (verdicts(*runs, of="throughput")[0], verdicts(*runs, of="cached share")[0]) == (met, True)
+    assert verdicts(*runs, of="throughput")[0] == met
     assert ("the cores were saturated" in report.text(report.document(runs))) is (met is None)
 
 
@@ -174,26 +202,11 @@ def test_a_bad_testbed_is_refused(words: list[str], capsys: pytest.CaptureFixtur
     assert f"{words[0]}: " in capsys.readouterr().err.splitlines()[-1]
 
 
-@pytest.mark.parametrize("first_rate", [4.0, 9.9, 30.0])
-def test_a_sweep_finds_where_the_limit_is_crossed(first_rate: float) -> None:
-    steps: list[Run] = []
-    while rate := sweep.next_rate([one.summary() for one in steps], first_rate):
-        steps.append(step("kvmesh-router", rate, sweep.TTFT_LIMIT_MS / 1000 * 1.5 ** (rate - 10)))
-    (found,) = report.document(steps)["sweeps"]
-    assert found["rate"] == pytest.approx(10)
-
-
-def test_a_sweep_without_both_ends_has_no_result() -> None:
-    assert report.document([step("none", 5, 9.0)])["sweeps"][0]["rate"] == "none missed the limit at every rate"
-    ends = [step("none", 5, 0.1, testbed=PACED), step("none", 6, 9.0, testbed=PACED, busy_share=1.0)]
-    assert report.document(ends)["sweeps"][0]["rate"] == "the cores were saturated with none"
-
-
-def test_the_limit_keeps_a_prefix_and_a_conversation_on_one_engine() -> None:
+def test_the_sticky_balancer_keeps_a_prefix_and_a_conversation_on_one_engine() -> None:
     def targets(previous_turns: dict[int, int], prompts: str) -> list[int]:
-        proxy = Proxy(["x", "y", "z"], "", previous_turns, lambda _: None, is_sticky=True)
+        proxy = Proxy(["x", "y", "z"], "", previous_turns, lambda _: None, balancer="sticky")
         bodies = [json.dumps({"prompt": start * 300 + str(index)}).encode() for index, start in enumerate(prompts)]
-        return [proxy._target(index, body)[0] for index, body in enumerate(bodies)]
+        return [proxy._target(proxy._session_of(index, body)) for index, body in enumerate(bodies)]
 
     assert targets({}, "aabab") == [0, 0, 1, 0, 1]
     assert targets({2: 1, 3: 0, 4: 2}, "aaaaa") == [0, 1, 1, 0, 1]
@@ -205,20 +218,20 @@ def test_only_requests_after_the_kill_count_for_its_engine() -> None:
 
 @pytest.mark.parametrize(("engine", "met"), [(270, True), (280, False), (230, False)])
 def test_top_is_compared_by_its_growth(engine: int, met: bool) -> None:
-    one = run("kvmesh", "burst", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
-    assert verdicts(one) == [met]
+    one = run("kvmesh", "queue", top_before=top(7, 900), top=top(7 + engine, 1900 - engine))
+    assert verdicts(one, of="top") == [met]
     assert top_tokens({"nodes": [{}]}, {"nodes": [{}]}) is None
 
 
 def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
-    run("mooncake", "agent").save(tmp_path)
-    runs = plan_runs(["lmcache", "mooncake"], ["queue", "agent", "kill"], [1], 1.0, PACED)
+    run("mooncake", "agents").save(tmp_path)
+    runs = plan_runs(["lmcache", "mooncake"], ["queue", "agents", "kill"], [1], 1.0, PACED)
     assert run_all(runs, Installation(Path(sys.executable), tmp_path, tmp_path), None, tmp_path)
     assert [one.skipped for one in load_runs(tmp_path)] == [
+        "it needs --pace and --trace FILE",
+        None,  # a measurement is not overwritten
         "lmcache is not installed: make bench-serving",
         "mooncake is not installed: make bench-serving",
-        "it needs --trace FILE",
-        None,  # a measurement is not overwritten
     ]
     assert "lmcache         not measured: lmcache is not installed" in report.text(report.document(load_runs(tmp_path)))
 
@@ -232,13 +245,16 @@ def test_saved_runs_are_reported_again(tmp_path: Path, capsys: pytest.CaptureFix
     assert (tmp_path / "chart.svg").read_text().startswith("<svg")
     assert main(["--from", str(tmp_path), "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
-    assert list(document) == ["machine", "testbed", "figures", "runs", "sweeps"]
+    assert list(document) == ["machine", "testbed", "figures", "runs"]
     assert set(document["figures"][0]) == set(Figure("", None, "").document())
 
 
 def test_a_bar_is_the_mean_of_the_seeds() -> None:
-    runs = [run("kvmesh", "chat", seconds=seconds) for seconds in (2.0, 4.0)] + [run("none", "chat", seconds=1.0)]
-    root = ElementTree.fromstring(chart(report.document([*runs, step("kvmesh", 9.0, 9.0)])))
+    runs = [
+        replace(run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)]), seed=seed)
+        for system, times in {"mooncake": (3.0, 5.0), "kvmesh-router": (1.0, 2.0), "none": (9.0,)}.items()
+        for seed, ttft_s in enumerate(times)
+    ]
+    root = ElementTree.fromstring(chart(report.document(runs)))
     widths = [float(bar.attrib["width"]) / BAR_WIDTH for bar in root.findall("{*}rect")]
-    assert widths == pytest.approx([1, 1, 1, 0.75 / 2], abs=0.001)
-    assert [text.text for text in root.findall("{*}text")].count("not measured") == 4 * 5 - 4
+    assert widths == pytest.approx([3 / 8, 1] * 3, abs=0.001)

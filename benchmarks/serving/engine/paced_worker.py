@@ -1,40 +1,191 @@
-"""A vLLM worker whose model takes a GPU's time and no CPU: ``--worker-cls paced_worker.PacedWorker``.
+"""A vLLM worker that takes a GPU's time and almost no CPU: ``--worker-cls paced_worker.PacedWorker``.
 
-A step sleeps for ``PACE_STEP_S`` plus its tokens at ``PACE_TOKENS_PER_S``. The API server, the scheduler, the paged
-cache, the connectors and the bytes that they move are real. The cache's content is meaningless: this measures time.
-
-A module for vLLM's interpreter.
+As on a GPU, a step returns when it is launched, connectors are polled then, and the scheduler is asynchronous. Loads of
+kvmesh and Mooncake share one bus to the GPU. The API server, the scheduler, the paged cache, the connectors and the
+bytes that they move are real. The cache's content is meaningless: this measures time. ``PACE`` is `Testbed.timing`.
 """
 
 from __future__ import annotations
 
+import ctypes
+import inspect
+import json
 import os
+import sys
+import threading
 import time
+from collections import deque
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
+from scaled import scale_constants  # type: ignore[import-not-found]
+from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
+from vllm.forward_context import set_forward_context
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
+from vllm.v1.worker.kv_connector_model_runner_mixin import KVConnectorModelRunnerMixin
 
 TOKEN = 1000
-"""The one that is always sampled. The logits end with it, so that sampling takes no CPU either."""
+"""The one that is always sampled."""
+WARM_UP_SHARE = 0.02
+MADV_POPULATE_READ, MADV_POPULATE_WRITE = 22, 23
+PACE = SimpleNamespace(**json.loads(os.environ["PACE"]))
+GPU = SimpleNamespace(busy_until=0.0, bus_until=0.0, lock=threading.Lock(), is_warming=False)
+
+
+class Event:
+    """``torch.cuda.Event``."""
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        self.record()
+
+    def record(self, *_: Any) -> None:
+        """Stand for all that was launched so far."""
+        self._end = GPU.busy_until
+
+    def synchronize(self) -> None:
+        """Wait for that."""
+        _sleep_until(self._end)
+
+
+class _Launched(AsyncModelRunnerOutput):  # type: ignore[misc]
+    def __init__(self, output: Any) -> None:
+        self._output, self._done = output, Event()
+
+    def get_output(self) -> Any:
+        self._done.synchronize()
+        return self._output
 
 
 class PacedWorker(CPUWorker):  # type: ignore[misc]
-    """Replaces the forward pass of the model that it loads."""
+    """Runs in the scheduler's process."""
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
         """Called by vLLM."""
         super().load_model(*args, **kwargs)
-        step_s, tokens_per_s = float(os.environ["PACE_STEP_S"]), float(os.environ["PACE_TOKENS_PER_S"])
-        model, config = self.model_runner.get_model(), self.vllm_config.model_config
-        hidden = torch.zeros(1, config.get_hidden_size(), dtype=config.dtype)
-        logits = torch.zeros(1, TOKEN + 1)
-        logits[0, TOKEN] = 1
+        callers = (frame.frame.f_locals.get("self") for frame in inspect.stack(0))
+        self._core: Any = next(one for one in callers if hasattr(type(one), "preprocess_add_request"))
 
-        def forward(input_ids: Any, positions: torch.Tensor, *_: Any, **__: Any) -> torch.Tensor:
-            tokens = positions.shape[-1]
-            time.sleep(step_s + tokens / tokens_per_s)
-            return hidden.expand(tokens, -1)
+    def execute_model(self, step: Any) -> Any:
+        """Launch a step."""
+        scheduled, requests = step.num_scheduled_tokens, self._core.scheduler.requests
+        if has_kv_transfer_group():
+            get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
+        with (
+            set_forward_context(None, self.vllm_config),
+            KVConnectorModelRunnerMixin.maybe_get_kv_connector_output(step) as transfers,
+        ):
+            if tokens := sum(count if count > 1 else PACE.decode_share for count in scheduled.values()):
+                took_s = PACE.step_s + tokens / PACE.tokens_per_s * (WARM_UP_SHARE if GPU.is_warming else 1)
+                GPU.busy_until = max(time.monotonic(), GPU.busy_until) + took_s
+        if not scheduled:
+            return ModelRunnerOutput.with_kv_conn_output_only(transfers)
+        sampled = [[] if requests[one].is_prefill_chunk else [TOKEN] for one in scheduled]
+        rows = {one: row for row, one in enumerate(scheduled)}
+        self._launched = _Launched(ModelRunnerOutput([*rows], rows, sampled, kv_connector_output=transfers))
+        return None
 
-        model.forward = forward
-        model.compute_logits = lambda states: logits.repeat(len(states), 1)
+    def sample_tokens(self, _grammar: Any) -> Any:
+        """The output of the step that was just launched."""
+        return self._launched
+
+    def pace(self, phase: str, long_prefill_tokens: str) -> None:
+        """Called through ``/collective_rpc`` while no request is open. Prefill is fast in the phase "warm-up"."""
+        if self._core.batch_queue is None:
+            _schedule_as_on_gpu(self._core)
+            _pace_connectors(self.vllm_config.cache_config.block_size)
+        GPU.is_warming = phase == "warm-up"
+        self._core.scheduler.scheduler_config.long_prefill_token_threshold = int(long_prefill_tokens)
+        if phase == "run":
+            _map_shared_memory()
+
+
+def _schedule_as_on_gpu(core: Any) -> None:
+    """vLLM's CPU platform turns asynchronous scheduling off, whatever the flags say."""
+    scheduler = core.scheduler
+    scheduler.__class__, scheduler.defer_block_free = AsyncScheduler, scheduler.connector is not None
+    scheduler._spec_token_placeholders, scheduler.pp_size, scheduler.decode_stagger = [], 1, 1  # noqa: SLF001
+    core.batch_queue, core.batch_queue_size, core.step_fn = deque(maxlen=2), 2, core.step_with_batch_queue
+    torch.cuda.Event, update = Event, scheduler.update_from_output  # type: ignore[misc,assignment]
+
+    def first_and_last_tokens(*args: Any) -> Any:
+        batches = update(*args)
+        for batch in batches.values():
+            batch.outputs = [
+                one
+                for one in batch.outputs
+                if one.finished or scheduler.requests[one.request_id].num_output_tokens == 1
+            ]
+        return {client: batch for client, batch in batches.items() if batch.outputs}
+
+    if PACE.tokens > 1:  # streaming every token at this speed would take both cores
+        scheduler.update_from_output = first_and_last_tokens
+
+
+def _pace_connectors(block_tokens: int) -> None:
+    if "kvmesh.engines.vllm.worker" in sys.modules:
+        from kvmesh.engines.rate import PrefillRate
+        from kvmesh.engines.vllm.paged_cache import PagedCache
+        from kvmesh.engines.vllm.saves import SavePlanner
+        from kvmesh.engines.vllm.worker import MeshConnectorWorker
+
+        def write(call: Any, cache: Any, *args: Any) -> None:
+            end = _reserve_bus(len(args[-1][0]) * block_tokens)
+            call(cache, *args)
+            _sleep_until(end)
+
+        scale_constants(PACE)
+        _wrap(PagedCache, "write", write)
+        _wrap(
+            MeshConnectorWorker, "note_model_work", lambda _, own: setattr(own, "_wait_for_model", Event().synchronize)
+        )
+        _wrap(PrefillRate, "observe", lambda call, *args: GPU.is_warming or call(*args))
+        if PACE.tokens > 1:  # responses are not scaled as prompts are, and no later prompt has them
+            _wrap(
+                SavePlanner, "_final_tokens", lambda call, own, one: min(call(own, one), one.request.num_prompt_tokens)
+            )
+            _wrap(SavePlanner, "next_save_at", lambda call, *args, **named: call(*args, **named) and sys.maxsize)
+    if store := sys.modules.get("vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker"):
+
+        def load(call: Any, thread: Any, request: Any) -> None:
+            spec = request.load_spec
+            thread.copy_end = _reserve_bus(spec.kvpool_cached_tokens - spec.vllm_cached_tokens)
+            call(thread, request)
+
+        def finish(call: Any, thread: Any, request_id: str) -> None:
+            _sleep_until(thread.copy_end)
+            call(thread, request_id)
+
+        _wrap(store.KVCacheStoreRecvingThread, "_handle_request", load)
+        _wrap(store.KVCacheStoreRecvingThread, "set_finished_request", finish)
+        worker = get_kv_transfer_group().connector_worker  # a segment's name has a port that Mooncake chooses
+        worker.store_replicate_config.preferred_segment = worker.store.get_hostname()
+
+
+def _wrap(owner: Any, name: str, around: Any) -> None:
+    call = getattr(owner, name)
+    setattr(owner, name, lambda *args, **named: around(call, *args, **named))
+
+
+def _reserve_bus(tokens: int) -> float:
+    """When a copy to the GPU ends. A thread that has overslept by a millisecond leaves no gap."""
+    with GPU.lock:
+        GPU.bus_until = max(GPU.bus_until, time.monotonic() - 0.001) + tokens * PACE.copy_s * (not GPU.is_warming)
+        return float(GPU.bus_until)
+
+
+def _sleep_until(end: float) -> None:
+    if (left_s := end - time.monotonic()) > 0:
+        time.sleep(left_s)
+
+
+def _map_shared_memory() -> None:
+    """Fault in the host's cache, as registering it with CUDA would."""
+    for span, mode in (line.split()[:2] for line in Path("/proc/self/maps").read_text().splitlines()):
+        start, end = (int(word, 16) for word in span.split("-"))
+        if mode[3] == "s" and end - start >= 64 << 20:
+            advice = MADV_POPULATE_WRITE if mode[1] == "w" else MADV_POPULATE_READ
+            ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), advice)

@@ -1,0 +1,34 @@
+"""Converts kvmesh's constants to the units of a scaled run (`testbed.Scale`). As a script, it runs ``kvmesh`` so."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import runpy
+import sys
+from types import SimpleNamespace
+
+SECONDS = ("ENGINE_LOAD_INTERVAL_S", "TAIL_ALONE_S", "LEARN_DELAY_S", "LOAD_FRESH_S", "MAP_DELAY_S", "DECODE_S_ASSUMED")
+TOKENS = (
+    "LEARN_TOKENS_MIN",
+    "DECODE_TOKENS",
+    "WELL_MEASURED_TOKENS",
+    "_RATE_SAMPLE_TOKENS_MIN",
+    "_MEASURED_TOKENS_MIN",
+)
+BYTES_PER_S = ("BYTES_PER_S_ASSUMED", "BUS_BYTES_PER_S")
+
+
+def scale_constants(pace: SimpleNamespace) -> None:
+    """Change the constants in all modules of kvmesh that are imported."""
+    factors = dict.fromkeys(SECONDS, 1 / pace.seconds) | dict.fromkeys(TOKENS, 1 / pace.tokens)
+    factors |= dict.fromkeys(BYTES_PER_S, pace.bandwidth_share)
+    for names in [vars(module) for name, module in sys.modules.items() if name.startswith("kvmesh.")]:
+        names.update({name: names[name] * factors[name] for name in factors.keys() & names.keys()})
+
+
+if __name__ == "__main__":
+    importlib.import_module("kvmesh.router.process")
+    scale_constants(SimpleNamespace(**json.loads(os.environ["PACE"])))
+    runpy.run_module("kvmesh.cli", run_name="__main__")
