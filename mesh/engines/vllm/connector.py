@@ -17,6 +17,7 @@ import contextlib
 import functools
 import inspect
 import logging
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -29,7 +30,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
-from kvmesh.engines.vllm.engine_core import endpoint_of, shutdown_watch
+from kvmesh.engines.vllm.engine_core import endpoint_of, idle_blocks_watch, shutdown_watch, watch_arrivals
 from kvmesh.engines.vllm.events import BlockEvents
 from kvmesh.engines.vllm.handover import log_unusable_handover
 from kvmesh.engines.vllm.lookups import LookupClient
@@ -38,7 +39,7 @@ from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata
 from kvmesh.engines.vllm.reports import Serving
 from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
 from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler
-from kvmesh.engines.vllm.sharing_rules import isolate_if_unshareable
+from kvmesh.engines.vllm.sharing_rules import is_shareable, isolate_if_unshareable
 from kvmesh.engines.vllm.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
@@ -52,6 +53,9 @@ HookT = TypeVar("HookT", bound=Callable[..., Any])
 
 ENGINE_ASKS_MAX: Final = 100
 """How many steps the workers have to report their KV cache layouts. Normally the first step does."""
+
+_ONLY_WORKERS: Final[weakref.WeakValueDictionary[int, MeshConnectorWorker]] = weakref.WeakValueDictionary()
+"""By the identity of its configuration: an engine's only worker, which a scheduler in this process can ask directly."""
 
 
 def safe(otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
@@ -83,6 +87,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     """
 
     _cache_hit_source = CacheHitSource.P2P
+    supports_transfer_polling = True
+    """vLLM may poll the worker between steps, and add a finished load to the very next output."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         """Called by vLLM. Raises `ValueError` for a wrong setting."""
@@ -107,6 +113,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         )
         self._steps_left = ENGINE_ASKS_MAX
         self._is_leaving = shutdown_watch()
+        self._are_blocks_idle: Callable[[], bool] = bool
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
         if role is base.KVConnectorRole.SCHEDULER:
@@ -124,6 +131,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             else:
                 self._configure_hybrid_cache()
                 self._watch_weights()
+                watch_arrivals(self._on_arrival)
+                if self._is_alone:
+                    self._are_blocks_idle = idle_blocks_watch(vllm_config, kv_cache_config)
 
     @safe(lambda: None)
     def _configure_hybrid_cache(self) -> None:
@@ -159,6 +169,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             caches = {spec.kind: cache for spec, cache in found}
             self._connector_worker = MeshConnectorWorker(self._link, caches, config.parallel_config.rank)
             MeshConnectorMetadata.workers.add(self._connector_worker)
+            if config.parallel_config.world_size == 1:
+                _ONLY_WORKERS[id(config)] = self._connector_worker
             self._cache_specs = [spec for spec, _ in found]
         except KVMeshError as error:
             self._cache_specs = str(error)
@@ -346,6 +358,22 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         return add_candidate
 
     @safe(lambda: None)
+    def _on_arrival(self, arrived: Sequence[Any]) -> None:
+        request, scheduler = arrived[0], self._connector_scheduler
+        if (
+            scheduler is not None
+            and request.prompt_embeds is None
+            and not (request.mm_features or request.lora_request)
+        ):
+            scheduler.on_arrival(request, self._spaces.of(request.cache_salt, None))
+
+    @safe(lambda: False)
+    def may_load_async(self, request: Any) -> bool:
+        """Whether the request may start a load while the batch is full (``--max-num-inflight-kv-loads``)."""
+        scheduler = self._connector_scheduler
+        return scheduler is not None and is_shareable(request) and scheduler.may_load(request)
+
+    @safe(lambda: None)
     def on_new_request(self, request: Any) -> None:
         """Start the request's lookup before vLLM schedules it."""
         self._weights.check_cache()
@@ -394,7 +422,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         found = {CacheHitSource.HOST: local, CacheHitSource.P2P: num_external_tokens - local}
         return {source: tokens for source, tokens in found.items() if tokens}
 
-    @safe(lambda: MeshConnectorMetadata(StepPlan(0, 0)))
+    @safe(lambda: MeshConnectorMetadata(StepPlan()))
     def build_connector_meta(self, scheduler_output: Any) -> MeshConnectorMetadata:
         """This step's plan for the workers."""
         if scheduler_output.num_scheduled_tokens:
@@ -402,14 +430,16 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         if self._connector_scheduler is None:
             waits = self._waits_for_caches
             self._steps_left -= waits
-            return MeshConnectorMetadata(StepPlan(0, 0, wants_cache_specs=waits))
+            return MeshConnectorMetadata(StepPlan(wants_cache_specs=waits))
         if self._events is not None and self._was_emptied():
             self._events.announce_again()
         block_state = getattr(scheduler_output, "kv_connector_block_state", None)
         states = block_state.boundary_state_offloads if block_state is not None else {}
         scheduled = scheduler_output.num_scheduled_tokens
         return MeshConnectorMetadata(
-            self._connector_scheduler.build_connector_meta(scheduled, self._block_ids_of, states)
+            self._connector_scheduler.build_connector_meta(
+                scheduled, self._block_ids_of, states, are_blocks_idle=self._are_blocks_idle()
+            )
         )
 
     @safe(lambda: None)
@@ -419,6 +449,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         report = metadata.report if metadata else None
         if self._waits_for_caches and report is not None and report.cache_specs:
             self._start(report.cache_specs)
+        worker = _ONLY_WORKERS.get(id(self._vllm_config)) if self._is_alone else None
+        if (
+            worker is not None
+            and not getattr(self._kv_transfer_config, "enable_kv_checksum", None)
+            and (whole := worker.take_whole_loads())
+        ):
+            # Without polling, the output has only what had ended at its step's launch. vLLM reads it after this hook.
+            connector_output.finished_recving = {*(connector_output.finished_recving or ()), *whole}
+            (report := report or StepReport()).load_s.update(whole)
         if self._connector_scheduler is not None:
             self._connector_scheduler.update_connector_output(report, connector_output.finished_recving or ())
 

@@ -1,4 +1,4 @@
-"""What the connector reads of vLLM's engine core, to which vLLM gives it no reference: its shutdown and its rank."""
+"""What the connector reads of vLLM's engine core, to which vLLM gives it no reference."""
 
 from __future__ import annotations
 
@@ -23,6 +23,32 @@ def shutdown_watch() -> Callable[[], bool]:
         return bool
     alive = weakref.ref(engine)
     return lambda: (core := alive()) is None or not core.is_running()
+
+
+def idle_blocks_watch(config: Any, cache_config: Any) -> Callable[[], bool]:
+    """Returns whether no step in flight can write to a block that the calling engine allocates.
+
+    With ``defer_block_free``, a request's blocks are freed only after the output of its last step, which follows all of
+    that step's writes (``v1/core/sched/scheduler.py``). A drafter writes after that output, and zeroing and HiSparse
+    touch blocks outside a request's steps.
+    """
+    is_special = getattr(cache_config, "needs_kv_cache_zeroing", True) or config.speculative_config is not None
+    if is_special or getattr(cache_config, "hisparse_host_num_blocks", None) or (engine := calling_engine()) is None:
+        return bool
+    alive = weakref.ref(engine)
+    return lambda: getattr(getattr(alive(), "scheduler", None), "defer_block_free", False)
+
+
+def watch_arrivals(on_arrival: Callable[[Any], None]) -> None:
+    """Pass on each request, with its wave, from the calling engine's input thread. The scheduler gets it a step
+    later."""
+    if (preprocess := getattr(engine := calling_engine(), "preprocess_add_request", None)) is not None:
+
+        def preprocess_add_request(*args: Any, **kwargs: Any) -> Any:
+            on_arrival(result := preprocess(*args, **kwargs))
+            return result
+
+        engine.preprocess_add_request = preprocess_add_request
 
 
 def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:

@@ -94,7 +94,7 @@ class BareWorker:
     def save(self, chunks: HeadSlice) -> None:
         """Store all blocks as these chunks. Raises `KVMeshError` if that fails."""
         job = SaveJob(next(self._jobs), 0, {0: chunks}, self._blocks, JOB_TIMEOUT_S, None)
-        self._step(StepPlan(1, 1, saves=[job]))
+        self._step(StepPlan(saves=[job]))
         report = _wait(lambda: one if (one := self._worker.take_report()) and one.completed_saves else None)
         if report.counts["dropped_chunks"]:
             raise KVMeshError("chunks were not saved")
@@ -102,7 +102,7 @@ class BareWorker:
     def load(self, chunks: HeadSlice) -> None:
         """Fill all blocks from these chunks. Raises `KVMeshError` if that fails."""
         part = LoadPart(self._chunks, self._blocks, False, {0: (chunks,)})
-        self._step(StepPlan(1, 1, loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, JOB_TIMEOUT_S)]))
+        self._step(StepPlan(loads=[LoadJob(f"{next(self._jobs)}", {0: part}, True, JOB_TIMEOUT_S)]))
         _wait(lambda: self._worker.take_finished_loads()[0] or None)
         if self._worker.take_invalid_block_ids():
             raise KVMeshError("chunks were not loaded")

@@ -126,6 +126,8 @@ class LoadJob:
     deadline_s: float
     tails: dict[int, LoadPart] = field(default_factory=dict)
     """The parts of the tail (`chains`), which is useful only if all `parts` arrive."""
+    is_local: bool = False
+    """The lookup found all chunks on this node."""
 
     @cached_property
     def num_blocks(self) -> int:
@@ -155,9 +157,6 @@ class SaveJob:
 class StepPlan:
     """What the workers start with one step."""
 
-    step: int
-    tokens: int
-    """The tokens that the step computes."""
     loads: Sequence[LoadJob] = ()
     saves: Sequence[SaveJob] = ()
     cancelled_saves: Sequence[int] = ()
@@ -166,13 +165,14 @@ class StepPlan:
     """The workers have to report `StepReport.cache_specs`."""
     released: Sequence[str] = ()
     """Finished requests whose blocks were held for a handover. vLLM frees the blocks when the workers report them."""
+    are_blocks_idle: bool = False
+    """No step in flight can write to the blocks of `loads`, so these need not wait for the GPU."""
 
 
 @dataclass(slots=True)
 class StepReport:
     """The loads and saves that the workers have finished since their last report."""
 
-    step: int = 0
     completed_saves: Counter[int] = field(default_factory=Counter)
     """For each save, by `job_id`, how many workers have ended it."""
     partial_loads: dict[str, int] = field(default_factory=dict)

@@ -2,6 +2,7 @@
 
 The methods have the names of vLLM's hooks that call them:
 
+    on_arrival                    a request has reached the engine during a step: prefetches its prefix
     on_new_request                a new request: starts its lookup, in another thread
     get_num_new_matched_tokens    how many tokens could be loaded; None while that is not known. See `refresher`
     update_state_after_alloc      vLLM has allocated blocks for those tokens: plans a load
@@ -42,7 +43,7 @@ from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.refresher import LookupRefresher
+from kvmesh.engines.vllm.refresher import QUEUE_HEAD_REQUESTS, LookupRefresher
 from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
@@ -123,7 +124,10 @@ class MeshConnectorScheduler:
         self._new_loads: list[LoadJob] = []
         self._partial_loads: dict[str, int] = {}
         """For each load that some worker has ended early, by request: how many of its chunks are good."""
-        self._step = 0
+        self._is_prefilling = False
+        """The last step computes prompt tokens, so it may take long."""
+        self._arrivals = 0
+        """Prefetches since that step."""
         self._is_idle = True
         """The last step computed nothing."""
         self._lookup_wait = LookupWait(clock)
@@ -135,6 +139,18 @@ class MeshConnectorScheduler:
         self._pauses = pauses
 
     # --- loading ---------------------------------------------------------------------------------------------------
+    def on_arrival(self, request: Any, spaces: FindSpaces) -> None:
+        """Prefetch for a request that will be near the head of the queue. Called in vLLM's input thread."""
+        if self._is_prefilling and self._wants_loads and len(self._waiting) + self._arrivals < QUEUE_HEAD_REQUESTS:
+            self._arrivals += 1
+            tokens = request.all_token_ids[: request.num_tokens - 1]
+            self._lookups.submit(PrefixLookup(tokens, (), spaces, self._rate, True, self._clock(), prefetches=True))
+
+    def may_load(self, request: Any) -> bool:
+        """False if the request is known to load nothing."""
+        tracker = self._requests.get(request.request_id)
+        return self._wants_loads and (tracker is None or not tracker.bypass)
+
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
         """Track a new request and start its lookup. A lookup thread calls `spaces`."""
         self._stepped_at = self._clock()
@@ -212,9 +228,8 @@ class MeshConnectorScheduler:
         hit = range(first, max(chunks * size, tail.stop * short))
         parts = load_parts(self._caches, range(chunks), size, hit, block_ids)
         tails = load_parts(self._caches, tail, short, hit, block_ids) if tail else {}
-        load = LoadJob(
-            request.request_id, parts, self._reports_invalid_blocks, lookup.rate.load_deadline_s(tokens), tails
-        )
+        deadline_s, is_local = lookup.rate.load_deadline_s(tokens), self.local_tokens(request, tokens) == tokens
+        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, deadline_s, tails, is_local)
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
         self._new_loads.append(load)
@@ -298,9 +313,11 @@ class MeshConnectorScheduler:
         scheduled: dict[str, int],
         block_ids_of: Callable[[str], BlockIds],
         states: Mapping[str, BoundaryStates] = _NO_STATES,
+        *,
+        are_blocks_idle: bool = False,
     ) -> StepPlan:
         """Plan a step. By request: `scheduled`, the tokens to compute; `states`, the resulting recurrent states."""
-        decoded, quiet = 0, self._quiet_tokens
+        decoded, quiet, prefilled = 0, self._quiet_tokens, None
         quiet.update((request_id, 0) for request_id, left in states.items() if left and request_id in quiet)
         # This loop runs for every request in every step, and adds to the inter-token latency. Most requests decode and
         # complete no chunk: for those, the loop does not touch the tracker.
@@ -312,17 +329,22 @@ class MeshConnectorScheduler:
                 decoded += computes == 1
             else:
                 decoded += self._plan_request(tracker, computes, block_ids_of, states.get(request_id, ()))
+                if tracker.request.num_computed_tokens < tracker.request.num_tokens - 1:
+                    prefilled = tracker.request
         self._rate.waiting_requests = len(self._waiting)
         self._refresher.refresh_head(self._waiting.values(), self._clock())
         if self._clock() >= self._report_load_at:
             self._report_load()
-        self._step, self._stepped_at = self._step + 1, self._clock()
+        self._stepped_at, self._is_prefilling, self._arrivals = self._clock(), prefilled is not None, 0
         tokens = sum(scheduled.values())
         was_idle, self._is_idle = self._is_idle, not tokens
-        if tokens:
-            self._step_timer.planned(self._step, tokens, self._clock(), decoded=decoded)
+        if prefilled is not None:
+            self._step_timer.planned(prefilled, tokens, self._clock(), decoded=decoded)
         plan = StepPlan(
-            self._step, tokens, self._new_loads, *self._saves.take_new(), released=self._sender.take_released()
+            self._new_loads,
+            *self._saves.take_new(),
+            released=self._sender.take_released(),
+            are_blocks_idle=are_blocks_idle and self._reports_invalid_blocks,  # a sliding window frees blocks early
         )
         self._new_loads = []
         if self._pauses and was_idle and self._is_idle and not (plan.released or self._loads or self.has_active_saves):
@@ -443,8 +465,8 @@ class MeshConnectorScheduler:
     # --- results ---------------------------------------------------------------------------------------------------
     def update_connector_output(self, report: StepReport | None, loaded: Iterable[str]) -> None:
         """The output of a step: the workers' `report`, and the requests whose load all workers have ended."""
+        self._step_timer.processed(self._clock())
         if report is not None:
-            self._step_timer.processed(report.step, self._clock())
             self._lookups.nodes.update(report.nodes)
             self._saves.count_completed(report.completed_saves)
             self._sender.update()

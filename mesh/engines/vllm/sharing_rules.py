@@ -28,9 +28,12 @@ def isolate_if_unshareable(request: Any) -> bool:
         request.cache_salt = f"{_PRIVATE_SALT} {difference} {request.cache_salt or ''}"
         request.block_hashes.clear()
         request.update_block_hashes()
-        return True
-    # A resumable session may retract tokens, and prompt embeddings have no token ids to hash.
-    return bool(request.resumable or request.prompt_embeds is not None)
+    return not is_shareable(request)
+
+
+def is_shareable(request: Any) -> bool:
+    """A resumable session may retract tokens, and prompt embeddings have no token ids to hash."""
+    return not (request.resumable or request.prompt_embeds is not None or _difference_from_plain(request))
 
 
 def _difference_from_plain(request: Any) -> str:

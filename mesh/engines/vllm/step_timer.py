@@ -1,9 +1,13 @@
-"""Measures a vLLM engine's prefill throughput from the duration of its steps. Has no clock and does no I/O."""
+"""Measures a vLLM engine's prefill throughput from the duration of its steps. Has no clock and does no I/O.
+
+A worker's report does not say which step has ended: with transfer polling, vLLM adds it to an earlier step's output. So
+a step has ended when the tokens of one of its requests are not in flight any more.
+"""
 
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from kvmesh.engines.rate import PrefillRate
 
@@ -11,25 +15,37 @@ DECODED_SHARE_MAX: Final = 0.25
 """Steps with a larger share of decode tokens are not timed: decoding is memory-bound, and far slower per token."""
 
 
+class _Step(NamedTuple):
+    tokens: int
+    planned_at: float
+    request: Any
+    preemptions: int
+    computed_before: int
+
+    @property
+    def has_ended(self) -> bool:
+        computed = self.request.num_computed_tokens - self.request.num_in_flight_tokens
+        return bool(self.request.num_preemptions == self.preemptions and computed > self.computed_before)
+
+
 class StepTimer:
     """Times the steps of one engine for `rate`."""
 
     def __init__(self, rate: PrefillRate) -> None:
         self._rate = rate
-        self._steps: deque[tuple[int, int, float]] = deque(maxlen=8)
-        """Steps without output yet: (step, tokens, time at which it was planned)."""
+        self._steps: deque[_Step] = deque(maxlen=8)
+        """Those without output yet."""
         self._output_at = 0.0
 
-    def planned(self, step: int, tokens: int, now: float, *, decoded: int = 0) -> None:
-        """A step that computes `tokens` tokens goes to the workers. `decoded` of them are decode tokens."""
+    def planned(self, request: Any, tokens: int, now: float, *, decoded: int = 0) -> None:
+        """A step with `request` goes to the workers. It computes `tokens` tokens, `decoded` of them for decoding."""
         if decoded <= DECODED_SHARE_MAX * tokens:
-            self._steps.append((step, tokens, now))
+            self._steps.append(_Step(tokens, now, request, request.num_preemptions, request.num_computed_tokens))
 
-    def processed(self, step: int, now: float) -> None:
-        """The output of `step` has come."""
-        while self._steps and self._steps[0][0] <= step:
-            number, tokens, planned_at = self._steps.popleft()
-            if number == step:
+    def processed(self, now: float) -> None:
+        """The scheduler has processed the output of a step."""
+        while any(step.has_ended for step in self._steps):
+            if (step := self._steps.popleft()).has_ended:
                 # Steps may overlap. An overlapping step is timed from the previous output to its own.
-                self._rate.observe(tokens, now - max(planned_at, self._output_at))
+                self._rate.observe(step.tokens, now - max(step.planned_at, self._output_at))
         self._output_at = now

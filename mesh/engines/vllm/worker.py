@@ -9,8 +9,8 @@ at most. vLLM may give a save's blocks to other requests meanwhile. The save is 
 written there, and chunks copied after that are discarded.
 
 On a GPU, kernels that vLLM has launched may still be pending: a drafter writes its layers after the output that vLLM's
-scheduler waits for, and free blocks may still be written to. So every copy first waits for the work that was launched
-before its step.
+scheduler waits for, and free blocks may still be written to. So a copy first waits for the work that was launched
+before its step, except for the loads of `StepPlan.are_blocks_idle`.
 
 Nothing is loaded layer by layer while the model computes other layers. Loading is a small part of the TTFT of a remote
 cache hit, so little could be hidden. And all requests of a step would wait for its slowest layer.
@@ -44,7 +44,8 @@ from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
 ENGINE_LOAD_THREADS: Final = 4
-"""Loads that run at the same time in one worker."""
+"""Loads that run at the same time in one worker. As many more are kept for local hits, which must not wait for the
+network."""
 ENGINE_THREADS_START_S: Final = 5.0
 """How long a new pool thread waits for the others to start."""
 
@@ -69,6 +70,7 @@ class MeshConnectorWorker:
         self._rank = rank
         self._device = next(iter(caches.values())).device
         self._loaders = _threads(ENGINE_LOAD_THREADS, "kvmesh-loads", self._device)
+        self._local_loaders = _threads(ENGINE_LOAD_THREADS, "kvmesh-local-loads", self._device)
         self._savers = _threads(1, "kvmesh-saves", self._device)
         self._wait_for_model: Callable[[], object] = lambda: None
         """Blocks until the GPU work that was launched before the current step is done."""
@@ -106,10 +108,11 @@ class MeshConnectorWorker:
         if not self._may_pin and self._device.type == "cuda":
             self._may_pin = True  # only after vLLM's CUDA graph capture, which registering host memory would break
             self._loaders.submit(self._connect)
-        self._report.step = plan.step if plan.tokens else self._report.step
         for load in plan.loads:
             cancelled = self._cancelled_loads[load.request_id] = threading.Event()
-            self._loaders.submit(self._load, load, cancelled, self._wait_for_model)
+            threads = self._local_loaders if load.is_local else self._loaders
+            wait_for_model = (lambda: None) if plan.are_blocks_idle else self._wait_for_model
+            threads.submit(self._load, load, time.monotonic(), cancelled, wait_for_model)
         for save in plan.saves:
             if self._rank in save.slices:
                 cancelled = self._cancelled_saves[save.job_id] = threading.Event()
@@ -132,6 +135,15 @@ class MeshConnectorWorker:
         for request_id in loaded:
             del self._cancelled_loads[request_id]
         return loaded, failed
+
+    def take_whole_loads(self) -> dict[str, float]:
+        """Those of `take_finished_loads` that have filled all their blocks, each with the time that it took."""
+        with self._lock:
+            whole = (self._loaded & self._report.load_s.keys()) - self._report.partial_loads.keys()
+            self._loaded -= whole
+            for request_id in whole:
+                del self._cancelled_loads[request_id]
+            return {request_id: self._report.load_s.pop(request_id) for request_id in whole}
 
     def take_invalid_block_ids(self) -> set[int]:
         """Blocks that a load should have filled and did not.
@@ -161,8 +173,8 @@ class MeshConnectorWorker:
     def close(self) -> None:
         """Start nothing more, and disconnect from the agent. Transfers that run end by their deadline."""
         self.cancel_loads(self._cancelled_loads)
-        self._loaders.shutdown(wait=False, cancel_futures=True)
-        self._savers.shutdown(wait=False, cancel_futures=True)
+        for threads in (self._loaders, self._local_loaders, self._savers):
+            threads.shutdown(wait=False, cancel_futures=True)
         self._link.close()
 
     # --- the threads -----------------------------------------------------------------------------------------------
@@ -177,8 +189,9 @@ class MeshConnectorWorker:
                 if mesh.node != self._node:
                     self._node = self._report.nodes[self._rank] = mesh.node
 
-    def _load(self, load: LoadJob, cancelled: threading.Event, wait_for_model: Callable[[], object]) -> None:
-        start = time.monotonic()
+    def _load(
+        self, load: LoadJob, start: float, cancelled: threading.Event, wait_for_model: Callable[[], object]
+    ) -> None:
         counts: Counter[str] = Counter()
         own = [  # other stages of the pipeline may have other forms of layers
             [_Progress(kind, part) for kind, part in parts.items() if kind in self._caches]

@@ -216,7 +216,7 @@ def test_a_worker_registers_after_graph_capture_and_unregisters_on_its_own_gpu(a
         wait_until(lambda: (report := worker.take_report()) and report.nodes == {0: "a"}, 10, "it has connected")
         assert not any(thread.name == "kvmesh-pins" for thread in threading.enumerate())
         runtime.is_capturing = False
-        worker.start_kv_transfers(StepPlan(1, 0))
+        worker.start_kv_transfers(StepPlan())
         wait_until(cache.gpu.has_passed, 10, "the self-test has passed")
         assert len(runtime.registered) == 2
         agents.stop("a")

@@ -51,7 +51,9 @@ def config_of(folder: Path, **changes: Any) -> Any:
             hf_config=Fields(to_dict=lambda: {"rope_theta": 10_000.0, "_name_or_path": str(folder)}),
         ),
         load_config=Fields(load_format="auto", download_dir=None),
-        parallel_config=Fields(rank=0, tensor_parallel_size=1, pipeline_parallel_size=1, data_parallel_size=1),
+        parallel_config=Fields(
+            rank=0, tensor_parallel_size=1, pipeline_parallel_size=1, data_parallel_size=1, world_size=1
+        ),
         cache_config=Fields(cache_dtype="auto", enable_prefix_caching=True),
         speculative_config=None,
     )

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 import kvmesh.engines.vllm
+from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.test_link import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
@@ -134,8 +135,11 @@ class Engine:
         _, loaded = self.worker.get_finished(set())
         assert not self.worker.get_block_ids_with_load_errors()
         meta = pickle.loads(pickle.dumps(self.worker.build_connector_worker_meta()))
-        self.scheduler.update_connector_output(Fields(kv_connector_worker_meta=meta, finished_recving=loaded))
-        return loaded or set()
+        return self.output(meta, loaded)
+
+    def output(self, meta=None, loaded=None) -> set[str]:
+        self.scheduler.update_connector_output(output := Fields(kv_connector_worker_meta=meta, finished_recving=loaded))
+        return output.finished_recving or set()
 
     def offered(self, request: Any) -> int:
         """What the connector offers, once it knows."""
@@ -205,7 +209,10 @@ def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable
     b.scheduler.update_state_after_alloc(second, Fields(get_block_ids=lambda: (b.blocks["second"],)), 96)
     sources = b.scheduler.get_external_cache_hit_sources(second, 96)
     assert {source.name: tokens for source, tokens in sources.items()} == {"HOST": 96}
-    wait_until(lambda: b.step({}) == {"second"}, 10, "it is loaded")
+    assert b.scheduler.may_load_async(second)
+    b.worker.bind_connector_metadata(b.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})))
+    wait_until(lambda: b.output() == {"second"}, 10, "an output has the load, though the worker was not polled")
+    assert not b.step({})
     for name, layer in a.cache.items():
         assert torch.equal(b.cache[name][[8, 7, 6, 5, 4, 3]], layer[[3, 1, 4, 5, 9, 2]])
     counts = b.scheduler.get_kv_connector_stats().data
@@ -224,6 +231,26 @@ def test_vllm_must_not_reset_the_block_size_of_a_recurrent_model(connector, tmp_
     connector.MeshConnector(config, connector.base.KVConnectorRole.SCHEDULER, cache_config).shutdown()
     assert config.cache_config.user_specified_block_size == is_recurrent
     assert cache_config.prefix_cache_retention_interval == 256 * is_recurrent
+
+
+def test_a_request_that_arrives_during_a_prefill_is_prefetched(start) -> None:
+    class Core:
+        set_weight_version = collective_rpc = print
+
+        def __init__(self):
+            self.engine = start()
+
+        def preprocess_add_request(self, name):
+            return request_of(name), 0
+
+    engine, lookups = (core := Core()).engine, []
+    engine.step({})
+    engine.scheduler.on_new_request(request_of("long"))
+    engine.blocks["long"] = [*range(1, 8)]
+    engine.step({"long": 100})
+    engine.scheduler._connector_scheduler._lookups.submit = lookups.append
+    assert [core.preprocess_add_request(name)[0].request_id for name in range(20)] == [*range(20)]
+    assert [lookup.prefetches for lookup in lookups] == [True] * 8
 
 
 def test_no_error_of_ours_reaches_vllm(start: Callable[[], Engine], caplog: pytest.LogCaptureFixture) -> None:
@@ -252,7 +279,7 @@ def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     }
     for name, (arguments, answer) in hooks.items():
         assert getattr(engine.scheduler, name)(*arguments) == answer, name
-    assert engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})).plan.tokens == 0
+    assert engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})).plan == StepPlan()
     engine.worker.bind_connector_metadata(engine.scheduler.build_connector_meta(Fields(num_scheduled_tokens={})))
     assert engine.worker.get_finished(set()) == (None, None)
     assert engine.worker.get_block_ids_with_load_errors() == set()

@@ -61,7 +61,7 @@ class Worker:
 
     def step(self, **jobs: Any) -> None:
         self.worker.note_model_work()
-        self.worker.start_kv_transfers(StepPlan(1, 1, **jobs))
+        self.worker.start_kv_transfers(StepPlan(**jobs))
 
     def save(self, blocks: list[int]) -> None:
         self.step(saves=[SaveJob(1, 0, {0: self.slice}, [blocks], 1.0, None)])

@@ -10,6 +10,7 @@ from collections import Counter
 from dataclasses import replace
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -183,9 +184,12 @@ def test_steps_of_many_decoding_requests_do_not_lower_the_prefill_rate():
     timer = StepTimer(rate)
     for step in range(1, 200):
         tokens, seconds = (2144, 2144 / 20_000) if step % 50 == 1 else (96, 0.025)
-        timer.planned(step, tokens, now, decoded=96)
-        now += seconds
-        timer.processed(step, now)
+        request = SimpleNamespace(num_computed_tokens=0, num_in_flight_tokens=0, num_preemptions=0)
+        timer.planned(request, tokens, now, decoded=96)
+        request.num_computed_tokens = request.num_in_flight_tokens = 1
+        timer.processed(now := now + 0.01)  # the output of the step before, as under asynchronous scheduling
+        request.num_in_flight_tokens = 0
+        timer.processed(now := now + seconds)
         assert rate.tokens_per_s == pytest.approx(20_000)
 
 
