@@ -1,4 +1,4 @@
-"""The policies of `kvmesh replay`, which select nodes: that of kvmesh, simple ones, and the formulas of two routers.
+"""The policies of `kvmesh replay`, which select nodes: that of kvmesh, simple ones, and the formulas of three routers.
 
 All of them know the same of each node: its queue, and the chunks of the prompt that it has or will soon have.
 """
@@ -45,7 +45,7 @@ def dynamo(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
     tokens, chunk_tokens = job.request.input_length, replay.machine.chunk_tokens
 
     def blocks(cost: Cost) -> float:
-        active = replay.nodes[cost.node].active
+        active = replay.nodes[cost.node].account.gpu.used
         to_prefill = max(0, tokens - cost.held_chunks * chunk_tokens)
         waiting = cost.queue_s * replay.machine.prefill_tokens_per_s
         return (to_prefill + waiting) / chunk_tokens + len(active) + sum(key not in active for key in job.keys)
@@ -70,6 +70,17 @@ def sglang(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
     return _lowest(replay, costs, lambda cost: len(nodes[cost.node].table.holdings))
 
 
+def lmetric(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
+    """The lowest product of new prefill tokens, the queued ones included, and batch size (arXiv 2603.15202)."""
+    machine = replay.machine
+
+    def product(cost: Cost) -> float:
+        new = max(job.request.input_length - cost.held_chunks * machine.chunk_tokens, 1)
+        return (new + cost.queue_s * machine.prefill_tokens_per_s) * (replay.nodes[cost.node].requests + 1)
+
+    return _lowest(replay, costs, product)
+
+
 POLICIES: Final[dict[str, Policy]] = {
     "kvmesh": ours,
     "round-robin": round_robin,
@@ -77,6 +88,7 @@ POLICIES: Final[dict[str, Policy]] = {
     "longest-prefix": longest_prefix,
     "dynamo": dynamo,
     "sglang": sglang,
+    "lmetric": lmetric,
 }
 
 

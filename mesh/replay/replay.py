@@ -1,4 +1,4 @@
-"""Simulates a cluster with a trace of requests, in virtual time. The store, the map and the node selector are real.
+"""Simulates a cluster with a trace of requests, in virtual time. Store, map, accounts and node selector are real.
 
 For each request, a policy selects a node, where the request waits for its turn. Then it leases the chunks that the node
 holds. If a peer holds more, and fetching is faster than computing, these are fetched while the engine continues with
@@ -14,6 +14,7 @@ node's memory and the GPU; the delay of the map. No I/O, no clock; the random so
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
@@ -34,9 +35,12 @@ from kvmesh.fetch.price import PRICE_SHARE, prefill_s
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import Quotas
 from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.spill import SimulatedSpiller
+from kvmesh.routing.account import EngineAccount, SentRequest
+from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.store.chunk import Chunk
@@ -91,10 +95,9 @@ class Job(msgspec.Struct, eq=False):
     request: TracedRequest
     arrived_s: float
     keys: list[bytes]
+    sent: SentRequest
     space_id: bytes = _SPACE_ID
     """The tag of its tenant, padded."""
-    prefill_s: float = 0.0
-    """The expected time to compute it."""
     have: int = 0
     """The first chunks that its node holds."""
     keeps: bool = False
@@ -144,26 +147,16 @@ class Node:
         self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=self.order)
         self.table = table
         self.waiting: deque[Job] = deque()
-        self.waiting_s = 0.0
-        """The expected time to compute these."""
         self.is_computing = False
-        self.computes_until_s = 0.0
         self.link = link
         self.busy_s = 0.0
-        self.requests = 0
-        """The requests whose last token is not yet generated."""
-        self.active: Counter[bytes] = Counter()
-        """The chunks of these."""
+        self.account = EngineAccount()
+        """What a router knows of its engine."""
 
-    def queue_s(self, now: float) -> float:
-        """The time that the engine needs for the prompts that it has."""
-        return max(0.0, self.computes_until_s - now) + self.waiting_s
-
-    def next(self) -> Job:
-        """Take the next job of the queue."""
-        job = self.waiting.popleft()
-        self.waiting_s = self.waiting_s - job.prefill_s if self.waiting else 0.0  # so that no rounding error stays
-        return job
+    @property
+    def requests(self) -> int:
+        """Those whose last token is not yet generated."""
+        return len(self.account.open)
 
 
 Policy = Callable[["Replay", Job, Sequence[Cost]], Cost]
@@ -188,6 +181,9 @@ class Replay:
         for node in self.nodes.values() if caches else ():
             node.spiller = SimulatedSpiller(node, caches, self._map, machine.link_bytes_per_s, self._clock, self._at)
         self._paths = dict.fromkeys(self._holders, machine.link_bytes_per_s)
+        for node in self.nodes.values():  # the engine has no limit of slots, and no cache of its own
+            load = NodeLoad(paths=self._paths, report=EngineReport(slots=sys.maxsize))
+            node.account.correct(load, machine.prefill_tokens_per_s)
         self._by_tenant: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
@@ -235,13 +231,13 @@ class Replay:
     # --- the events of a request -----------------------------------------------------------------------------------
     def _arrive(self, request: TracedRequest, keeps: bool) -> None:
         machine = self.machine
-        job = Job(request, self.now, [id_.to_bytes(KEY_BYTES, "little") for id_ in request.hash_ids], keeps=keeps)
+        keys = [id_.to_bytes(KEY_BYTES, "little") for id_ in request.hash_ids]
+        prompt = ChunkedPrompt(keys, request.input_length, machine.chunk_tokens, machine.chunk_bytes)
+        job = Job(request, self.now, keys, SentRequest(prompt, 0.0, is_stream=True), keeps=keeps)
         if request.tenant:
             job.space_id = tag_of(request.tenant).encode().ljust(NAMESPACE_ID_BYTES, b"\0")
-        prompt = ChunkedPrompt(job.keys, request.input_length, machine.chunk_tokens, machine.chunk_bytes)
-        rate = machine.prefill_tokens_per_s
         candidates = [
-            Candidate(node.name, node.queue_s(self.now) * rate, rate, self._paths, node.requests)
+            replace(node.account.candidate(node.name, prompt, self.now), gpu_chunks=None)
             for node in self.nodes.values()
         ]
         costs = self.selector.costs(prompt, candidates, self._map.runs(job.keys), self.now)
@@ -250,17 +246,15 @@ class Replay:
         self.arrived += 1
         self._blocks += len(job.keys)
         node = self.nodes[cost.node]
-        node.requests += 1
-        node.active.update(job.keys)
-        job.prefill_s = cost.prefill_s
+        job.sent.prefill_s = cost.prefill_s
+        node.account.add(job.sent, self.now)
         node.waiting.append(job)
-        node.waiting_s += job.prefill_s
         self._go_on(node)
 
     def _go_on(self, node: Node) -> None:
         """Compute the next job. If it fetches chunks first, continue with the one after it."""
         while node.waiting and not node.is_computing:
-            job = node.next()
+            job = node.waiting.popleft()
             if not job.has_leased:
                 job.has_leased = True
                 node.store.add_owner(job)
@@ -273,16 +267,14 @@ class Replay:
             took_s = self._remaining_s(job, job.have)
             node.is_computing = True
             node.busy_s += took_s
-            node.computes_until_s = self.now + took_s
-            self._at(node.computes_until_s, partial(self._computed, node, job))
+            self._at(self.now + took_s, partial(self._computed, node, job))
 
     def _fetch(self, node: Node, job: Job) -> bool:
         """Read chunks from the node's disk and fetch them from a peer, as far as the router's cost model says."""
         machine, runs = self.machine, self._map.runs(job.keys, exclude=(node.name,))
-        prompt = ChunkedPrompt(job.keys, job.request.input_length, machine.chunk_tokens, machine.chunk_bytes)
         own = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
         one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths)
-        plan = self.selector.plan(prompt, one, job.have, job.have + own, self.selector.sources(runs))
+        plan = self.selector.plan(job.sent.prompt, one, job.have, job.have + own, self.selector.sources(runs))
         own_end, read_until_s = job.have + plan.read_chunks, self.now
         if plan.read_chunks:
             read_until_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
@@ -319,14 +311,13 @@ class Replay:
 
     def _landed(self, node: Node, job: Job, chunks: int) -> None:
         self._store(node, job, chunks)
-        job.have, job.prefill_s = chunks, self._remaining_s(job, chunks)
+        job.have = chunks
         node.waiting.appendleft(job)
-        node.waiting_s += job.prefill_s
         self._go_on(node)
 
     def _computed(self, node: Node, job: Job) -> None:
         self._first_tokens_s.append(self.now - job.arrived_s)
-        self._ended_s = self.now
+        self._ended_s = job.sent.begun_at = self.now
         if job.request.tenant is not None:
             self._by_tenant[job.request.tenant].update(blocks=len(job.keys), hits=job.have)
         self._store(node, job, len(job.keys))
@@ -342,11 +333,7 @@ class Replay:
             for key in job.keys:
                 if node.store.get(key) is not None:
                     node.disk.write(key)
-        node.requests -= 1
-        node.active.subtract(job.keys)
-        for key in job.keys:
-            if not node.active[key]:
-                del node.active[key]
+        node.account.end(job.sent, self.now)
 
     # --- helpers ---------------------------------------------------------------------------------------------------
     def _new_nodes(self, prefix: str, count: int, chunks: int, machine: Machine) -> dict[str, Node]:

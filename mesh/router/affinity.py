@@ -1,16 +1,14 @@
 """Chooses among the engines of one host. They share an agent, so the cluster index cannot tell them apart.
 
-The router remembers which chunks it sent to which engine. A prompt goes to the engine that has had most of it, whose
-GPU cache probably still has that prefix, unless that engine is much busier than another. No I/O.
+A prompt goes to the engine whose GPU cache has most of it by its account, unless that engine is much busier than
+another. No I/O.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
-from itertools import takewhile
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final, NamedTuple
 
@@ -21,8 +19,6 @@ from kvmesh.routing.node_selector import DECODE_TOKENS
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
 
-REMEMBERED_CHUNKS_MAX: Final = 262_144
-"""Across all engines; the oldest are forgotten. The GPUs of 64 engines hold about this many chunks."""
 BUSIER_TOKENS: Final = 8 * DECODE_TOKENS
 RELOAD_SHARE: Final = 0.25
 """An engine is much busier if its backlog exceeds another's by `BUSIER_TOKENS`, and by this share of the prefix.
@@ -37,11 +33,10 @@ class _Option(NamedTuple):
 
 
 class EngineAffinity:
-    """The prefixes that were sent to each engine of `pool`."""
+    """Compares the engines of `pool`."""
 
     def __init__(self, pool: EnginePool) -> None:
         self._pool = pool
-        self._sent: OrderedDict[tuple[str, bytes], None] = OrderedDict()
 
     def by_node(
         self, engines: Iterable[Engine], prompt_for: Callable[[NodeLoad], ChunkedPrompt], max_wait_s: float = inf
@@ -55,22 +50,12 @@ class EngineAffinity:
             for node, own in on_node.items()
         }
 
-    def sent(self, engine: Engine, keys: Sequence[bytes]) -> None:
-        """Record that a prompt with these chunks was sent to `engine`."""
-        if engine.node not in self._pool.shared_nodes:
-            return
-        for key in reversed(keys):  # the end of a prompt is forgotten first
-            self._sent[engine.name, key] = None
-            self._sent.move_to_end((engine.name, key))
-        while len(self._sent) > REMEMBERED_CHUNKS_MAX:
-            self._sent.popitem(last=False)
-
     def _option(self, engine: Engine, prompt_for: Callable[[NodeLoad], ChunkedPrompt], max_wait_s: float) -> _Option:
         load = self._pool.load_of(engine) or NO_LOAD
         prompt, rate = prompt_for(load), load.prefill_tokens_per_s or PREFILL_TOKENS_PER_S_ASSUMED
         engine.account.correct(load, rate)
-        wait_s = engine.account.wait_s(time.monotonic())
-        chunks = sum(1 for _ in takewhile(lambda key: (engine.name, key) in self._sent, prompt.keys))
+        wait_s = engine.account.wait_s(time.monotonic(), prompt)
+        chunks = engine.account.gpu.cached_chunks(prompt.keys)
         return _Option(
             engine,
             backlog_tokens=wait_s * rate + engine.account.requests * DECODE_TOKENS,

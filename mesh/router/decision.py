@@ -131,7 +131,6 @@ class EngineSelector:
                 self._warnings.warn(f"a decode engine prefills a long prompt{note}")
         if best.fetch_chunks:
             self._prefetch(best.node, prompt)
-        self._affinity.sent(engine, prompt.keys)
         if isinstance(prefill, Prefill):
             if prefill.cost.fetch_chunks:
                 self._prefetch(prefill.engine.node, prefill.prompt)

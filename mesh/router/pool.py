@@ -74,8 +74,6 @@ class EnginePool:
         self._known = {(node, url, 0): self._new(node, url, 0) for node, url in self._backends}
         self._lost_models: dict[str, float] = {}
         """The models of forgotten engines, and until when they count as known."""
-        self.shared_nodes = self._shared_nodes()
-        """The nodes with several engines."""
         self._must_check = asyncio.Event()
         self._reading = asyncio.Lock()
         self._sleep = SleepProbe()
@@ -104,7 +102,6 @@ class EnginePool:
                 self._lost_models = dict(list(lost.items())[-LOST_MODELS_MAX:])
             engine.role = (engine.node in loads and loads[engine.node].role_of(engine.url)) or engine.role
         self.has_roles = any(engine.role != "both" for engine in self.all())
-        self.shared_nodes = self._shared_nodes()
 
     def _new(self, node: str, url: str, rank: int) -> Engine:
         def on_change(state: State, why: str) -> None:
@@ -114,9 +111,6 @@ class EnginePool:
 
         engine = Engine(node, url, rank, state=EngineState(on_change))
         return engine
-
-    def _shared_nodes(self) -> set[str]:
-        return {node for node, engines in Counter(node for node, _, _ in self._known).items() if engines > 1}
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
         """The engine's load as its agent last reported it; None if that agent does not respond."""

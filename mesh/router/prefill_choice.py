@@ -80,7 +80,6 @@ class PrefillChooser:
         if best.queue_s > self._queue_s_max or own.space is None:
             why = f"the prefill engines have queues of over {self._queue_s_max:g} s"
             return NoPrefill(why, min(cost.queue_s for cost in costs))
-        self._affinity.sent(by_node[best.node], own.keys)
         wait_s = round(min(max(WAIT_FACTOR * best.total_s, WAIT_S_MIN), PREFILL_WAIT_S_MAX), 1)
         expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
         return Prefill(by_node[best.node], expected, own, best, self._routes.cached_tokens(own))

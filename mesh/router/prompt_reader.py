@@ -3,7 +3,7 @@
 Only an engine knows its chat templates, so the tokens come from one. vLLM renders a whole request (``PATH/render``) if
 it runs with ``--enable-scale-out``, and always tokenizes texts and messages (``/tokenize``). If an engine does neither,
 the tokens stay unknown, and the log says so once a minute. A prompt that mostly repeats an earlier one is routed by the
-earlier tokens (`token_cache`), and is tokenized in the background for the next turn.
+earlier tokens (`token_cache`), and its new end is tokenized in the background for the next turn (`continuation`).
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ import logging
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
 
+from kvmesh.router.continuation import end_of, joined
 from kvmesh.router.engine import Engine
 from kvmesh.router.model_name import model_outside_json
 from kvmesh.router.pool import UNREACHABLE, is_own_fault
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
-from kvmesh.router.token_cache import TEXT_BYTES_MIN, TokenCache
+from kvmesh.router.token_cache import TEXT_BYTES_MIN, KnownPrefix, TokenCache
 from kvmesh.routing.body import CHARS_OF_TOKEN, Body, first_prompt, to_tokenize, tokens_left_out
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
@@ -46,6 +48,8 @@ LEARN_DELAY_S: Final = 0.1
 """Background tokenizing waits this long, so that the engine tokenizes the client's own request first."""
 LEARNING_BYTES_MAX: Final = 16 << 20
 """The total size of routed requests that wait for background tokenizing."""
+JOINS_MAX: Final = 15
+"""After so many turns a conversation is tokenized whole, in case its template has changed the earlier part."""
 WARNING_INTERVAL_S: Final = 60.0
 _ABSENT: Final = msgspec.Raw()
 _LISTED: Final = re.compile(rb'\[\s*["\[]')
@@ -170,16 +174,30 @@ class PromptReader:
                 self._cache.add(scope, text, found.front)
             return found
 
-        async def learn() -> None:
+        async def learn(scope: bytes, known: KnownPrefix) -> None:
             await asyncio.sleep(LEARN_DELAY_S)
-            await ask()
+            if tokens := await self._continued(request, text, known, find(), headers):
+                self._cache.add(scope, text, tokens, known.joins + 1)
+            else:
+                await ask()
 
         if scope is None or (known := self._cache.find(scope, text)) is None:
             return await ask()
         if known.more_tokens >= LEARN_TOKENS_MIN and sum(self._learning.values()) + len(body) <= LEARNING_BYTES_MAX:
-            self._learning[task := asyncio.create_task(learn())] = len(body)
+            self._learning[task := asyncio.create_task(learn(scope, known))] = len(body)
             task.add_done_callback(self._learning.pop)
-        return _Tokens(*known)
+        return _Tokens(known.tokens, known.more_tokens)
+
+    async def _continued(
+        self, request: Body, text: bytes, known: KnownPrefix, engine: Engine | None, headers: Mapping[str, str]
+    ) -> list[int] | None:
+        """The tokens of a prompt, if tokenizing its end is enough."""
+        if engine is None or not known.earlier or known.joins >= JOINS_MAX:
+            return None
+        with suppress(*NO_TOKENS, OverflowError):
+            if (end := end_of(to_tokenize(request)[0], text, known.more_bytes)) is not None:
+                return joined(known.earlier, await self._client.tokenize(engine.url, end, headers) or ())
+        return None
 
     async def _ask_engines(
         self, path: str, body: bytes, request: Body, find: Callable[[], Engine | None], headers: Mapping[str, str]

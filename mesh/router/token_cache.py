@@ -19,10 +19,11 @@ from typing import Final, NamedTuple
 import xxhash
 
 BLOCK_BYTES: Final = 256
-TEXT_BYTES_MIN: Final = 4096
+TEXT_BYTES_MIN: Final = 1024
 """Shorter texts are not cached, because they are tokenized quickly."""
 KNOWN_SHARE_MIN: Final = 0.5
-"""The known prefix must cover this fraction of a text; otherwise the rest may decide the route."""
+"""The known prefix must cover this fraction of a text; otherwise the rest may decide the route. Any share will do if
+the text continues a whole earlier prompt."""
 CACHE_BYTES_MAX: Final = 32 << 20
 _BLOCK_ENTRY_BYTES: Final = 100
 
@@ -32,6 +33,11 @@ class KnownPrefix(NamedTuple):
 
     tokens: Sequence[int]
     more_tokens: int
+    more_bytes: int
+    earlier: Sequence[int]
+    """All tokens of the earlier prompt, if this one continues it."""
+    joins: int
+    """For how many turns in a row `earlier` was continued (`continuation`) instead of tokenized whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +45,7 @@ class _Prompt:
     tokens: array[int]
     text_bytes: int
     blocks: array[int]
+    joins: int
 
     @property
     def size_bytes(self) -> int:
@@ -60,20 +67,25 @@ class TokenCache:
         """The estimated tokens of the text's known prefix. None unless earlier prompts cover most of the text."""
         blocks = self._blocks(scope, text)
         known = next((count for count in range(len(blocks), 0, -1) if blocks[count - 1] in self._by_block), 0)
-        if not known or known * BLOCK_BYTES < KNOWN_SHARE_MIN * len(text):
+        if not known:
             return None
         prompt = self._by_block[blocks[known - 1]]
+        continues = known + 1 >= len(prompt.blocks)
+        if not continues and known * BLOCK_BYTES < KNOWN_SHARE_MIN * len(text):
+            return None
         self._prompts.move_to_end(prompt.blocks[-1])
         per_byte = len(prompt.tokens) / prompt.text_bytes
         shared = int(known * BLOCK_BYTES * per_byte)
-        return KnownPrefix(prompt.tokens[:shared].tolist(), max(round(len(text) * per_byte) - shared, 0))
+        more, more_bytes = max(round(len(text) * per_byte) - shared, 0), len(text) - known * BLOCK_BYTES
+        earlier = prompt.tokens if continues else ()
+        return KnownPrefix(prompt.tokens[:shared].tolist(), more, more_bytes, earlier, prompt.joins)
 
-    def add(self, scope: bytes, text: bytes, tokens: Sequence[int]) -> None:
+    def add(self, scope: bytes, text: bytes, tokens: Sequence[int], joins: int = 0) -> None:
         """An engine has tokenized this text."""
         if not (blocks := self._blocks(scope, text)):
             return
         try:
-            prompt = _Prompt(array("I", tokens), len(text), blocks)
+            prompt = _Prompt(array("I", tokens), len(text), blocks, joins)
         except OverflowError:  # not valid token ids
             return
         if blocks[-1] in self._prompts:

@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from kvmesh.routing.gpu_cache import GpuCache
 from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_selector import Candidate
 from kvmesh.routing.prompt import ChunkedPrompt
 
 ENDED_KEPT_S: Final = 5.0
@@ -23,6 +25,10 @@ LATE_STREAMS_MIN: Final = 3
 """So many late streams show a queue. One alone may wait for its own image or grammar."""
 DECODE_S_ASSUMED: Final = 2.0
 DECODE_NEW_SHARE: Final = 0.05
+PROMPTS_SHARE: Final = 0.95
+"""The rest of an engine's KV cache goes to responses, and to blocks that are not full."""
+CACHE_TOKENS_ASSUMED: Final = 1 << 20
+CACHE_TOKENS_MAX: Final = 1 << 25
 
 
 @dataclass(eq=False, slots=True)
@@ -57,17 +63,22 @@ class EngineAccount:
         """This router's requests that the last report includes."""
         self._reported_prefill_s = 0.0
         self._rate = inf
+        self.gpu = GpuCache()
+        self._foreign_tokens = 0.0
+        """Of the KV cache, in use by other clients' requests."""
         self._decode_s, self._decoded = DECODE_S_ASSUMED, 0
 
     def add(self, request: SentRequest, now: float) -> None:
         """A request is sent."""
         request.sent_at, request.due_at = now, now + self._prefill_wait_s(now) + request.prefill_s
         self.open[request] = None
+        self.gpu.add(request.prompt, (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens)
 
     def end(self, request: SentRequest, now: float) -> None:
         """A request has ended in any way."""
         del self.open[request]
         request.ended_at = now
+        self.gpu.end(request.prompt, is_cached=request.begun_at <= now)
         self._ended.append(request)
         while self._ended[0].ended_at < now - ENDED_KEPT_S:
             self._ended.popleft()
@@ -83,15 +94,36 @@ class EngineAccount:
             self._load, at = load, load.reported_at
             self._reported = [one for one in (*self._ended, *self.open) if one.sent_at <= at < one.ended_at]
             self._reported_prefill_s = sum(one.prefill_left_s(at) for one in self._reported)
+            used_tokens = (load.report.blocks - load.report.free_blocks) * load.report.block_tokens
+            self._foreign_tokens = max(used_tokens, 0) * self._foreign_requests / max(load.open_requests, 1)
 
     @property
     def requests(self) -> float:
         """The open requests of all clients, for each rank."""
         return len(self.open) / self._load.ranks + self._foreign_requests
 
-    def wait_s(self, now: float) -> float:
+    def wait_s(self, now: float, prompt: ChunkedPrompt | None = None) -> float:
         """Until the engine would begin to prefill one more prompt."""
-        return max(self._prefill_wait_s(now), self._slot_wait_s(now))
+        block_wait_s = 0.0 if prompt is None else self._block_wait_s(prompt)
+        return max(self._prefill_wait_s(now) + block_wait_s, self._slot_wait_s(now))
+
+    def candidate(self, node: str, prompt: ChunkedPrompt, now: float) -> Candidate:
+        """The engine as `NodeSelector` takes it."""
+        queue_tokens, in_gpu = self.wait_s(now, prompt) * self._rate, self.gpu.cached_chunks(prompt.keys)
+        return Candidate(node, queue_tokens, self._rate, self._load.paths, self.requests, gpu_chunks=in_gpu)
+
+    @property
+    def _cache_tokens(self) -> float:
+        """0 if unknown."""
+        report = self._load.report
+        return min(PROMPTS_SHARE * report.blocks * report.block_tokens * self._load.ranks, CACHE_TOKENS_MAX)
+
+    def _block_wait_s(self, prompt: ChunkedPrompt) -> float:
+        """Until enough requests have ended for the prompt to fit. A full cache turns over once in a response's time."""
+        used, capacity = self.gpu.used_tokens + self._foreign_tokens, self._cache_tokens
+        if not capacity or not used or (excess := used + self.gpu.needed_tokens(prompt) - capacity) <= 0:
+            return 0.0
+        return self._decode_s * (excess + used / max(self.requests, 1) / 2) / capacity
 
     @property
     def _foreign_requests(self) -> float:

@@ -11,8 +11,10 @@ fetches or reads only chunks that it could not compute sooner (`kvmesh.fetch.pri
 soon as waiting for its holder takes longer than copying it to another node, long before the holder is full. The other
 node is then a holder, too.
 
-Fetching and computing also delay later prompts, and a copy takes memory from other chunks. So both count `WORK_WEIGHT`
-times when nodes are compared. What a node reads from its own disk delays no other prompt, and counts once.
+Nodes are compared by a weighted sum. A prefill also delays later prompts, so it counts `WORK_WEIGHT` times. The copy to
+the GPU is added, unless the engine still has the prefix. The queue of a node that would have to fetch counts
+`MOVE_WEIGHT` times: a session moves to an idle node, but gains nothing in the long run by changing one queue for
+another.
 
 An open request takes one token of each batch until its response is complete. That hardly changes TTFT, but it slows all
 requests of the engine. So when nodes are compared, each counts as `DECODE_TOKENS` more tokens in the queue.
@@ -42,8 +44,7 @@ from kvmesh.fetch.price import PRICE_SHARE, fetch_s, prefill_s
 from kvmesh.routing.prompt import ChunkedPrompt
 
 WORK_WEIGHT: Final = 3.0
-"""Found with `kvmesh replay`. With 1, policies that copy less are better if memory is short. 5 is better then, but
-worse if there is enough memory."""
+MOVE_WEIGHT: Final = 3.0
 DECODE_TOKENS: Final = 256
 """The tokens that an open request is expected to generate yet: about a response in a chat."""
 NEAR_SHARE: Final = 0.01
@@ -59,6 +60,8 @@ BYTES_PER_S_ASSUMED: Final = 1e9
 """The rate of a path that was not measured: that of a link of 10 Gbit/s."""
 DISK_BYTES_PER_S: Final = 2e9
 """The rate of a node's disks that was not measured: that of one NVMe drive."""
+BUS_BYTES_PER_S: Final = 25e9
+"""From a host's memory to one GPU: PCIe 4."""
 RTT_S: Final = 0.001
 """The round trip before a fetch, within one site."""
 
@@ -77,6 +80,8 @@ class Candidate(msgspec.Struct, gc=False):
     """Without one it fetches nothing."""
     assumed_chunks: int = 0
     """The prefix that its engine probably has, though the cluster index does not show it."""
+    gpu_chunks: int | None = None
+    """The prefix that is probably still in its engine's own cache. None: unknown."""
 
 
 class Cost(msgspec.Struct, frozen=True, gc=False):
@@ -148,6 +153,7 @@ class NodeSelector:
         fewest = min((one.open_requests for one in candidates), default=0)
         is_pending = 2 * (sent_chunks - longest) > len(keys)  # most of the prompt is being prefilled on `sent_to`
         costs = []
+        copy_s = prompt.chunk_bytes / BUS_BYTES_PER_S / (prompt.space.shard[1] if prompt.space else 1)
         for one in candidates:
             rate = one.prefill_tokens_per_s
             have, disk_end = held.get(one.node, (0, 0))
@@ -162,7 +168,9 @@ class NodeSelector:
             have += read
             queue_s = one.queue_tokens / rate
             computing_s = prefill_s(max(tokens - (have + missing) * chunk_tokens, 1), rate)
-            weight_s = queue_s + reading_s + WORK_WEIGHT * (fetching_s + computing_s)
+            weight_s = (MOVE_WEIGHT if missing else 1) * queue_s + reading_s + fetching_s + WORK_WEIGHT * computing_s
+            if one.gpu_chunks is not None:
+                weight_s += max(have + missing - one.gpu_chunks, 0) * copy_s
             # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
             if not one.has_agent:
                 weight_s -= (WORK_WEIGHT - 1) * min(prefill_s(max(longest - have, 0) * chunk_tokens, rate), computing_s)

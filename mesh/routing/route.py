@@ -79,18 +79,19 @@ class PromptRouter:
             real = max((run.run_chunks for run in runs), default=0) if is_fetchable else 0
             for name, load in loads.items():
                 rate, has_agent = rates[name], not isinstance(load, AssumedLoad)
-                queue, requests = _queue_tokens(load, reserved.get(name, 0.0)), float(running.get(name, 0))
-                if not has_agent:
-                    queue = min(queue, max(self._busy_until.get(name, now) - now, 0.0) * rate)
                 if accounts is not None:
                     accounts[name].correct(load, rate)
-                    queue, requests = accounts[name].wait_s(now) * rate, accounts[name].requests
-                requests *= fewest_slots / slots.get(name, fewest_slots)  # a larger server takes more
-                fetches = has_agent and not load.is_draining
-                assumed = 0 if fetches else self._sent_chunks(name, prompt)
-                candidates.append(
-                    Candidate(name, queue, rate, load.paths, requests, fetches, assumed if assumed > real else 0)
-                )
+                    one = accounts[name].candidate(name, prompt, now)
+                else:
+                    queue = _queue_tokens(load, reserved.get(name, 0.0))
+                    if not has_agent:
+                        queue = min(queue, max(self._busy_until.get(name, now) - now, 0.0) * rate)
+                    one = Candidate(name, queue, rate, load.paths, running.get(name, 0))
+                one.open_requests *= fewest_slots / slots.get(name, fewest_slots)  # a larger server takes more
+                one.has_agent = has_agent and not load.is_draining
+                if not one.has_agent and (assumed := self._sent_chunks(name, prompt)) > real:
+                    one.assumed_chunks = assumed
+                candidates.append(one)
             costs += self._selector.costs(prompt, candidates, runs, now, in_gpu=in_gpu)
         best = self._selector.choose([cost for cost in costs if cost.queue_s <= max_wait_s] or costs)
         prompt, load = next((prompt, loads[best.node]) for prompt, loads in prompts if best.node in loads)

@@ -37,7 +37,10 @@ class Host:
         self.pool.update_from_agents({"host": msgspec.json.decode(table.load(0.0, {}).encode(), type=NodeLoad)})
 
     def select(self, tokens):
-        return self.selector.select(InferenceRequest("m", tokens=tokens, may_disaggregate=True), (), disaggregates=True)
+        made = self.selector.select(InferenceRequest("m", tokens=tokens, may_disaggregate=True), (), disaggregates=True)
+        if hasattr(made, "engine"):
+            made.engine.account.gpu.add(made.work.prompt, 1e9)
+        return made
 
 
 def prompt(tokens=600):

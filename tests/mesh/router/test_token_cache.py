@@ -57,6 +57,23 @@ def test_later_turns_are_routed_by_the_turn_before_without_a_wait():
         assert len(known) + request.more_tokens == pytest.approx(len(whole), rel=0.02)
 
 
+@pytest.mark.parametrize("form", ["chat", "completion", "thinking", "repetitive"])
+def test_only_the_end_of_a_later_turn_is_tokenized(monkeypatch, form):
+    turns, tokenized, learned = [chat(*[2000] * turn) for turn in range(1, 12)], [], []
+    if form in ("completion", "repetitive"):
+        text = words(22_000) if form == "completion" else "ab" * 11_000
+        turns = [{"model": "m", "prompt": text[: 2000 * turn]} for turn in range(1, 12)]
+    for turn in turns if form == "thinking" else ():
+        turn["messages"][0]["content"] += "</think>"
+    post, add = prompt_reader.TokenizerClient.post, TokenCache.add
+    monkeypatch.setattr(prompt_reader, "LEARN_DELAY_S", 0)
+    monkeypatch.setattr(prompt_reader.TokenizerClient, "post", lambda *args: tokenized.append(args[2]) or post(*args))
+    monkeypatch.setattr(TokenCache, "add", lambda *args: learned.append(args[3]) or add(*args))
+    assert waited(*turns, path=CHAT if "messages" in turns[0] else "/v1/completions") == [True] + [False] * 10
+    assert learned == [*map(tokens_of, turns)]
+    assert (max(map(len, tokenized)) < 5000) == (form in ("chat", "completion"))
+
+
 def test_completions_with_a_shared_prefix_do_not_wait():
     prompts = [{"model": "m", "prompt": words(6000) + words(300, seed)} for seed in (1, 2)]
     assert waited(*prompts, path="/v1/completions") == [True, False]
@@ -65,7 +82,7 @@ def test_completions_with_a_shared_prefix_do_not_wait():
 @pytest.mark.parametrize(
     "second",
     [
-        chat(6000, 7000),
+        chat(3000, 7000),
         chat(6000, model="other"),
         chat(6000, cache_salt="other"),
         chat(6000, tools=[{"type": "function", "function": {"name": "f"}}]),
@@ -82,7 +99,7 @@ def test_clients_with_different_keys_share_nothing():
 
 
 def test_short_prompts_and_disaggregated_ones_are_tokenized():
-    assert waited(chat(1000), chat(1000)) == waited(chat(6000), chat(6000), is_exact=True) == [True, True]
+    assert waited(chat(500), chat(500)) == waited(chat(6000), chat(6000), is_exact=True) == [True, True]
 
 
 def test_close_ends_the_requests_that_no_client_waits_for(monkeypatch):

@@ -1,0 +1,53 @@
+"""A router's model of one engine's own KV cache: what its open requests occupy, and what LRU eviction has left."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, OrderedDict
+from collections.abc import Container, Sequence
+
+from kvmesh.routing.prompt import ChunkedPrompt
+
+
+class GpuCache:
+    """Knows only this router's requests. No I/O."""
+
+    def __init__(self) -> None:
+        self.used_tokens = 0
+        """Of the open requests' prompts. A shared prefix counts once."""
+        self.used: Counter[bytes] = Counter()
+        """By chunk: the open requests that have it."""
+        self._unused: OrderedDict[bytes, None] = OrderedDict()
+        """In the order of eviction."""
+
+    def add(self, prompt: ChunkedPrompt, capacity_tokens: float) -> None:
+        """A request begins."""
+        self.used_tokens += self.needed_tokens(prompt)
+        self.used.update(prompt.keys)
+        for key in prompt.keys:
+            self._unused.pop(key, None)
+        while self._unused and self.used_tokens + len(self._unused) * prompt.chunk_tokens > capacity_tokens:
+            self._unused.popitem(last=False)
+
+    def end(self, prompt: ChunkedPrompt, *, is_cached: bool) -> None:
+        """A request ends. As in vLLM, the end of its prompt is evicted first."""
+        for key in reversed(prompt.keys):
+            if users := self.used.pop(key) - 1:
+                self.used[key] = users
+            elif is_cached:
+                self._unused[key] = None
+        self.used_tokens -= self.needed_tokens(prompt)
+
+    def needed_tokens(self, prompt: ChunkedPrompt) -> int:
+        """The tokens of a prompt that it shares with no open request."""
+        return prompt.tokens - _prefix_end(prompt.keys, self.used) * prompt.chunk_tokens
+
+    def cached_chunks(self, keys: Sequence[bytes]) -> int:
+        """How many leading chunks the engine need not load."""
+        return _prefix_end(keys, self._unused, _prefix_end(keys, self.used))
+
+
+def _prefix_end(keys: Sequence[bytes], held: Container[bytes], start: int = 0) -> int:
+    if start == len(keys) or keys[start] not in held:
+        return start
+    return bisect_left(keys, True, start, key=lambda key: key not in held)
