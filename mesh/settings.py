@@ -289,6 +289,7 @@ class RouterSettings(NodeSettings):
     control_all: bool = False
     """Requests to sleep, wake or reset go to all engines, unless they name one."""
     access_log: bool = False
+    second_copies: bool = True
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)
@@ -340,7 +341,9 @@ def parse_url(text: str, *, flag: str) -> str:
 
 def parse_disk(text: str) -> tuple[Path, int]:
     """(folder, bytes) from ``PATH:SIZE``."""
-    path, _, size = text.rpartition(":")
+    path, _, size = map(str.strip, text.rpartition(":"))
+    if re.search(r":\s*[\d.]+\s*[A-Za-z]*[\s,]+/", path):
+        raise SettingsError(f"--disk {text!r}: give --disk once for each directory")
     if not path:
         raise SettingsError(f"--disk {text!r}: write PATH:SIZE, for example /mnt/nvme:800GiB")
     size_bytes = parse_size(size, flag="--disk")
@@ -400,7 +403,7 @@ def parse_advertise(text: str) -> tuple[str, int | None]:
 
 def parse_engine_events(text: str) -> tuple[str, str]:
     """(where an engine publishes its events, where it repeats them or "") from ``URL`` or ``URL,URL``."""
-    url, _, replay = text.partition(",")
+    url, _, replay = map(str.strip, text.partition(","))
     for one in (url, replay) if "," in text else (url,):
         match = re.fullmatch(r"ipc://.+|tcp://(?:\[[0-9A-Fa-f:.%]+\]|[^\[\]:/;*\s]+):(\d{1,5})", one)
         if not match or (match[1] and not 0 < int(match[1]) <= 65535):

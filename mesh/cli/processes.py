@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from typing import Annotated
+
+import typer
 
 from kvmesh.cli.node_flags import AgentNodeFlags, Config, NodeFlags, OutputFlags, flag, split_addresses
 from kvmesh.limits import ARENA_BYTES_DEFAULT, BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
@@ -30,6 +33,13 @@ Memory = Annotated[str, flag("--memory", metavar="SIZE", help="Size of the host 
 HugePages = Annotated[
     bool, flag("--huge-pages", help="Allocate the host memory cache from reserved huge pages (vm.nr_hugepages).")
 ]
+
+
+def _whole_quotas(context: typer.Context, given: list[str] | None) -> list[str] | None:
+    """typer splits a variable at every space, but only a space after ``%`` ends a quota."""
+    if given and getattr(context.get_parameter_source("quota"), "name", "") == "ENVIRONMENT":
+        return [re.sub(r"(?<=%)[\s,]+", ",", " ".join(given))]
+    return given
 
 
 @dataclass(frozen=True)
@@ -150,9 +160,10 @@ class AgentFlags:
         flag(
             "--quota",
             metavar="NAME=N%",
+            callback=_whole_quotas,
             show_default="none",
             help="A tenant's soft share of memory and each disk: over it, its chunks are evicted first. N% alone is "
-            "for each other tenant. Repeatable.",
+            "for each other tenant. Repeatable, or with commas.",
         ),
     ] = None
     quota_by: Annotated[
@@ -246,6 +257,9 @@ def router(
         flag("--control-all", help="Send /sleep, /wake_up, resets and the like to all engines. Any client can do so."),
     ] = False,
     access_log: Annotated[bool, flag("--access-log", help="Log each request, without prompts or keys.")] = False,
+    no_second_copies: Annotated[
+        bool, flag("--no-second-copies", help="Do not copy long sessions into a second node's unused memory.")
+    ] = False,
     gateway_port: Annotated[
         str | None,
         flag(
@@ -276,6 +290,7 @@ def router(
         body_memory_bytes=parse_size(body_memory, flag="--body-memory"),
         control_all=control_all,
         access_log=access_log,
+        second_copies=not no_second_copies,
         shutdown_s=shutdown_s,
     )
     from kvmesh.router.process import run

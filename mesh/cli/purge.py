@@ -70,24 +70,31 @@ def purge(
     with cluster.open() as client:
         if dry_run or not yes:
             preview = client.purge(**chosen, dry_run=True)
-            code = _show(preview, selection, "would be deleted", as_json=cluster.as_json)
+            code = _show(
+                preview, selection, "would be deleted", as_json=cluster.as_json, may_be_typo=not (everything or gone)
+            )
             if dry_run:
                 return code
             if input("Purge? This cannot be undone. [y/N] ").strip().lower() not in ("y", "yes"):
                 print_note("nothing was deleted")
                 return 1
         done = client.purge(**chosen, timeout_s=timeout)
-    return _show(done, selection, "deleted", as_json=cluster.as_json)
+    return _show(done, selection, "deleted", as_json=cluster.as_json, may_be_typo=not (everything or gone))
 
 
-def _show(document: Document, selection: str, verb: str, *, as_json: bool) -> int:
+def _show(document: Document, selection: str, verb: str, *, as_json: bool, may_be_typo: bool) -> int:
     if as_json:
         print_json(document)
     else:
         print_table(COLUMNS, document["nodes"])
         print_line(f"{counted(document['chunks'], 'chunk')} ({human_bytes(document['bytes'])}) {verb}")
-    if not document["chunks"]:
-        print_note(f"no cached chunk matches {selection}" + "; check the spelling" * (selection != "--all"))
+    if shared := sum(node["shared"] for node in document["nodes"]):
+        print_note(f"{shared:,} of them are prefixes with so many labels that any label may match")
+    if document["chunks"] == shared:
+        hint = "; check the spelling" if may_be_typo and document["complete"] else ""
+        if hint and document["similar"]:
+            hint += f": did you mean {' or '.join(map(repr, document['similar']))}?"
+        print_note(f"no {'other' if shared else 'cached'} chunk matches {selection}{hint}")
     for node in document["nodes"]:
         if node["problem"]:
             print_note(printable(f"{node['name']} may still have matches: {node['problem']}"))

@@ -172,14 +172,14 @@ class ClusterClient(ABC):
         chosen = [(name, value) for name, value in given.items() if value is not None]
         if len(chosen) != 1 or not chosen[0][1]:
             raise CallerError("select the chunks with exactly one of model, tenant, salt, label and all; not empty")
-        members = self.nodes()["nodes"]
+        members = (view := self.nodes())["nodes"]
         if queries.PURGE_FEATURE not in members[0]["meta"]:
             raise CallerError(
                 f"the kvmesh of {members[0]['name']} is too old to purge: upgrade it, or ask another node"
             )
         query = queries.PurgeQuery(chosen[0][0], "" if all else chosen[0][1], bool(unattributed))
         return Purge(self._ask, query).run(
-            members, gone=[gone] if isinstance(gone, str) else gone, dry_run=dry_run, timeout_s=timeout_s
+            view, gone=[gone] if isinstance(gone, str) else gone, dry_run=dry_run, timeout_s=timeout_s
         )
 
     @abstractmethod

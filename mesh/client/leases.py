@@ -20,6 +20,7 @@ from typing import Protocol
 from kvmesh.client.connection import AgentSocket
 from kvmesh.protocol import messages as protocol
 from kvmesh.transport.errors import AgentUnavailableError, LeaseError
+from kvmesh.transport.supervisor import supervised_thread
 
 RENEWALS_PER_LEASE = 3
 
@@ -66,7 +67,7 @@ class LeaseRenewer:
             with self._starting:
                 if self._thread is None:
                     self._wake.clear()
-                    thread = threading.Thread(target=self._run, name="kvmesh-leases", daemon=True)
+                    thread = supervised_thread("kvmesh-leases", self._run)
                     try:
                         thread.start()
                     except RuntimeError:

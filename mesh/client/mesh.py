@@ -113,6 +113,7 @@ class Mesh(EngineClient):
         ttl_s: float | None = None,
         label: str = "",
         is_whole: bool = True,
+        beside: Sequence[bytes] = (),
     ) -> PutResult:
         """Store chunks on this node. `chunks` maps chunk keys, in prompt order, to values.
 
@@ -121,7 +122,9 @@ class Mesh(EngineClient):
         `pin`: protect the chunks from eviction until `unpin` or `delete`. `ttl_s`: seconds until they expire on this
         node; peers keep their copies. Both also apply to chunks that are already cached, and the longer time wins.
         `label`: for `purge`; it is stored with each chunk. With `is_whole`, the chunks end a prompt, and `label` is
-        also that prompt's display name.
+        also that prompt's display name. `beside`: if a prompt has several chains, as with tensor parallelism, pass the
+        same one with each, from its start up to the position of the last of `chunks`. They then do not evict each
+        other's prefixes.
 
         Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
@@ -147,6 +150,7 @@ class Mesh(EngineClient):
                 pin,
                 ttl_s,
                 checked_label(connection, label),
+                [int.from_bytes(key[:7]) for key in beside],
             )
             offsets = self._call(connection, request, protocol.ReserveReply).offsets
             new = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]

@@ -7,7 +7,8 @@
     forget    the label's keys, unless some node may still have chunks of it. Also after each round: a prefix that
               others store anew is theirs
 
-A node that fails, restarts or misses a disk at any step may still have matches.
+A purge is complete only on evidence: the node that was asked has joined and knows agents, and each has given its roster
+and confirmed the last step. A node that fails, restarts or misses a disk at any step may still have matches.
 """
 
 from __future__ import annotations
@@ -39,6 +40,9 @@ ROUNDS_MAX: Final = 10
 NAMES_SHOWN_MAX: Final = 20
 POLL_S: Final = 0.05
 TOO_OLD: Final = "its kvmesh is too old to purge: upgrade it"
+NO_LABELS: Final = "its kvmesh is too old to know the labels of chunks that it has fetched: upgrade it"
+NOT_JOINED: Final = "it has reached none of its --join addresses: repeat the purge when it has"
+SILENT: Final = "it does not respond: repeat the purge when `kvmesh nodes` shows it alive"
 
 
 @dataclass(slots=True)
@@ -52,6 +56,8 @@ class NodePurge:
     """Chunks that may or may not be meant."""
     problem: str | None = None
     """Why it may still have chunks that are meant."""
+    shared: int = 0
+    """Those of `chunks` that have so many labels that any may match."""
 
 
 @dataclass(slots=True)
@@ -62,18 +68,22 @@ class Purge:
     query: PurgeQuery
     nodes: list[NodePurge] = field(default_factory=list)
     given_up: set[str] = field(default_factory=set)
-    joining: set[str] = field(default_factory=set)
+    doubts: dict[str, str] = field(default_factory=dict)
+    """By node that takes part: why that proves nothing."""
+    confirmed: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
 
-    def run(
-        self, members: list[dict[str, Any]], *, gone: Collection[str], dry_run: bool, timeout_s: float
-    ) -> dict[str, Any]:
-        """The document of `ClusterClient.purge`."""
+    def run(self, view: dict[str, Any], *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
+        """The document of `ClusterClient.purge`. `view`: that of *nodes*."""
+        members = view["nodes"]
         self.nodes = sorted(self._roster(members, gone, dry_run=dry_run), key=lambda node: node.name)
+        if members[0]["role"] != "agent" and (view.get("joining") or not self.nodes):
+            self.nodes.append(
+                NodePurge(members[0]["name"], problem=NOT_JOINED if view.get("joining") else "it knows no agent")
+            )
         self.given_up = {node.name for node in self.nodes if node.problem}
         for node in self.nodes:
-            if node.name in self.joining:
-                node.problem = "it has reached none of its --join addresses: repeat the purge when it has"
+            node.problem = node.problem or self.doubts.get(node.name)
         ends_s = time.monotonic() + timeout_s
         for _ in range(ROUNDS_MAX):
             if not (busy := self._round("count" if dry_run else "delete")) or dry_run:
@@ -89,12 +99,21 @@ class Purge:
             self.nodes += [NodePurge(name, problem="it has joined meanwhile: repeat the purge") for name in late]
             if self.query.by in ("label", "all"):
                 self._forget()
+        similar = self._count_again() if dry_run or all(node.chunks == node.shared for node in self.nodes) else []
+        clean = [node for node in self.nodes if node.name in self.confirmed and not (node.problem or node.unattributed)]
         return {
-            "complete": not any(node.problem or node.unattributed for node in self.nodes),
+            "complete": 0 < len(clean) == len(self.nodes),
+            "similar": similar,
             "chunks": sum(node.chunks for node in self.nodes),
             "bytes": sum(node.bytes for node in self.nodes),
             "nodes": msgspec.to_builtins(self.nodes),
         }
+
+    def _count_again(self) -> list[str]:
+        """Similar names, in case the selection is misspelt."""
+        answers = {node.name: self._step(node, "count") for node in self.nodes}
+        self.confirmed.update(name for name, answer in answers.items() if answer.epoch)
+        return [*dict.fromkeys(name for answer in answers.values() for name in answer.similar)][:3]
 
     def _roster(self, members: list[dict[str, Any]], gone: Collection[str], *, dry_run: bool) -> list[NodePurge]:
         """The live agents, and those that are away and may have chunks."""
@@ -103,9 +122,12 @@ class Purge:
         agents = [one for one in members if one["role"] == "agent"]
         heard = [KnownAgent.of_member(one["name"], one["epoch"], one["state"], one["meta"]) for one in agents]
         for name in asked:
-            answer = msgspec.convert(self.ask(RosterQuery(name)), RosterAnswer)
+            answer = msgspec.convert(document := self.ask(RosterQuery(name)), RosterAnswer)
             heard += answer.agents + answer.members
-            self.joining.update([name] * answer.is_joining)
+            if answer.is_joining or not document:
+                self.doubts[name] = NOT_JOINED if document else SILENT
+        if self.query.by == "label" and any(map(_has_roster, agents)):
+            self.doubts |= {name: NO_LABELS for name, one in live.items() if not _has_roster(one)}
         known: dict[str, KnownAgent] = {}
         for agent in heard:
             if agent.supersedes(known.get(agent.name)):
@@ -138,6 +160,7 @@ class Purge:
                 while True:
                     answer = self._step(node, step, **fields)
                     node.chunks, node.bytes = node.chunks + answer.chunks, node.bytes + answer.size_bytes
+                    node.shared += answer.shared
                     if not answer.is_busy:
                         break
                 node.unattributed += answer.unattributed
@@ -180,6 +203,8 @@ class Purge:
                 answer = self._step(node, "wait")
             if answer.is_busy:
                 node.problem = "its disks are still being erased: repeat the purge, with a longer --timeout"
+            elif answer.epoch:
+                self.confirmed.add(node.name)
 
     def _step(self, node: NodePurge, step: str, **fields: Any) -> PurgeAnswer:
         """A node that misses a disk goes on with the others."""
@@ -188,7 +213,7 @@ class Purge:
         document = self.ask(msgspec.structs.replace(self.query, node=node.name, step=step, **fields))
         answer = msgspec.convert(document, PurgeAnswer)
         if not document:
-            node.problem = "it does not respond: repeat the purge when `kvmesh nodes` shows it alive"
+            node.problem = SILENT
             self.given_up.add(node.name)
         elif self.epochs.setdefault(node.name, answer.epoch) != answer.epoch:
             node.problem = "it has restarted meanwhile: repeat the purge"

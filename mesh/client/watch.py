@@ -7,10 +7,13 @@ memory of the arena as long as the engine has it mapped. Knows nothing of connec
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Final
+
+from kvmesh.transport.supervisor import supervised_thread
 
 WATCH_INTERVAL_S: Final = 2.0
 
@@ -20,9 +23,7 @@ class Watchdog:
 
     def __init__(self, look: Callable[[], bool]) -> None:
         self._end = threading.Event()
-        self._thread = threading.Thread(
-            target=_run, args=(weakref.WeakMethod(look), self._end), name="kvmesh-watch", daemon=True
-        )
+        self._thread = supervised_thread("kvmesh-watch", functools.partial(_run, weakref.WeakMethod(look), self._end))
         with contextlib.suppress(RuntimeError):  # no thread can be started: then the next call notices
             self._thread.start()
 

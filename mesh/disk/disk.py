@@ -34,7 +34,8 @@ from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk, ReserveRefusal
-from kvmesh.store.quotas import QuotaOrder, TenantShares
+from kvmesh.store.eviction import Eviction, lineage
+from kvmesh.store.quotas import TenantShares
 from kvmesh.store.retention import RetentionTable
 from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
 from kvmesh.transport.checksum import checksum
@@ -204,8 +205,17 @@ class Disk:
             return False
         key, table = chunk.key, self._retention
         is_retained = key in table.pinned or key in table.kept  # only such a chunk may displace retained ones
+        prefix = lineage(self.index.order.chunks, chunk.parent, set()) if chunk.place else ()
         offset = self.index.reserve(
-            self, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, ends_keeps=is_retained
+            self,
+            key,
+            chunk.space_id,
+            chunk.size_bytes,
+            parent=chunk.parent,
+            speculative=True,
+            evicts_kept=is_retained,
+            place=chunk.place,
+            places={one.place for one in (chunk, *prefix)},
         )
         if offset < 0:
             if offset == ReserveRefusal.FULL and not self._has_refused:
@@ -358,7 +368,7 @@ class Disk:
             on_evict=self._evicted,
             keep_share=self._keep_share,
             retention=self._retention,
-            order=self._shares and QuotaOrder(time.monotonic).limit(self._shares, self.size_bytes),
+            order=Eviction(time.monotonic).limit(self._shares, self.size_bytes),
         )
         index.add_owner(self)
         return index

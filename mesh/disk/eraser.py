@@ -57,5 +57,8 @@ class Eraser:
             self._ranges.clear()  # the next start tries again
             self.has_failed = True
             self._on_error(error)
+        except Exception:
+            self.has_failed = True  # so that no purge counts on the range
+            raise
         finally:
             self.task = None

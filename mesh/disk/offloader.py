@@ -140,8 +140,10 @@ class Offloader:
         queue = self._queues[disk]
         try:
             while queue and self._may_write(disk):
-                coldest = itertools.islice(self._store.order.chunks, COLDEST_LOOKED_AT if self._ends_s is None else 0)
-                key = next((key for key in coldest if key in queue), None) or next(iter(queue))
+                coldest = itertools.islice(
+                    self._store.order.victims(), COLDEST_LOOKED_AT if self._ends_s is None else 0
+                )
+                key = next((chunk.key for chunk in coldest if chunk.key in queue), None) or next(iter(queue))
                 for chunk in self._front_first(key, queue):
                     if chunk.key in queue and self._may_write(disk):
                         await self._write(chunk.key, disk)

@@ -4,12 +4,14 @@ exiting process may wait for these threads. The process would wait for those of 
 from __future__ import annotations
 
 import asyncio
+import functools
 import queue
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any
+
+from kvmesh.transport.supervisor import supervised_thread
 
 
 class DiskThreads(Executor):
@@ -19,9 +21,7 @@ class DiskThreads(Executor):
         self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any] | None]] = queue.SimpleQueue()
         self._began_s: dict[int, float] = {}
         """By thread: when its current call began."""
-        self._threads = [
-            threading.Thread(target=self._work, args=(number,), name=name, daemon=True) for number in range(count)
-        ]
+        self._threads = [supervised_thread(name, functools.partial(self._work, number)) for number in range(count)]
         for thread in self._threads:
             thread.start()
 

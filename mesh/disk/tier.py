@@ -16,7 +16,6 @@ import asyncio
 import functools
 import itertools
 import logging
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
@@ -30,7 +29,6 @@ from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Transport, Want
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors", "pinned_bytes")
 """The counters of a disk that are also summed up."""
@@ -98,7 +96,6 @@ class DiskTier:
         self._store = store
         self._retention = store.retention
         self._asked = AskedKeys() if disks and not writes_all else None
-        self._handed: OrderedDict[bytes, None] = OrderedDict()
         if disks:
             store.retention.tiers.append(self)
 
@@ -169,17 +166,6 @@ class DiskTier:
         """Count one request for these chunks, and offload those that were requested before."""
         for key in self._asked.add(keys) if self._asked is not None else ():
             self.offloader.add(key)
-
-    def handed_over(self, keys: Iterable[bytes]) -> None:
-        """Note that a decode engine will read these chunks. That is no reuse: it serves the request that saved them."""
-        self._handed.update(dict.fromkeys(keys if self._asked is not None else ()))
-        while len(self._handed) > CHAIN_CHUNKS_MAX:
-            self._handed.popitem(last=False)
-
-    def lent(self, key: bytes) -> None:
-        """Count a peer's read as a second request (the first saved the chunk), except in a handover or drain."""
-        if self._handed.pop(key, True) and not self._store.is_draining:
-            self.asked((key, key))
 
     def touch(self, chain: Sequence[bytes]) -> None:
         """Mark chunks as recently used on the disks, even if an engine got them from memory."""
@@ -271,7 +257,7 @@ class DiskTier:
         try:
             # The peer needs each chunk only while it is sent, so a long prompt's later chunks may evict its prefix.
             offset = self._store.reserve(
-                owner, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, spares_front=False
+                owner, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, spares_prefix=False
             )
             if offset < 0:
                 await asyncio.sleep(ROOM_WAIT_S)

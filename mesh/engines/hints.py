@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from kvmesh.protocol.messages import KEEP_S_MAX, LABEL_CHARS_MAX
+from kvmesh.store.label_table import UNREADABLE_LABEL
 
 
 class Hint(msgspec.Struct, forbid_unknown_fields=True):
@@ -28,7 +29,8 @@ class Hint(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def hint_in(params: object, field: str, log: logging.Logger) -> Hint | None:
-    """The hint in `params`, the request's `field`. None if it has none that can be used."""
+    """The hint in `params`, the request's `field`. After a mistake only its label counts, since a purge relies on
+    that."""
     given = params.get("kvmesh") if isinstance(params, dict) else None
     if given is None:
         return None
@@ -36,7 +38,9 @@ def hint_in(params: object, field: str, log: logging.Logger) -> Hint | None:
         return msgspec.convert(given, Hint)
     except msgspec.ValidationError as error:
         _warn(log, field, str(error))
+    if not isinstance(given, dict) or (label := given.get("label")) in (None, ""):
         return None
+    return Hint(label=label if isinstance(label, str) and len(label) <= LABEL_CHARS_MAX else UNREADABLE_LABEL)
 
 
 def marks_warm_up(params: object) -> bool:
@@ -47,4 +51,4 @@ def marks_warm_up(params: object) -> bool:
 @functools.lru_cache(64)
 def _warn(log: logging.Logger, field: str, error: str) -> None:
     """Once for each kind of mistake."""
-    log.warning('kvmesh ignores the "kvmesh" field in a request\'s "%s": %s', field, error)
+    log.warning('kvmesh ignores the "kvmesh" field in a request\'s "%s", but for a valid label: %s', field, error)

@@ -22,10 +22,15 @@ class Quotas(NamedTuple):
     names: Mapping[str, str]
     """By tag: the names that may be shown. Salts are secrets, and have none."""
 
+    def __str__(self) -> str:
+        named = (f"{self.names.get(tag) or 'tag:' + tag} {100 * share:g}%" for tag, share in self.shares.items())
+        return ", ".join([*named, f"each other {100 * self.other_share:g}%"])
+
 
 def parse_quotas(texts: Sequence[str], *, by_salt: bool = False) -> Quotas | None:
     """From values such as ``acme=10%``, ``tag:0123456789abcdef=10%`` and ``10%``; None without any. Raises
-    `SettingsError`, which never quotes a salt."""
+    `SettingsError`, which never quotes a salt. A comma separates two only after ``%``, since a salt may have commas."""
+    texts = [one for text in texts for one in re.split(r"(?<=%)\s*,\s*", re.sub(r"(?<=%)[\s,]+$", "", text))]
     if len(texts) > QUOTAS_MAX:
         raise SettingsError(
             f"--quota is given {len(texts)} times: name at most {QUOTAS_MAX}, and give others a default"
@@ -34,7 +39,9 @@ def parse_quotas(texts: Sequence[str], *, by_salt: bool = False) -> Quotas | Non
     names: dict[str, str] = {}
     for number, text in enumerate(texts, 1):
         where = f"--quota number {number}" if by_salt else f"--quota {text!r}"
-        name, has_name, percent = text.rpartition("=")
+        name, has_name, percent = map(str.strip, text.rpartition("="))
+        if re.search(r"=\s*[\d.]+\s*%", name):
+            raise SettingsError(f"{where}: put a comma between two quotas, as in chat=90%,batch=10%")
         if not re.fullmatch(r"\s*\d+(\.\d+)?\s*%\s*", percent) or (has_name and not name) or not text.isprintable():
             raise SettingsError(f"{where}: write NAME=PERCENT%, such as acme=10%, or 10% alone for each other tenant")
         if (share := float(percent.strip().removesuffix("%")) / 100) > 1:

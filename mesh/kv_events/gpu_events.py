@@ -79,9 +79,9 @@ class EngineEvents:
             return
         context = zmq.asyncio.Context()
         try:
-            await asyncio.gather(self._learn(), *(follower.run(context) for follower in self._followers))
-        except Exception:
-            log.exception("internal error: the cluster index no longer tracks GPU caches")
+            async with asyncio.TaskGroup() as group:  # an error ends all, so that all restart with a new context
+                for work in (self._learn(), *(follower.run(context) for follower in self._followers)):
+                    group.create_task(work)
         finally:
             context.destroy(linger=0)
 

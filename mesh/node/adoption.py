@@ -1,12 +1,12 @@
 """Takes over the chunks of a peer that drains (`kvmesh.node.drain`), with their retention and labels.
 
-A chunk is adopted only into free memory, or in place of less recently used chunks. It keeps its age, so it is evicted
-here when it would have been there. Retention is adopted only within ``--keep-share``, so it displaces none of this
-node's own. Pins are adopted up to `PINNED_SHARE_MAX`, and end when another node's client pins the chunk, as the drained
-node's client does after a restart.
+A chunk is adopted only into free memory, or in place of chunks that are colder or over their tenant's quota. It keeps
+its age, so it is evicted here when it would have been there. Retention is adopted only within ``--keep-share``, so it
+displaces none of this node's own. Pins are adopted up to `PINNED_SHARE_MAX`, and end when another node's client pins
+the chunk, as the drained node's client does after a restart.
 
 A cache node also takes spills (`kvmesh.node.spill`). It always evicts to make room for a spill, and serves all peers
-concurrently. Runs on the agent's loop.
+concurrently. A second copy takes only free memory and that of idle chunks. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import asyncio
 import math
 import random
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -26,11 +26,11 @@ from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import with_parents
 from kvmesh.node.offers import pull
-from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, Call, OfferedChunk, SpillQuery, ask_states
+from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, Call, OfferedChunk, SecondCopyQuery, SpillQuery, ask_states
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.eviction import lineage
 from kvmesh.store.extents import page_aligned
+from kvmesh.store.quotas import Tenant
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
@@ -51,7 +51,6 @@ class Adopter:
     def __init__(
         self,
         store: Store,
-        order: DuplicatesFirst,
         held: HeldChunks,
         fetcher: Fetcher,
         directory: Directory,
@@ -61,7 +60,8 @@ class Adopter:
         self.spills_taken = 0
         """In chunks."""
         self._store = store
-        self._order = order
+        self._order = store.order
+        self.takes_second_copies = True
         self._held = held
         self._fetcher = fetcher
         self._directory = directory
@@ -78,9 +78,13 @@ class Adopter:
     async def adopt(self, query: AdoptQuery) -> AdoptAnswer:
         """Fetch the longest prefix of the offered chunks that fits."""
         now = time.monotonic()  # the offer's durations count from here
+        if isinstance(query, SecondCopyQuery):
+            async with self._turn:
+                return await self._take_second_copy(query, now)
         if isinstance(query, SpillQuery):
             return AdoptAnswer(is_stopping=True) if self.is_stopping else await self._take_spill(query, now)
-        self._order.forget_readers()
+        self._order.duplicates.forget_readers()
+        self._order.second_copies.clear()  # they may be about to become last copies
         if self.is_stopping or not query.chunks:
             self._held.provenance.learn(query.facts, labels_are_names=False)
             return AdoptAnswer(self.is_stopping, free_bytes=self._store.extents.free_bytes)
@@ -110,14 +114,14 @@ class Adopter:
     async def _take(self, query: AdoptQuery, now: float) -> AdoptAnswer:
         held = self._held
         before = [chunk.key for chunk in lineage(self._order.chunks, query.parent, set())]
-        fitting = self._fitting(query, set(before), now)
+        held.provenance.learn(query.facts, labels_are_names=True)  # before the chunks, so that no purge misses one
+        fitting = self._fitting(query, now)
         offered = list(self._within_shares(query.chunks[:fitting], page_aligned(query.chunk_bytes)))
         keys = with_parents([query.parent, *(one.key for one in offered)])[1:]
         # Eviction marks the chunks that it skips as used. Their true ages are restored below.
         ages = {key: chunk.used_s for key in (*before, *keys) if (chunk := self._store.lease(self, key, now))}
         new = [key for key in keys if held.get(key) is None]
-        if offered:  # provenance before chunks, so that no purge misses a chunk
-            held.provenance.learn(query.facts, labels_are_names=True)
+        if offered:
             self._describe(query.space_id, query.description)
         await pull(self._fetcher, self._directory, self, new, query, now + query.within_s)
         count = held.prefix_length(keys)
@@ -145,27 +149,44 @@ class Adopter:
         is_full = count == fitting < len(query.chunks)
         return AdoptAnswer(chunks=count, is_full=is_full, free_bytes=self._store.extents.free_bytes)
 
-    def _fitting(self, query: AdoptQuery, needed: set[bytes], now: float) -> int:
-        """How many of the offered chunks fit without evicting a hotter one."""
-        needed.update(one.key for one in query.chunks)
+    def _fitting(self, query: AdoptQuery, now: float) -> int:
+        """How many of the offered chunks fit without evicting one that is worth more."""
+        order, offered, is_second_copy = (
+            self._order,
+            {one.key for one in query.chunks},
+            isinstance(query, SecondCopyQuery),
+        )
+        victims = (chunk for chunk in order.victims(query.parent) if chunk.key not in offered)
+        room_bytes, added_bytes, freed_bytes = self._store.extents.free_bytes, 0, Counter[Tenant]()
 
-        def evictable() -> Iterator[Chunk]:
-            for chunk in self._order.chunks.values():  # a chunk comes before its prefix in this order
-                if chunk.leases or chunk.pinned or chunk.is_kept or chunk.key in needed:
-                    needed.add(chunk.parent)
-                else:
-                    yield chunk
+        def yields_to_quota(victim: Chunk) -> bool:
+            if order.quotas is None or order.quotas.tenant_of(query.space_id).excess_bytes + added_bytes > 0:
+                return False
+            return (owner := order.quotas.owners[victim]).excess_bytes > freed_bytes[owner]
 
-        coldest = evictable()
-        room_bytes = self._store.extents.free_bytes
         for count, one in enumerate(query.chunks):
-            room_bytes -= page_aligned(query.chunk_bytes) if self._held.get(one.key) is None else 0
-            while room_bytes < 0:
-                victim = next(coldest, None)
-                if victim is None or victim.used_s > now - one.idle_s:
+            added_bytes += page_aligned(query.chunk_bytes) if self._held.get(one.key) is None else 0
+            while room_bytes < added_bytes:
+                if (victim := next(victims, None)) is None or (is_second_copy and not order.is_idle(victim)):
+                    return count
+                if victim.used_s > now - one.idle_s and not yields_to_quota(victim):
                     return count
                 room_bytes += page_aligned(victim.size_bytes)
+                if order.quotas is not None:
+                    freed_bytes[order.quotas.owners[victim]] += page_aligned(victim.size_bytes)
         return len(query.chunks)
+
+    async def _take_second_copy(self, query: SecondCopyQuery, now: float) -> AdoptAnswer:
+        if self.is_stopping or not self.takes_second_copies or self._fitting(query, now) < len(query.chunks):
+            return AdoptAnswer(self.is_stopping, is_full=True)
+        order = self._order
+        keys = [one.key for one in reversed(query.chunks)] + [
+            one.key for one in lineage(order.chunks, query.parent, set())
+        ]
+        unused = [key for key in keys if key not in order.chunks or order.chunks[key] in order.second_copies]
+        answer = await self._take_spill(query, now)
+        order.second_copies.update(dict.fromkeys(filter(None, map(order.chunks.get, unused))))
+        return answer
 
     def _within_shares(self, chunks: Sequence[OfferedChunk], size_bytes: int) -> Iterator[OfferedChunk]:
         """The prefix of an offer whose pins and retention this node can honour."""

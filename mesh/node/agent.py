@@ -52,6 +52,12 @@ from kvmesh.node.process import MeshProcess, OpenTransport, epoch_now, open_node
 from kvmesh.node.spill import Spiller
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
+from kvmesh.provenance.display_names import Labels
+from kvmesh.provenance.fact_log import FactLog
+from kvmesh.provenance.facts import DiskUser, Provenance
+from kvmesh.provenance.peer_labels import PeerLabels
+from kvmesh.purge.purger import NodePurger
+from kvmesh.purge.roster import Roster
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
@@ -64,23 +70,19 @@ from kvmesh.settings import AgentSettings, parse_disk, parse_url
 from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.client_leases import ClientLeaseTable
+from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.inspector import Inspector
-from kvmesh.store.quotas import QuotaOrder, TenantShares, memory_order
+from kvmesh.store.quotas import TenantShares
 from kvmesh.store.source import StoreSource
 from kvmesh.store.store import Store
 from kvmesh.tiers.catalog import NamespaceCatalog
-from kvmesh.tiers.fact_log import FactLog
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.labels import Labels
-from kvmesh.tiers.peer_labels import PeerLabels
-from kvmesh.tiers.provenance import DiskUser, Provenance
-from kvmesh.tiers.purge import NodePurger
-from kvmesh.tiers.roster import Roster
 from kvmesh.transport import backends
 from kvmesh.transport.errors import NamespaceError, SettingsError
 from kvmesh.transport.limits import GIB
 from kvmesh.transport.nixl.settings import rdma_cards
+from kvmesh.transport.supervisor import supervised_task
 from kvmesh.transport.zmq.lanes import lane_count
 
 EXPIRY_SWEEP_S: Final = 1.0
@@ -112,15 +114,13 @@ class Agent:
             by_salt=by_salt,
         )
         self._shares = None if quotas is None else TenantShares(quotas, self.tenants.of)
-        self._order = memory_order(
-            lambda key: self.node.discovery.map.memory_mask(key), time.monotonic, self._shares, arena.size_bytes
-        )
+        self._order = Eviction(time.monotonic, lambda key: self.node.discovery.map.memory_mask(key))
         self.store = Store(
             arena.size_bytes,
             on_admit=functools.partial(self._add_change, admitted=True),
             on_evict=functools.partial(self._add_change, admitted=False),
             keep_share=settings.keep_share,
-            order=self._order,
+            order=self._order.limit(self._shares, arena.size_bytes),
             copy=arena.copy,
         )
         self.store.before_eviction = self._evicting
@@ -167,7 +167,12 @@ class Agent:
             "process": _process(),
             "clients": self.listener.clients,
             "refused_clients": dict(self._refused_clients),
-            "store": asdict(self.store.stats()) | {"duplicates_evicted": self._order.evicted, **self.spiller.counts},
+            "store": asdict(self.store.stats())
+            | {
+                "duplicates_evicted": self._order.duplicates.evicted,
+                "second_copies": len(self._order.second_copies),
+                **self.spiller.counts,
+            },
             "tenants": msgspec.to_builtins(self.tenants.labelled()),
             **({"cache_node": {"taken": self.adopter.spills_taken}} if self.settings.is_cache_node else {}),
             "leases": {"open": len(self.leases), "expired": self.leases.expired},
@@ -185,7 +190,7 @@ class Agent:
     async def open(self, stack: AsyncExitStack, open_transport: OpenTransport) -> None:
         """Listen to peers and to clients, and join the mesh."""
         stack.push_async_callback(self._close_disks)  # when nobody uses the arena any more
-        source = self._source = StoreSource(self.store, self.arena, self.inspector, self._bring, self._lent)
+        source = self._source = StoreSource(self.store, self.arena, self.inspector, self._bring, self.held.read_by_peer)
         await open_node(
             stack, self.settings, "agent", source, self.journal, self.epoch, self.stats, open_transport, self._attach
         )
@@ -254,8 +259,7 @@ class Agent:
             await self._provenance.open(file, disk.index.order.chunks)
             for space_id, description in list(disk.spaces.by_id.items()):
                 self.catalog.restore(bytes.fromhex(space_id), description)
-            if self._shares is not None and isinstance(disk.index.order, QuotaOrder):  # tenants are known by now
-                disk.index.order.limit(self._shares, disk.size_bytes)
+            disk.index.order.limit(self._shares, disk.size_bytes)  # the tenants are known by now
 
         await self.disk.load(on_loaded)
 
@@ -285,13 +289,13 @@ class Agent:
         self.held.on_delete = self.fetcher.cancel
         self.held.peers = PeerLabels(self.store.retention, node.discovery, node.transport.call)
         self.fetcher.reads.on_peer_read = self.held.peers.reading
-        self.roster, purger = Roster(node.discovery, node.transport.call, self._provenance), NodePurger(self.held)
+        self.roster = Roster(node.discovery, node.transport.call, self._provenance)
+        purger = NodePurger(self.held, self._shares.quotas.names.values() if self._shares else ())
         self.fetcher.unfenced = purger.unfenced
         labels = self._provenance.shown
         relays = RelayTable(self.held.get, lambda: self.store.lease_count(self._source) > 0)
-        adopter = self.adopter = Adopter(
-            self.store, self._order, self.held, self.fetcher, self._directory, self.catalog.adopt
-        )
+        adopter = self.adopter = Adopter(self.store, self.held, self.fetcher, self._directory, self.catalog.adopt)
+        adopter.takes_second_copies = not self.disk.disks or self.settings.disk_write != "all"  # they would be written
         self.leaving = Leaving(
             self.store,
             self.fetcher,
@@ -311,6 +315,7 @@ class Agent:
             usage=self.usage,
             misses=self._misses,
             prefetch=self._prefetch,
+            copy_session=self.spiller.copy_session,
             paths=self._paths,
             directory=self._directory,
             relays=relays,
@@ -324,10 +329,6 @@ class Agent:
     def _evicting(self, chunk: Chunk) -> None:
         self.tenants.count_eviction(chunk.space_id)
         self.spiller.evicting(chunk)
-
-    def _lent(self, key: bytes) -> None:
-        self._order.lent(key)
-        self.disk.lent(key)
 
     def _bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """A future for the chunks that a peer reads but that are on disk or still being fetched; None if none are."""
@@ -427,10 +428,17 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
         stack.callback(arena.close)
         agent = Agent(settings, arena)
         await agent.open(stack, open_transport)
-        releases = agent.adopter.release_pins(agent.node.discovery, agent.node.transport.call)
-        work = [agent.sweep(), agent.engine_events.run(), agent.load_disks(), agent.roster.run(), releases]
-        work += [] if settings.is_cache_node else [agent.spiller.run()]
-        tasks = [asyncio.create_task(one) for one in work]
+        tasks = [
+            asyncio.create_task(agent.load_disks()),
+            supervised_task("the expiry sweep", agent.sweep),
+            supervised_task("following KV events", agent.engine_events.run),
+            supervised_task("the roster", agent.roster.run),
+            supervised_task(
+                "releasing pins", lambda: agent.adopter.release_pins(agent.node.discovery, agent.node.transport.call)
+            ),
+            supervised_task("copying sessions", agent.spiller.copy_sessions),
+            *([] if settings.is_cache_node else [supervised_task("spilling", agent.spiller.run)]),
+        ]
         try:
             yield agent
         finally:

@@ -17,6 +17,7 @@ from kvmesh.node.process import Ready, run_until_signal
 from kvmesh.settings import AgentSettings
 from kvmesh.store.arena import Arena
 from kvmesh.transport.limits import GIB
+from kvmesh.transport.supervisor import report_error
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +36,8 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
             await stopping.wait()
             stopping.clear()  # a second signal ends the drain
             ends = [asyncio.create_task(agent.leave()), asyncio.create_task(stopping.wait())]
+            for task in (*tasks, *ends):
+                task.add_done_callback(report_error)
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             for task in (*tasks, *ends):
                 task.cancel()

@@ -34,10 +34,10 @@ from kvmesh.protocol.queries import (
     ask_peer,
     ask_states,
 )
+from kvmesh.provenance.facts import Labelled
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import lineage
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Labelled
 
 PROBE_S: Final = 1.0
 BATCH_S: Final = 30.0

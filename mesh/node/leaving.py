@@ -14,6 +14,7 @@ from kvmesh.node.drain import Drain
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.store import Store
 from kvmesh.transport.errors import CallerError
+from kvmesh.transport.supervisor import report_error
 
 REPORT_S: Final = 2.0
 """How long a drained agent waits for its client to read the result."""
@@ -81,6 +82,7 @@ class Leaving:
                 self._adopter.is_stopping = True  # so two draining nodes do not pick each other
                 if await drain.find_peers(within_s):
                     self._running = drain, asyncio.create_task(self._run(drain, deadline))
+                    self._running[1].add_done_callback(report_error)
                 else:
                     self._adopter.is_stopping = was_stopping
             return self._running

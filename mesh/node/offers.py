@@ -15,10 +15,10 @@ from kvmesh.fetch.directory import Directory
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.protocol.queries import ADOPTED_CHUNKS_MAX, LABELS_FEATURE, AdoptQuery
+from kvmesh.provenance.facts import Labelled, Named
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.label_table import label_set
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Labelled, Named
 from kvmesh.transport.limits import MIB
 
 BATCH_BYTES: Final = 64 * MIB

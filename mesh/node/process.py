@@ -31,6 +31,8 @@ from kvmesh.discovery.gossip.network import known_members, open_network
 from kvmesh.discovery.gossip.swim.profile import PROFILES
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.limits import FEATURES, SETS_FEATURE, SLOW_POLL_FEATURE
+from kvmesh.keys.descriptions import tag_of
+from kvmesh.keys.quotas import parse_quotas
 from kvmesh.node.addresses import address_towards, advertised_address, bind_address, join_host_port, watch_address
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
@@ -41,6 +43,7 @@ from kvmesh.protocol.queries import (
     HANDOVER_FEATURE,
     LABELS_FEATURE,
     PURGE_FEATURE,
+    QUOTAS_META,
     RELAY_FEATURE,
     SIGNALS_FEATURE,
     ExplainQuery,
@@ -58,9 +61,10 @@ from kvmesh.protocol.queries import (
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.settings import LOOPBACK_ONLY, AgentSettings, NodeSettings, is_loopback, parse_address, parse_disk
-from kvmesh.transport import ChunkSource, Transport, open_zmq
+from kvmesh.transport import ChunkSource, Transport, open_zmq, supervisor
 from kvmesh.transport.access import ClusterKeys
 from kvmesh.transport.errors import ProtocolError, SettingsError
+from kvmesh.transport.supervisor import supervised_task
 from kvmesh.version import __version__
 from kvmesh.web.guard import Guard
 from kvmesh.web.port import listen
@@ -142,7 +146,11 @@ class MeshProcess:
 
     def stats(self) -> dict[str, Any]:
         """The counters of transport and discovery."""
-        return {"transport": asdict(self.transport.stats()), "discovery": asdict(self.discovery.stats())}
+        return {
+            "transport": asdict(self.transport.stats()),
+            "discovery": asdict(self.discovery.stats()),
+            "task_errors": supervisor.errors.total(),
+        }
 
 
 def epoch_now() -> int:
@@ -197,6 +205,9 @@ async def open_node(
     )
     if isinstance(settings, AgentSettings):
         meta[DISKS_META] = str(len(settings.disks))
+        if (quotas := parse_quotas(settings.quotas, by_salt=settings.quota_by == "salt")) is not None:
+            meta[QUOTAS_META] = tag_of(f"{settings.quota_by} {sorted(quotas.shares.items())} {quotas.other_share}")[:6]
+            log.info("quotas by %s: %s", settings.quota_by, quotas)
         if settings.is_cache_node:
             meta[CACHE_META] = str(settings.memory_bytes + sum(parse_disk(disk)[1] for disk in settings.disks))
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
@@ -213,7 +224,9 @@ async def open_node(
     node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
     node.is_whole = True
     if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
-        watching = asyncio.create_task(_tell_moves(node, host, settings.join, is_v6=":" in bind))
+        watching = supervised_task(
+            "the address watch", lambda: _tell_moves(node, host, settings.join, is_v6=":" in bind)
+        )
         stack.callback(watching.cancel)
     await _open_http(stack, node, settings, bind, host, keyring)
     if is_loopback(bind):
@@ -238,7 +251,7 @@ async def _open_http(
     guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
     health = Health(
         node.discovery,
-        lambda: node.fault(),
+        lambda: supervisor.faults.get(asyncio.get_running_loop()) or node.fault(),
         lambda: node.is_stopping,
         joins=bool(settings.join),
         is_prepared=lambda: node.is_prepared(),
@@ -249,7 +262,7 @@ async def _open_http(
     if settings.http_loopback and bind not in ("0.0.0.0", "127.0.0.1", "::") and (local := listen("127.0.0.1", port)):  # noqa: S104
         stack.callback(local.close)
         stack.push_async_callback(await serve(local, guard, routes))
-    stack.callback(asyncio.create_task(api.overview.record_history()).cancel)
+    stack.callback(supervised_task("the web UI's history", api.overview.record_history).cancel)
     node.http_address = join_host_port(host, port)
 
 

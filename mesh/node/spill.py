@@ -1,7 +1,10 @@
 """Moves chunks that are about to be evicted to cache nodes (``--cache-node``): this node offers, and they pull.
 
 `kvmesh.store.spill` chooses the chunks. The pull is an ordinary read, so this node then evicts its copy first. A chunk
-evicted before the pull is lost, and counted. Cache nodes never spill, so no chunk circles. Runs on the agent's loop.
+evicted before the pull is lost, and counted. Cache nodes never spill, so no chunk circles.
+
+A *second copy* of a long session is offered in the same way, to the node that a router names, so that the next turn can
+avoid a busy engine without a fetch. This node keeps its own copy. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -12,13 +15,23 @@ import logging
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
 
 from kvmesh.discovery import Discovery
+from kvmesh.discovery.limits import SETS_FEATURE
 from kvmesh.node.offers import ANSWER_S, BATCH_BYTES, continues, facts_of
-from kvmesh.protocol.queries import AdoptAnswer, Call, OfferedChunk, SpillQuery, ask_peer, cache_bytes_of
+from kvmesh.protocol.queries import (
+    AdoptAnswer,
+    Call,
+    OfferedChunk,
+    SecondCopyQuery,
+    SpillQuery,
+    ask_peer,
+    cache_bytes_of,
+)
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.spill import WINDOW_SHARE, Spill, SpillPlanner
 from kvmesh.store.store import Store
@@ -30,6 +43,7 @@ SCAN_PAUSE_PER_CHUNK_S: Final = 4e-5
 OFFER_S: Final = 5.0
 SKIP_S: Final = 10.0
 """How long a cache node gets no offer after a failed one."""
+SESSIONS_WAITING_MAX: Final = 32
 INDEX_DELAY_S: Final = 2.0
 """How long this node remembers that a cache node has taken a chunk. By then the cluster index shows it."""
 
@@ -54,6 +68,23 @@ class Spiller:
         self._knows_served: dict[str, tuple[int, int]] = {}
         """By cache node: its epoch, and a hash of the served model names that were last sent to it."""
         self._has_admitted = asyncio.Event()
+        self._sessions: asyncio.Queue[tuple[str, Sequence[Sequence[bytes]]]] = asyncio.Queue(SESSIONS_WAITING_MAX)
+
+    def copy_session(self, node: str, chains: Sequence[Sequence[bytes]]) -> None:
+        """Queue the offer of a second copy."""
+        if (member := self._discovery.member(node)) and member.has_feature(SETS_FEATURE) and not self._sessions.full():
+            self._sessions.put_nowait((node, chains))
+
+    async def copy_sessions(self) -> None:
+        """Offer second copies, one at a time. Never returns."""
+        table = self._store.retention
+        while True:
+            node, chains = await self._sessions.get()
+            for chain in chains:
+                lasting = takewhile(lambda key: key not in table.expiring and key not in table.finished, chain)
+                lacking = [chunk for key in lasting if not self._has(node, key) and (chunk := self._store.get(key))]
+                if lacking and not await self._spill(Spill(node, lacking), SecondCopyQuery):
+                    break
 
     def admitted(self, chunk: Chunk) -> None:
         """A chunk has come into memory."""
@@ -73,12 +104,7 @@ class Spiller:
             if (now := time.monotonic()) >= look_at:
                 look_at, self._sizes = now + MEMBERS_FRESH_S, self._cache_nodes()
             self._has_admitted.clear()
-            try:
-                is_idle = not await self._spill_window(look_at)
-            except Exception:
-                log.exception("internal error: chunks were not offered to cache nodes")
-                await asyncio.sleep(SKIP_S)
-                continue
+            is_idle = not await self._spill_window(look_at)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(look_at if is_idle else now):
                     await self._has_admitted.wait()
@@ -94,7 +120,7 @@ class Spiller:
             await asyncio.sleep(looked_at * SCAN_PAUSE_PER_CHUNK_S)
         return has_offered
 
-    async def _spill(self, spill: Spill) -> bool:
+    async def _spill(self, spill: Spill, kind: type[SpillQuery] = SpillQuery) -> bool:
         """Offer a chain in small batches, since a hung cache node blocks one from eviction. True if any was taken."""
         bytes_max, start = min(BATCH_BYTES, WINDOW_SHARE * self._store.capacity_bytes), 0
         while start < len(spill.chunks) and not self._store.is_draining:
@@ -103,12 +129,12 @@ class Spiller:
                 if self._store.get(chunk.key) is not chunk or (batch and not continues(batch, chunk, bytes_max)):
                     break
                 batch.append(chunk)
-            if not batch or not await self._offer(spill.node, batch):
+            if not batch or not await self._offer(spill.node, batch, kind):
                 break
             start += len(batch)
         return start > 0
 
-    async def _offer(self, node: str, chunks: Sequence[Chunk]) -> bool:
+    async def _offer(self, node: str, chunks: Sequence[Chunk], kind: type[SpillQuery]) -> bool:
         """Returns whether all chunks were taken. They cannot be evicted meanwhile, so their labels stay readable."""
         if (member := self._discovery.member(node)) is None:
             return False
@@ -116,7 +142,7 @@ class Spiller:
         facts, told = facts_of(self._held, chunks, member), (member.epoch, hash(served))
         if self._knows_served.get(node) != told:
             facts += map(msgspec.json.encode, served)
-        query = SpillQuery(
+        query = kind(
             node=self._discovery.identity.name,
             facts=facts,
             chunks=[OfferedChunk(bytes(one.key), idle_s=min(max(0.0, now - one.used_s), now)) for one in chunks],
@@ -126,14 +152,20 @@ class Spiller:
             chunk_bytes=first.size_bytes,
             within_s=OFFER_S - ANSWER_S,
         )
+        self._held.peer_reads.expect(
+            keys := [one.key for one in chunks], "move" if kind is SpillQuery else "second copy"
+        )
         for chunk in chunks:
             self._store.begin_copy(chunk.key)
         try:
             answer = await ask_peer(self._call, member.address, query, AdoptAnswer, OFFER_S)
         finally:
+            self._held.peer_reads.expect(keys, "request")
             for chunk in chunks:
                 self._store.end_copy(chunk)
         taken, now = chunks[: answer.chunks if answer else 0], time.monotonic()
+        if kind is SecondCopyQuery:
+            return len(taken) == len(chunks)
         self.counts["spilled"] += len(taken)
         for chunk in taken:
             self._taken.pop(chunk.key, None)

@@ -95,6 +95,8 @@ class ReserveRequest(Message, frozen=True, tag="reserve"):
     ttl_s: float | None
     label: Label = ""
     """`pinned`, `ttl_s` and `label` also apply to chunks that are held already."""
+    places: list[int] = []
+    """`Chunk.place` for each position of the prompt, up to that of the last key."""
 
 
 class CommitRequest(Message, frozen=True, tag="commit"):
@@ -400,7 +402,7 @@ _replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 _anything = msgspec.msgpack.Decoder(list[Any])
 
 _ADDED: Final[dict[type[Message], list[tuple[int, str]]]] = {
-    ReserveRequest: [(LABELS_VERSION, "label")],
+    ReserveRequest: [(LABELS_VERSION, "label"), (SETS_VERSION, "places")],
     RequestReport: [(LABELS_VERSION, "label")],
     Hello: [(SETS_VERSION, "process")],
     LookupRequest: [(SETS_VERSION, "shards")],

@@ -40,6 +40,8 @@ DISKS_META: Final = "disks"
 """In the meta of an agent with `LABELS_FEATURE`: how many it has."""
 CACHE_META: Final = "cache"
 """In the meta of a cache node, which alone takes a `SpillQuery`: the bytes of its memory and disks."""
+QUOTAS_META: Final = "quotas"
+"""In the meta of an agent with ``--quota``: a digest of the shares."""
 AWAIT_S_MAX: Final = 2.0
 ADOPTED_CHUNKS_MAX: Final = 256
 
@@ -218,6 +220,10 @@ class PurgeAnswer(msgspec.Struct):
     served: list[tuple[str, str, str]] = []
     models: list[str] = []
     """Of its namespaces."""
+    shared: int = 0
+    """Those of `chunks` that have so many labels that any may match."""
+    similar: list[str] = []
+    """After a count without matches: names that it knows in clear, and that may be meant."""
 
 
 class LabelsQuery(_Query, frozen=True, tag="labels"):
@@ -326,6 +332,17 @@ class SpillQuery(AdoptQuery, frozen=True, tag="spill"):
     """The agent `node` is about to evict these chunks: make room, and fetch them. They have no retention."""
 
 
+class SecondCopyQuery(SpillQuery, frozen=True, tag="second_copy"):
+    """The agent `node` keeps these chunks: fetch them if that costs nothing of value. Needs `SETS_FEATURE`."""
+
+
+class CopySessionQuery(_Query, frozen=True, tag="copy_session"):
+    """From a router: offer second copies of these chains to the agent `target`. Needs `SETS_FEATURE`."""
+
+    target: str
+    chains: Annotated[list[bytes], msgspec.Meta(max_length=RANKS_MAX)]
+
+
 def cache_bytes_of(meta: Mapping[str, str]) -> int:
     """The size of a cache node, from its meta; 0 for other nodes."""
     size = meta.get(CACHE_META, "")
@@ -417,6 +434,8 @@ ClusterQuery = (
     | RelayQuery
     | AdoptQuery
     | SpillQuery
+    | SecondCopyQuery
+    | CopySessionQuery
     | DrainQuery
     | AwaitQuery
     | EndHandoverQuery

@@ -108,7 +108,12 @@ class ClusterViews:
             {"name": conflict.name, "address": conflict.address, "other_address": conflict.other_address}
             for conflict in self._discovery.conflicts()
         ]
-        return {"nodes": found, "conflicts": conflicts, "join_refusal": self._discovery.join_refusal}
+        return {
+            "nodes": found,
+            "conflicts": conflicts,
+            "join_refusal": self._discovery.join_refusal,
+            "joining": self._discovery.is_joining,
+        }
 
     def map(self) -> dict[str, Any]:
         """Totals by namespace and by node."""

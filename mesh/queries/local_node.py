@@ -14,15 +14,16 @@ from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery, PrefetchSetQuery
+from kvmesh.provenance.display_names import Labels
+from kvmesh.purge.purger import NodePurger
+from kvmesh.purge.roster import Roster
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads
 from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.labels import Labels
-from kvmesh.tiers.purge import NodePurger
-from kvmesh.tiers.roster import Roster
+from collections.abc import Sequence
 
 
 class LocalNode(NamedTuple):
@@ -38,6 +39,7 @@ class LocalNode(NamedTuple):
     misses: MissReasons
     prefetch: Callable[[PrefetchQuery | PrefetchSetQuery], int]
     """Starts to fetch a chain. Returns how many chunks are on their way."""
+    copy_session: Callable[[str, Sequence[Sequence[bytes]]], None]
     paths: Callable[[], list[dict[str, Any]]]
     """The measured bandwidth to peers and disks (`Rates.document`)."""
     directory: Directory

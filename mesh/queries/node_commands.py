@@ -32,7 +32,13 @@ Command = (
     | queries.SignalsQuery
 )
 """The commands that may have to wait, and so run asynchronously."""
-ImmediateCommand = queries.PrefetchQuery | queries.PrefetchSetQuery | queries.LabelsQuery | queries.RelayQuery
+ImmediateCommand = (
+    queries.CopySessionQuery
+    | queries.PrefetchQuery
+    | queries.PrefetchSetQuery
+    | queries.LabelsQuery
+    | queries.RelayQuery
+)
 
 
 class NodeCommands:
@@ -47,6 +53,9 @@ class NodeCommands:
         match query:
             case queries.PrefetchQuery() | queries.PrefetchSetQuery():
                 return {"chunks": local.prefetch(query)}
+            case queries.CopySessionQuery():
+                local.copy_session(query.target, [*map(unpack_keys, query.chains)])
+                return {}
             case queries.LabelsQuery():
                 return local.held.peers.answer(query)
             case queries.RelayQuery():

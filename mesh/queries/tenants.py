@@ -13,8 +13,8 @@ import msgspec
 
 from kvmesh.discovery.ranking import Ranking
 from kvmesh.keys.quotas import Quotas
+from kvmesh.provenance.facts import Origin
 from kvmesh.store.store import Store
-from kvmesh.tiers.provenance import Origin
 
 NO_TENANT: Final = "none"
 UNKNOWN_TENANT: Final = "unknown"

@@ -44,8 +44,9 @@ from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import page_aligned
-from kvmesh.store.quotas import TenantShares, memory_order
+from kvmesh.store.quotas import TenantShares
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.transport.limits import KEY_BYTES
@@ -143,8 +144,8 @@ class Node:
         self.is_receiving = False
         """A cache node takes a spill."""
         shares = machine.quotas and TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
-        self.order = memory_order(cluster.memory_mask, clock, shares, capacity_bytes)
-        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=self.order)
+        order = Eviction(clock, cluster.memory_mask).limit(shares, capacity_bytes)
+        self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order)
         self.table = table
         self.waiting: deque[Job] = deque()
         self.is_computing = False
@@ -292,7 +293,7 @@ class Replay:
             if self._send(self._holders[source], job.keys[own_end:end], plan.fetch_s, on_end):
                 for holder in (self._holders[name] for name in slow if machine.evicts_duplicates):
                     for key in filter(holder.store.get, job.keys[own_end:end]):
-                        holder.order.lent(key)  # a real fetch takes a share from each holder
+                        holder.store.order.duplicates.read_by_peer(key)  # a real fetch takes a share from each holder
                 return True
         if plan.read_chunks:
             on_end(0)

@@ -12,7 +12,6 @@ from kvmesh.discovery import ClusterMap
 from kvmesh.replay.link import SimulatedLink
 from kvmesh.routing.node_selector import RTT_S
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.spill import SpillPlanner
 from kvmesh.store.store import Store
 
@@ -24,7 +23,6 @@ class Node(Protocol):
     """The parts of a simulated node that a spill uses."""
 
     store: Store
-    order: DuplicatesFirst
     link: SimulatedLink
     is_receiving: bool
 
@@ -79,7 +77,7 @@ class SimulatedSpiller:
         store, batch, rest = self._node.store, chunks[:BATCH_CHUNKS], chunks[BATCH_CHUNKS:]
         copies = [copy for one in batch if not cache.store.get(one.key) and (copy := store.begin_copy(one.key))]
         for copy in copies:
-            self._node.order.lent(copy.key)
+            store.order.duplicates.read_by_peer(copy.key)
 
         def on_end(_cut_s: float) -> None:
             cache.is_receiving, stored = False, 0

@@ -1,1 +1,1 @@
-"""Runs `kvmesh router`, the KV-aware proxy and endpoint picker."""
+"""The process ``kvmesh router``: HTTP proxy, endpoint picker and engine health. `kvmesh.routing` has its cost model."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from math import inf
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
@@ -24,9 +25,13 @@ from kvmesh.router.statistics import Statistics
 from kvmesh.router.stored_responses import StoredResponses
 from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.routing.account import SentRequest
-from kvmesh.routing.loads import NO_LOAD
+from kvmesh.routing.loads import NO_LOAD, NodeLoad
+from kvmesh.routing.node_selector import BYTES_PER_S_ASSUMED, Cost
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.route import PromptRouter, loads_of, prompt_maker, prompts_of, reason
+
+SLOW_MOVE_S: Final = 0.5
+"""A session gets a second copy if every other node would need longer than this to fetch it."""
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +62,8 @@ class EngineSelector:
         prefill_tokens_min: int = PREFILL_TOKENS_MIN_DEFAULT,
     ) -> None:
         self.stored = StoredResponses()
+        self.copy_session: Callable[[str, str, ChunkedPrompt], None] | None = None
+        """Called after a response, with its node and the one that should get a second copy of its prompt."""
         self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
         self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
         self._affinity = EngineAffinity(engines)
@@ -142,6 +149,9 @@ class EngineSelector:
             )
         self._routes.sent(prompt, best, loads[best.node])
         work = SentRequest(prompt, best.prefill_s, request.is_stream)
+        peers = next(group for one, group in prompts if one is prompt)
+        if self.copy_session is not None and (target := _second_node(prompt, best, costs, peers)):
+            work.on_served = partial(self.copy_session, best.node, target, prompt)
         if request.tokens is None or all(one.space is None for one, _ in prompts):
             fallback = "no_namespace" if request.tokens is not None else request.fallback or "no_text"
             why = f"load only; {fallback.replace('_', ' ')}{note}"
@@ -164,3 +174,13 @@ class EngineSelector:
         engine = random.choice([one for one in engines if one.running_requests == fewest])  # noqa: S311
         work = SentRequest(ChunkedPrompt((), 0), 0.0, request.is_stream)
         return Decision(engine, f"load only; fewest open requests: {fewest}", work=work)
+
+
+def _second_node(prompt: ChunkedPrompt, best: Cost, costs: Sequence[Cost], peers: Mapping[str, NodeLoad]) -> str:
+    """The other node among `peers` that has most of the prompt; empty if it could fetch the rest quickly."""
+    if not prompt.keys or not (others := [cost for cost in costs if cost is not best and cost.node in peers]):
+        return ""
+    # In quarters of the prompt, so that a common system prompt does not draw all copies to one node.
+    second = max(others, key=lambda cost: 4 * cost.held_chunks // cost.chunks + random.random())  # noqa: S311
+    bytes_per_s = peers[second.node].paths.get(best.node) or BYTES_PER_S_ASSUMED
+    return second.node if (second.chunks - second.held_chunks) * prompt.chunk_bytes > SLOW_MOVE_S * bytes_per_s else ""

@@ -2,9 +2,9 @@
 
 A request goes through a prefill engine only if it has many tokens that no node has cached. Both engines get it at once,
 so chunks travel while later ones are prefilled. The decode engine's request names the node to expect them from
-(`kvmesh.engines.vllm.handover`). If the prefill engine fails, the router signals that node, which ends the wait. Then,
-or if the prefill engine's response names other nodes, a decode request whose response has not begun is cancelled and
-sent again with the corrected parameters. Runs on the loop.
+(`kvmesh.engines.vllm.handover.params`). If the prefill engine fails, the router signals that node, which ends the wait.
+Then, or if the prefill engine's response names other nodes, a decode request whose response has not begun is cancelled
+and sent again with the corrected parameters. Runs on the loop.
 """
 
 from __future__ import annotations

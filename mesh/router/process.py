@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import ModuleType
 from typing import Any, Final
@@ -17,6 +17,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from kvmesh.discovery.limits import SETS_FEATURE
+from kvmesh.discovery.tasks import spawn
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
@@ -29,9 +30,11 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import LOAD_FRESH_S
 from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.route import MAP_DELAY_S
 from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq
 from kvmesh.transport.errors import KVMeshError, SettingsError
+from kvmesh.transport.supervisor import report_error, supervised_task
 from kvmesh.web.malformed import new_protocol
 
 PREFETCH_TIMEOUT_S: Final = 1.0
@@ -54,9 +57,9 @@ class RouterTasks:
 
     def start(self) -> None:
         """Begin to follow the agents and the engines."""
-        self._spawn(_run_forever(self._follow))
-        self._spawn(_run_forever(self._engines.watch))
-        self._spawn(_run_forever(self._engines.watch_sleep))
+        self._tasks.add(supervised_task("the load poll", self._follow))
+        self._tasks.add(supervised_task("the health check", self._engines.watch))
+        self._tasks.add(supervised_task("the sleep check", self._engines.watch_sleep))
 
     def knows_engines(self) -> bool:
         """Whether all agents have named their engines, and each was checked."""
@@ -73,6 +76,18 @@ class RouterTasks:
         """Have the chosen node prefetch the chunks that its engine will load."""
         if prompt.space is not None and len(self._tasks) < PREFETCHES_MAX:
             self._spawn(self._prefetch(node, prompt))
+
+    def copy_session(self, node: str, target: str, prompt: ChunkedPrompt) -> None:
+        """Have `node`, which has served a prompt, offer a second copy of it to `target`."""
+        if len(self._tasks) < PREFETCHES_MAX:
+            self._spawn(self._copy_session(node, target, prompt))
+
+    async def _copy_session(self, node: str, target: str, prompt: ChunkedPrompt) -> None:
+        await asyncio.sleep(MAP_DELAY_S)  # until its last chunks are saved
+        member = self._node.discovery.member(node)
+        if member is not None and member.has_feature(SETS_FEATURE) and (chains := prompt.chains()):
+            query = queries.CopySessionQuery(target, [pack_keys(keys) for _, keys, _ in chains])
+            await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)
 
     def signal_failure(self, node: str, handover_id: str) -> None:
         """End the wait of the decode engine that expects this handover from `node`."""
@@ -102,24 +117,7 @@ class RouterTasks:
             await asyncio.sleep(LOAD_FRESH_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._done)
-
-    def _done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("internal error", exc_info=error)
-
-
-async def _run_forever(work: Callable[[], Awaitable[None]]) -> None:
-    """Start `work` again after an unexpected error: without the engines' load, requests would go to any engine."""
-    while True:
-        try:
-            await work()
-        except Exception:
-            log.exception("internal error")
-            await asyncio.sleep(LOAD_FRESH_S)
+        spawn(work, self._tasks).add_done_callback(report_error)
 
 
 def run(settings: RouterSettings, on_ready: Ready) -> None:
@@ -169,6 +167,7 @@ async def open_router(
             logs_access=settings.access_log,
             signal_failure=tasks.signal_failure,
         )
+        proxy.selector.copy_session = tasks.copy_session if settings.second_copies else None
         stack.push_async_callback(proxy.close)
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
         if gateway is not None:

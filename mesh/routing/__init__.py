@@ -1,1 +1,1 @@
-"""Selects the node with the lowest expected TTFT for a prompt."""
+"""The cost model that selects a node for a prompt. `kvmesh.router`, ``kvmesh route`` and ``replay`` all use it."""

@@ -8,6 +8,7 @@ router's own figure at the time of that report. No I/O, no clock.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -43,6 +44,8 @@ class SentRequest:
     due_at: float = 0.0
     begun_at: float = inf
     ended_at: float = inf
+    on_served: Callable[[], object] = bool
+    """Called when it ends, if it has had output."""
 
     def prefill_left_s(self, now: float) -> float:
         """The engine's time that it still needs before its first token."""
@@ -84,6 +87,7 @@ class EngineAccount:
             self._ended.popleft()
         if request.begun_at <= now:
             decode_s = max(now - (request.begun_at if request.is_stream else request.due_at), 0.0)
+            request.on_served()
             self._decoded += 1
             self._decode_s += max(DECODE_NEW_SHARE, 1 / self._decoded) * (decode_s - self._decode_s)
 

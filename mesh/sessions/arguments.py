@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.provenance.facts import Served
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Served
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.interface import Slice
 from kvmesh.transport.limits import SLICE_RUNS_MAX

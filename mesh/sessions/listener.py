@@ -21,6 +21,7 @@ from kvmesh.sessions.session import Session
 from kvmesh.sessions.socket_file import SocketFile
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import ACCEPT_RETRY_S
+from kvmesh.transport.supervisor import supervised_task
 
 CLIENTS_MAX: Final = 256
 """Connections that one agent serves at once."""
@@ -59,8 +60,8 @@ class Listener:
 
     def start(self) -> None:
         """Begin to accept."""
-        self._accepting = asyncio.create_task(self._accept())
-        self._watching = asyncio.create_task(self._watch_path())
+        self._accepting = supervised_task("accepting clients", self._accept)
+        self._watching = supervised_task("the socket watch", self._watch_path)
 
     async def close(self) -> None:
         """Disconnect every client and free the path."""
@@ -89,7 +90,8 @@ class Listener:
             else:
                 self.fault = ""
                 log.warning("%s was removed, and has been recreated", self._socket_file.path)
-            self._accepting = asyncio.create_task(self._accept())
+            finally:
+                self._accepting = supervised_task("accepting clients", self._accept)
 
     async def _accept(self) -> None:
         loop = asyncio.get_running_loop()

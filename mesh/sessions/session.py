@@ -290,7 +290,10 @@ class Session(asyncio.Protocol):
             expires_s=expires_s,
             now=now,
         )
-        offsets = [reserve(key, parent=parent) for key, parent in zip(keys, parents, strict=True)]
+        places, offsets = set(request.places[: -len(keys)]), []
+        for key, parent, place in zip(keys, parents, ([0] * len(keys) + request.places)[-len(keys) :], strict=False):
+            places.add(place)
+            offsets.append(reserve(key, parent=parent, place=place, places=places))
         self._context.held.label(keys, request.label)
         return offsets
 

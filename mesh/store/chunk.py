@@ -54,6 +54,14 @@ class Chunk(msgspec.Struct, eq=False):
     """It was deleted, has expired or is corrupt."""
     corrupt: bool = False
     """Its bytes do not match its checksum."""
+    place: int = 0
+    """Equal for the chunks of all shards and kinds of layers at one position of a prompt, which are useful only
+    together. 0: unknown."""
+
+    @property
+    def is_evictable(self) -> bool:
+        """Neither leased, pinned nor kept."""
+        return not (self.leases or self.pinned or self.is_kept)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,93 +15,104 @@ No I/O. Runs on the agent's loop, and in `kvmesh replay`.
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import LruOrder
+from kvmesh.store.order import EvictionOrder
 
 LOOKED_AT_MAX: Final = 16
 """Candidates for one eviction."""
 READER_SHOWS_S: Final = 60.0
-"""If the cluster index shows no new holder this long after a read, the chunk returns to plain LRU order."""
+"""If the cluster index shows no new holder this long after a read, the chunk returns to its usual place."""
 
 
-class DuplicatesFirst(LruOrder):
-    """`holders(key)`: the live nodes that have a chunk in memory, one bit for each."""
+class DuplicatesFirst:
+    """Wraps the order `inner`. `holders(key)`: the live nodes that have a chunk in memory, one bit for each."""
 
-    def __init__(self, holders: Callable[[bytes], int], clock: Callable[[], float]) -> None:
-        super().__init__(clock)
+    def __init__(
+        self,
+        inner: EvictionOrder,
+        chunks: Mapping[bytes, Chunk],
+        followers: Counter[bytes],
+        holders: Callable[[bytes], int],
+        clock: Callable[[], float],
+    ) -> None:
+        self.inner, self._chunks, self._followers, self._clock = inner, chunks, followers, clock
         self.evicted = 0
         """Duplicates that were evicted early."""
         self._holders = holders
-        self._lent: dict[bytes, tuple[int, float]] = {}
+        self._peer_reads: dict[bytes, tuple[int, float]] = {}
         """By key: its holders when a peer last read it, and when that was."""
         self._ends: OrderedDict[bytes, None] = OrderedDict()
-        """The keys in `_lent` that had no follower: the candidates for early eviction."""
+        """The keys in `_peer_reads` that had no follower: the candidates for early eviction."""
         self._next: dict[bytes, bytes] = {}
         """By key: its newest follower."""
 
-    def lent(self, key: bytes) -> None:
+    def read_by_peer(self, key: bytes) -> None:
         """Record a peer's read of a held chunk, which makes it and its unbranched continuation candidates."""
         now = self._clock()
         while True:
-            self._lent[key] = self._holders(key), now
-            if not self.followers[key]:
+            self._peer_reads[key] = self._holders(key), now
+            if not self._followers[key]:
                 self._ends[key] = None
-            if self.followers[key] != 1 or (key := self._next.get(key, key)) in self._lent:
+            if self._followers[key] != 1 or (key := self._next.get(key, key)) in self._peer_reads:
                 return
 
     def forget_readers(self) -> None:
         """Drop all candidates, because a node that the cluster index still shows is about to leave."""
-        self._lent.clear()
+        self._peer_reads.clear()
         self._ends.clear()
 
     def add(self, chunk: Chunk) -> None:
-        super().add(chunk)
+        self.inner.add(chunk)
         self._next[chunk.parent] = chunk.key
 
     def remove(self, chunk: Chunk) -> None:
-        super().remove(chunk)
+        self.inner.remove(chunk)
         if self._next.get(chunk.parent) == chunk.key:
             del self._next[chunk.parent]
-        if chunk.is_duplicate and chunk.key in self._lent:
+        if chunk.is_duplicate and chunk.key in self._peer_reads:
             self.evicted += 1
-            (before, read_s), parent = self._lent[chunk.key], self.chunks.get(chunk.parent)
+            (before, read_s), parent = self._peer_reads[chunk.key], self._chunks.get(chunk.parent)
             if parent is not None and parent.used_s <= read_s:
-                self._lent.setdefault(parent.key, (before | ~self._holders(chunk.key), read_s))
-        self._keep([chunk.key])
-        if chunk.parent in self._lent and not self.followers[chunk.parent]:
+                self._peer_reads.setdefault(parent.key, (before | ~self._holders(chunk.key), read_s))
+        self._forget([chunk.key])
+        if chunk.parent in self._peer_reads and not self._followers[chunk.parent]:
             self._ends[chunk.parent] = None
             self._ends.move_to_end(chunk.parent, last=False)
 
-    def used(self, keys: Iterable[bytes]) -> None:
-        if self._lent:
-            self._keep(keys := list(keys))
-        super().used(keys)
+    def used(self, chunks: Sequence[Chunk]) -> None:
+        if self._peer_reads:
+            self._forget(self._peer_reads.keys() & [chunk.key for chunk in chunks])
+        self.inner.used(chunks)
 
-    def read(self, chain: Sequence[Chunk]) -> None:
-        if self._lent:
-            self._keep(self._lent.keys() & [chunk.key for chunk in chain])
-        super().read(chain)
+    def is_duplicate(self, chunk: Chunk) -> bool:
+        """Whether the cluster index shows a new holder since a peer has read the chunk."""
+        return chunk.key in self._peer_reads and bool(self._holders(chunk.key) & ~self._peer_reads[chunk.key][0])
 
-    def victim(self, front: bytes) -> Chunk | None:
-        for _ in range(min(len(self._ends), LOOKED_AT_MAX)):
-            key = next(iter(self._ends))
-            chunk, (before, read_s) = self.chunks[key], self._lent[key]
-            if self.followers[key] or key == front or chunk.pinned or chunk.is_kept:
-                self._keep([key])
-            elif not (chunk.leases or chunk.copies) and self._holders(key) & ~before:
-                chunk.is_duplicate = True
-                return chunk
-            elif self._clock() - read_s > READER_SHOWS_S:
-                self._keep([key])
+    def victims(self) -> Iterator[Chunk]:
+        """The duplicates, and then all chunks."""
+        for key in [*islice(self._ends, LOOKED_AT_MAX)]:
+            end = self._chunks[key]
+            if self._followers[key] or end.pinned or end.is_kept:
+                self._forget([key])
+            elif not (end.leases or end.copies) and self.is_duplicate(end):
+                yield from self._unbranched(end)
+            elif self._clock() - self._peer_reads[key][1] > READER_SHOWS_S:
+                self._forget([key])
             else:
                 self._ends.move_to_end(key)
-        return super().victim(front)
+        yield from self.inner.victims()
 
-    def _keep(self, keys: Iterable[bytes]) -> None:
+    def _unbranched(self, chunk: Chunk | None) -> Iterator[Chunk]:
+        while chunk is not None and self._followers[chunk.key] <= 1 and self.is_duplicate(chunk):
+            yield chunk
+            chunk = self._chunks.get(chunk.parent)
+
+    def _forget(self, keys: Iterable[bytes]) -> None:
         for key in keys:
-            if self._lent.pop(key, None) is not None:
+            if self._peer_reads.pop(key, None) is not None:
                 self._ends.pop(key, None)

@@ -21,6 +21,10 @@ LabelSet: TypeAlias = int
 LABEL_SET_BYTES: Final = 104
 UNKNOWN: Final = 1
 """The chunk may have further labels, because it passed through a release that does not store them."""
+UNREADABLE_LABEL: Final = "\0unreadable"
+"""What engines give in place of an invalid label. It sets `UNKNOWN`."""
+SATURATED_BITS: Final = 8 * LABEL_SET_BYTES // 3
+"""A set with more has over 40 labels, and matches over 1 in 10,000 others."""
 PENDING: Final = 2
 """The chunk was just fetched, and its holder has not reported its labels yet."""
 EXPECTED_S: Final = 60.0
@@ -32,7 +36,11 @@ EXPECTED_MAX: Final = 100_000
 def label_set(label: str) -> LabelSet:
     """The set of one label. The empty label stands for `UNKNOWN`. docs/disk-format.md has the formula."""
     numbers = struct.unpack("<8H", hashlib.blake2b(label.encode(), digest_size=16).digest())
-    return sum({4 << number % (8 * LABEL_SET_BYTES - 2) for number in numbers}) if label else UNKNOWN
+    return (
+        sum({4 << number % (8 * LABEL_SET_BYTES - 2) for number in numbers})
+        if label not in ("", UNREADABLE_LABEL)
+        else UNKNOWN
+    )
 
 
 def pack_labels(labels: LabelSet) -> bytes:

@@ -13,7 +13,7 @@ class Reservation:
 
     chunk: Chunk
     is_speculative: bool
-    front: bytes
+    prefix_end: bytes
     """The last chunk of its prefix that was held at the time of the reservation. That chunk must not be evicted to make
     room for its own continuation."""
     pinned: bool = False

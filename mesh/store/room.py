@@ -14,11 +14,11 @@ before anything is evicted for it. No I/O but `move`. Runs on the agent's loop.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import EvictionOrder, lineage
+from kvmesh.store.eviction import Eviction, lineage
 from kvmesh.store.extents import ExtentAllocator, gaps, page_aligned
 from kvmesh.store.keeps import KeptChunks
 
@@ -33,7 +33,7 @@ class RoomMaker:
     def __init__(
         self,
         extents: ExtentAllocator,
-        order: EvictionOrder,
+        order: Eviction,
         kept: KeptChunks,
         evict: Callable[[Chunk], None],
         move: Callable[[Chunk, int], None] | None,
@@ -47,15 +47,22 @@ class RoomMaker:
         self._move = move
         self._left_bytes = 0
         """How much more may be evicted for the current chunk."""
-        self._ends_keeps = True
+        self._evicts_kept = True
+        self._places: Container[int] = ()
 
     def allocate(
-        self, size_bytes: int, front: bytes, taken: Callable[[], list[tuple[int, int]]], *, ends_keeps: bool = True
+        self,
+        size_bytes: int,
+        prefix_end: bytes,
+        taken: Callable[[], list[tuple[int, int]]],
+        *,
+        places: Container[int] = (),
+        evicts_kept: bool = True,
     ) -> int | None:
-        """The offset of a new extent. `front` and the chunks before it stay. `taken` lists the extents that cannot be
-        evicted, (offset, size) each. `ends_keeps`: kept chunks go if no others can."""
-        self._ends_keeps = ends_keeps
-        need, victim = page_aligned(size_bytes), self._victim(front)
+        """The offset of a new extent. `prefix_end` and the chunks before it stay, and those at `places`. `taken` lists
+        the extents that cannot be evicted, (offset, size) each. `evicts_kept`: kept chunks go if no others can."""
+        self._evicts_kept, self._places = evicts_kept, places
+        need, victim = page_aligned(size_bytes), self._victim(prefix_end)
         if victim is not None and page_aligned(victim.size_bytes) >= need:
             self._drop(victim)
             return self._extents.allocate(need)
@@ -70,20 +77,21 @@ class RoomMaker:
             self._drop(victim)
             if (offset := self._extents.allocate(need)) is not None:
                 return offset
-            victim = self._victim(front)
+            victim = self._victim(prefix_end)
         if self._extents.free_bytes < need:
             return None
-        needed = {chunk.key for chunk in lineage(self._order.chunks, front, set())}
-        cold = (chunk.offset for chunk in itertools.islice(self._order.chunks.values(), WINDOWS_TRIED))
+        needed = {chunk.key for chunk in lineage(self._order.chunks, prefix_end, set())}
+        cold = (chunk.offset for chunk in itertools.islice(self._order.victims(), WINDOWS_TRIED))
         starts = (*holes[:WINDOWS_TRIED], *cold, *(start for start, _ in free))
-        for spares_kept, start in itertools.product((True, False) if ends_keeps else (True,), starts):
+        for spares_kept, start in itertools.product((True, False) if evicts_kept else (True,), starts):
             window = self._extents.window(start, need)
             chunks = [self.by_offset.get(offset) for offset, is_free in window if not is_free]
+            needed.update(one.key for one in chunks if one is not None and one.place and one.place in places)
             if window and all(self._can_move(one) or _can_evict(one, needed, spares_kept) for one in chunks):
-                return self._clear(window, front, needed, need)
+                return self._clear(window, prefix_end, needed, need)
         return None
 
-    def _clear(self, window: list[tuple[int, bool]], front: bytes, needed: set[bytes], need: int) -> int | None:
+    def _clear(self, window: list[tuple[int, bool]], prefix_end: bytes, needed: set[bytes], need: int) -> int | None:
         """Empty a window, whose extents stay allocated meanwhile: nothing may move into it."""
         claimed = [self._extents.claim(offset) for offset, is_free in window if is_free]
         chunks = [self.by_offset[offset] for offset, is_free in window if not is_free]
@@ -92,7 +100,7 @@ class RoomMaker:
         for chunk in sorted(chunks, key=lambda one: (_can_evict(one, needed, True), -one.size_bytes)):
             target = self._extents.allocate(chunk.size_bytes) if self._move is not None else None
             while target is None and self._move is not None and not _can_evict(chunk, needed, True):
-                victim = self._order.victim(front)
+                victim = self._order.victim(prefix_end, self._places)
                 # Save eviction budget for the window itself.
                 if victim is None or self._left_bytes - victim.size_bytes < 2 * need:
                     break
@@ -118,11 +126,13 @@ class RoomMaker:
         self._evict(victim)
         self._extents.free(victim.offset)
 
-    def _victim(self, front: bytes) -> Chunk | None:
+    def _victim(self, prefix_end: bytes) -> Chunk | None:
         """The policy's victim. If there is none, some retained chunks lose their retention."""
-        if (victim := self._order.victim(front)) is not None or not (self._kept.chunks and self._ends_keeps):
+        if (victim := self._order.victim(prefix_end, self._places)) is not None or not (
+            self._kept.chunks and self._evicts_kept
+        ):
             return victim
-        needed = {chunk.key for chunk in lineage(self._order.chunks, front, set())}
+        needed = {chunk.key for chunk in lineage(self._order.chunks, prefix_end, set())}
 
         def is_free(chunk: Chunk) -> bool:
             return not (chunk.leases or chunk.pinned or chunk.key in needed)

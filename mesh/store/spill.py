@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from itertools import dropwhile, takewhile
+from itertools import dropwhile, islice, takewhile
 from typing import Final, NamedTuple
 
 from kvmesh.store.chunk import Chunk
@@ -30,7 +30,7 @@ OVERLOAD: Final = 1.25
 FADE_MEMORIES: Final = 32
 """Offered bytes are halved on reaching this multiple of the memory. Halving sooner stores more prefixes twice."""
 SCANNED_MAX: Final = 8192
-"""Chunks that one search looks at in each queue: some milliseconds. Spilled chunks are evicted first, and make way."""
+"""Chunks that one search looks at: some milliseconds. Spilled chunks are evicted first, and make way."""
 
 
 class Spill(NamedTuple):
@@ -66,14 +66,16 @@ class SpillPlanner:
         store, looked_at = self._store, 0
         ahead_bytes = max(WINDOW_SHARE * store.capacity_bytes, self._recent_bytes(now))
         self._candidates.clear()
-        for queue in store.order.queues(ahead_bytes):
-            left_bytes = ahead_bytes - store.extents.free_bytes
-            for chunk, _ in zip(queue, range(SCANNED_MAX), strict=False):
-                if left_bytes <= 0:
-                    break
-                left_bytes, looked_at = left_bytes - page_aligned(chunk.size_bytes), looked_at + 1
-                if self.is_last_copy(chunk):
-                    self._candidates.append(chunk.key)
+        left_bytes, quotas, has_met_excess = ahead_bytes - store.extents.free_bytes, store.order.quotas, False
+        for chunk in islice(store.order.victims(), SCANNED_MAX):
+            is_excess = quotas is not None and quotas.owners[chunk].excess_bytes > 0
+            has_met_excess |= is_excess
+            if left_bytes <= 0:
+                break
+            left_bytes, looked_at = left_bytes - page_aligned(chunk.size_bytes), looked_at + 1
+            # A spilled chunk is evicted first, so a spill would end the protection of a tenant within its quota.
+            if (is_excess or not has_met_excess or store.order.is_idle(chunk)) and self.is_last_copy(chunk):
+                self._candidates.append(chunk.key)
         return looked_at
 
     def next(self, sizes: Mapping[str, int]) -> Spill | None:

@@ -26,11 +26,11 @@ touches the bytes. Runs on the agent's loop.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
 from kvmesh.store.chunk import Chunk, ReserveRefusal, StoreStats
-from kvmesh.store.eviction import EvictionOrder, LruOrder
+from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 from kvmesh.store.keeps import KeptChunks
 from kvmesh.store.owners import OwnerState, Reservation
@@ -59,7 +59,7 @@ class Store:
         on_evict: Callable[[Chunk], None],
         keep_share: float = KEEP_SHARE_DEFAULT,
         retention: RetentionTable | None = None,
-        order: EvictionOrder | None = None,
+        order: Eviction | None = None,
         copy: Callable[[int, int, int], None] | None = None,
     ) -> None:
         """`keep_share`: the fraction that retention hints may protect. `retention`: the node's table, if this store is
@@ -68,12 +68,12 @@ class Store:
         self.retention = retention or RetentionTable()
         if retention is None:
             self.retention.tiers.append(self)
-        self.order = order or LruOrder()
+        self.order = order or Eviction()
         self.kept = KeptChunks(int(keep_share * capacity_bytes))
         self.extents = ExtentAllocator(capacity_bytes)
         self._room = RoomMaker(self.extents, self.order, self.kept, self._evict, self._move if copy else None)
         self.by_offset = self._room.by_offset
-        """The held chunks. Faster to copy than `order.chunks`."""
+        """The held chunks."""
         self.capacity_bytes = self.extents.capacity_bytes
         self.is_draining = False
         """A draining store refuses the puts of clients."""
@@ -134,17 +134,20 @@ class Store:
         expires_s: float | None = None,
         speculative: bool = False,
         whole: bytes = b"",
-        spares_front: bool = True,
-        ends_keeps: bool = True,
+        spares_prefix: bool = True,
+        evicts_kept: bool = True,
         now: float = 0.0,
+        place: int = 0,
+        places: Container[int] = (),
     ) -> int:
         """The offset of an extent that `owner` may write, or a `ReserveRefusal`. Evicts other chunks if necessary.
 
         `parent`: the key before it in its chain. `pinned`, `expires_s`: how long the chunk is kept. They also apply if
         the chunk is held already, or if another owner is writing it. `speculative`: the write sets no pin or expiry,
         and others may write the same chunk concurrently; the first commit wins. A fetch reserves in this way: it may
-        fail, so it must not block other writers. `whole`: see `Chunk`. Without `spares_front` the chunk may evict its
-        own prefix. Without `ends_keeps` it is refused rather than evict a retained chunk.
+        fail, so it must not block other writers. `whole`: see `Chunk`. Without `spares_prefix` the chunk may evict its
+        own prefix. Without `evicts_kept` it is refused rather than evict a retained chunk. `place`: see `Chunk`.
+        `places`: those of its prompt up to there, whose chunks it does not evict.
         """
         if self.retention.expiring:
             self.retention.expire([whole or key], now)
@@ -159,20 +162,25 @@ class Store:
             return ReserveRefusal.BUSY
         belongings = self._owners.get(owner) if speculative or not self.is_draining else None
         before = self._reserved.get((parent, owner))
-        front = b"" if not spares_front else before.front if before is not None else parent
+        prefix_end = b"" if not spares_prefix else before.prefix_end if before is not None else parent
         offset = self.extents.allocate(size_bytes) if belongings is not None else None
-        if offset is None and belongings is not None and front not in self._refused and self._may_have_room(size_bytes):
-            offset = self._room.allocate(size_bytes, front, self._taken, ends_keeps=ends_keeps)
+        if (
+            offset is None
+            and belongings is not None
+            and prefix_end not in self._refused
+            and self._may_have_room(size_bytes)
+        ):
+            offset = self._room.allocate(size_bytes, prefix_end, self._taken, places=places, evicts_kept=evicts_kept)
         if belongings is None or offset is None:
             self._counts["refused"] += 1
-            if spares_front:
+            if spares_prefix:
                 self._refused[key] = None
             if len(self._refused) > REFUSED_REMEMBERED_MAX:
                 self._refused.popitem(last=False)
             return ReserveRefusal.FULL
         self._refused.pop(key, None)
-        chunk = Chunk(key, space_id, offset, size_bytes, parent=parent, whole=whole)
-        reservation = self._reserved[key, owner] = Reservation(chunk, speculative, front, pinned, expires_s)
+        chunk = Chunk(key, space_id, offset, size_bytes, parent=parent, whole=whole, place=place)
+        reservation = self._reserved[key, owner] = Reservation(chunk, speculative, prefix_end, pinned, expires_s)
         if not speculative:
             self._writers[key] = reservation
         belongings.reserved.add(key)
@@ -283,8 +291,8 @@ class Store:
         self.touch(recent)
 
     def hottest(self) -> list[Chunk]:
-        """All chunks, the last to be evicted first."""
-        return list(self._chunks.values())[::-1]
+        """All chunks, the most valuable first."""
+        return self.order.hottest()
 
     def arriving(self) -> Iterator[Chunk]:
         """The chunks that are being written, and will be admitted."""

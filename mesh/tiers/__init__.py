@@ -1,1 +1,1 @@
-"""Joins memory and disks: retention, labels, deletes and purges of the chunks of one node."""
+"""Joins memory and disks: one interface to the chunks of a node, and to their namespaces."""

@@ -17,8 +17,8 @@ import msgspec
 from kvmesh.discovery import Journal
 from kvmesh.keys.descriptions import describe, description_fields, tag_of
 from kvmesh.keys.namespace import Namespace, unsalted
+from kvmesh.provenance.facts import Origin
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Origin
 
 SWEPT_MIN: Final = 2048
 SWEEPS_PER_ROUND: Final = 64

@@ -16,13 +16,14 @@ from typing import Final
 
 from kvmesh.disk.tier import DiskTier
 from kvmesh.protocol.messages import KeepRequest
+from kvmesh.provenance.facts import Provenance
+from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.label_table import label_set
+from kvmesh.store.label_table import UNREADABLE_LABEL, label_set
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.tiers.handovers import Handovers
-from kvmesh.tiers.peer_labels import PeerLabels
-from kvmesh.tiers.provenance import Provenance
+from kvmesh.tiers.peer_reads import PeerReads
 
 AWAITED_S: Final = 60.0
 """How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
@@ -49,6 +50,7 @@ class HeldChunks:
         """By missing chunk: its pending hint and the end of the wait. A list is a chain that will not be reused."""
         self._arrived: list[bytes] = []
         self.handovers = Handovers(self.get)
+        self.peer_reads = PeerReads(store)
 
     # --- what is here ----------------------------------------------------------------------------------------------
     def get(self, key: bytes) -> Chunk | None:
@@ -61,7 +63,7 @@ class HeldChunks:
 
     async def wait_for(self, keys: Sequence[bytes], known: int, wait_s: float) -> list[int] | None:
         """See `Handovers.wait_for`."""
-        self._disk.handed_over(keys)
+        self.peer_reads.expect(keys, "handover")
         return await self.handovers.wait_for(keys, known, wait_s)
 
     def indexes(self) -> list[Store]:
@@ -108,7 +110,8 @@ class HeldChunks:
         absent = [] if may_come else [key for key in chain if not holds(key)]
         elsewhere = self.peers.tell(list(dict.fromkeys([*changed, *absent])), labels)
         exposed = changed if self.peers.has_old_peers else filter(holds, changed)  # a peer may just have read them
-        self.provenance.add_late([*exposed, *absent, *elsewhere], label)
+        if label != UNREADABLE_LABEL:
+            self.provenance.add_late([*exposed, *absent, *elsewhere], label)
 
     def labelled(self, label: str) -> list[bytes]:
         """The keys that have `label` on this node, or got it as a late label (see `provenance`)."""
@@ -123,6 +126,13 @@ class HeldChunks:
         self._store.touch(chain)
         self._disk.asked(chain)
 
+    def read_by_peer(self, key: bytes) -> None:
+        """A peer begins to read a chunk."""
+        if (purpose := self.peer_reads.purpose_of(key)) != "second copy":
+            self._store.order.duplicates.read_by_peer(key)
+        if purpose == "request":
+            self._disk.asked((key, key))  # the first request has saved it
+
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
         """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
         self._disk.asked(asked)
@@ -131,8 +141,8 @@ class HeldChunks:
     # --- retention -------------------------------------------------------------------------------------------------
     def keep(self, chain: Sequence[bytes], request: KeepRequest) -> int:
         """Apply the label and retention hint of `request`. Returns how many chunks of the chain are here."""
-        if request.label:
-            self.label(chain, request.label, may_come=False)
+        self.label(chain, request.label, may_come=False)
+        if request.label not in ("", UNREADABLE_LABEL):
             self.provenance.name(chain, request.label)
         missing, now = [key for key in chain if self.get(key) is None], time.monotonic()
         if request.keep_s is None:
@@ -217,18 +227,18 @@ class HeldChunks:
         """Mark a chain, given in prefix order, as never to be reused: its chunks are evicted first and not offloaded.
         Chunks that are pinned, retained or shared with another prompt are exempt."""
         table, stores = self.retention, self.indexes()
-        over: list[bytes] = []
+        finished: list[bytes] = []
         own_followers = {store: Counter[bytes]() for store in stores}
         for key in filter(self.get, reversed(chain)):
             is_shared = any(store.order.followers[key] > own[key] for store, own in own_followers.items())
             if not (is_shared or key in table.pinned or key in table.kept):
-                over.append(key)
+                finished.append(key)
                 self._disk.offloader.discard(key)
                 for store, own in own_followers.items():
                     own[chunk.parent if (chunk := store.get(key)) else b""] += 1
-        table.finished.update(over)
+        table.finished.update(finished)
         for store in stores:
-            store.order.demote([key for key in over if store.get(key)])
+            store.order.demote([key for key in finished if store.get(key)])
 
     def _apply_hints(self) -> None:
         arrived, self._arrived = self._arrived, []

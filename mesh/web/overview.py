@@ -82,10 +82,7 @@ class Overview:
             is_watched = time.monotonic() - self._made_at < history.SPAN_S
             is_agent = self._discovery.identity.role == "agent"
             if is_watched or not is_agent or len(self._discovery.agents()) <= RECORDING_AGENTS_MAX:
-                try:
-                    await self._sample()
-                except Exception:
-                    log.exception("internal error: the web UI's history lacks a sample")
+                await self._sample()
 
     async def _sample(self) -> None:
         top, routers = await asyncio.gather(self._views.top.document(), self._views.top.routers())

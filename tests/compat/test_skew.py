@@ -80,7 +80,8 @@ def test_todays_client_and_agent_work_with_a_released_agent(tmp_path, released, 
             fetch(a, ours := put(b, chain(2), label="y"))
             b.delete(ours)
             done = [b.purge(label=label) for label in "yx"]
-            assert [(one["chunks"], one["complete"]) for one in done] == [(4, False), (8, True)]
+            assert [(one["chunks"], one["complete"]) for one in done] == [(4, False), (8, False)]
+            assert "too old to know the labels" in done[1]["nodes"][-1]["problem"]
             put(b, chain(3), label="z")
             assert b.drain()["nodes"][0]["chunks"] == a.purge(label="z")["nodes"][-1]["chunks"] == 4
 

@@ -36,6 +36,7 @@ from kvmesh.transport.access import is_loopback
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import GIB, MIB, NIXL_START_S
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
+from kvmesh.transport.supervisor import supervised_task
 
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
 """One message between an agent and its NIXL process."""
@@ -195,7 +196,7 @@ class ProcessSupervisor:
     def start(self) -> None:
         """Start, unless it has started already."""
         if self._task is None:
-            self._task = asyncio.create_task(self._keep(), name=f"nixl-{self._role}")
+            self._task = supervised_task(f"nixl-{self._role}", self._keep)
 
     def send(self, message: ToChild) -> None:
         """Send a message to the child that is ready now; without one it is dropped."""

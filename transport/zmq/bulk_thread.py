@@ -24,6 +24,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from kvmesh.transport import supervisor
 from kvmesh.transport.counters import Counters
 from kvmesh.transport.zmq.connection_pool import CONNECTIONS_PER_PEER_MAX, ConnectionPool, PeerConnection
 from kvmesh.transport.zmq.host_resolver import HostResolver
@@ -107,8 +108,8 @@ class BulkThread:
                 events = self._pool.wait(self._wakes_at_s)
                 with self._at_work:
                     self._turn(events)
-        except Exception:
-            log.exception("the data plane thread failed: this node can no longer read from peers")
+        except Exception as error:  # noqa: BLE001 - it is logged
+            supervisor.failed("the data plane thread", error, self._loop)
         finally:
             with self._at_work:
                 self._finish()

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module
 from typing import Final
 
+from kvmesh.transport import supervisor
 from kvmesh.transport.limits import FRAME_BYTES_DEFAULT, HEADER_BYTES_MAX, KIB, MIB, READ_WINDOW_BYTES
 from kvmesh.transport.zmq.zmtp import Buffer, RecordCipher
 
@@ -252,8 +253,8 @@ class Sender:
         try:
             while not (self._stopping and not self._commands and not self._ready):
                 self._turn()
-        except Exception:
-            log.exception("the sender thread failed: this node can no longer serve large reads")
+        except Exception as error:  # noqa: BLE001 - it is logged
+            supervisor.failed("the sender thread", error, self._loop)
         finally:
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
                 self._loop.call_soon_threadsafe(self._ended.set_result, None)

@@ -9,7 +9,15 @@ import runpy
 import sys
 from types import SimpleNamespace
 
-SECONDS = ("ENGINE_LOAD_INTERVAL_S", "TAIL_ALONE_S", "LEARN_DELAY_S", "LOAD_FRESH_S", "MAP_DELAY_S", "DECODE_S_ASSUMED")
+SECONDS = (
+    "ENGINE_LOAD_INTERVAL_S",
+    "TAIL_ALONE_S",
+    "LEARN_DELAY_S",
+    "LOAD_FRESH_S",
+    "MAP_DELAY_S",
+    "DECODE_S_ASSUMED",
+    "SLOW_MOVE_S",
+)
 TOKENS = (
     "LEARN_TOKENS_MIN",
     "DECODE_TOKENS",

@@ -25,8 +25,10 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+from kvmesh.discovery.limits import FEATURES, SETS_FEATURE
 from kvmesh.node.host import HostFacts, host_facts
 from kvmesh.node.memory import HugePages, huge_pages_now
+from kvmesh.protocol.queries import QUOTAS_META
 from kvmesh.sessions.socket_file import listens
 from kvmesh.settings import is_loopback
 from kvmesh.transport import syscalls
@@ -239,14 +241,31 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
     try:
         mesh = connect(path)
         try:
-            stats = mesh.stats()
+            stats, members = mesh.stats(), mesh.nodes()["nodes"]
         finally:
             mesh.close()
     except KVMeshError:
         return []  # it has just ended
     disks, fallbacks = stats.get("disk", {}).get("disks", []), stats.get("gpu", {}).get("fallbacks", [])
     notes = filter(None, (check_file_system(disk["path"]) for disk in disks))
-    return [*_refusals(stats), *map(_check_disk, disks), *notes, *map(_check_fallback, fallbacks)]
+    return [
+        *_refusals(stats),
+        *_other_quotas(members),
+        *map(_check_disk, disks),
+        *notes,
+        *map(_check_fallback, fallbacks),
+    ]
+
+
+def _other_quotas(members: Sequence[dict[str, Any]]) -> Iterator[Finding]:
+    """`members`: this agent first. Agents before 0.3 do not show their quotas."""
+    agents = [one for one in members if one.get("role") == "agent" and one["state"] == "alive"]
+    shown = {
+        one["name"]: one["meta"].get(QUOTAS_META) for one in agents if SETS_FEATURE in one["meta"].get(FEATURES, "")
+    }
+    if others := [name for name, digest in shown.items() if digest != next(iter(shown.values()))]:
+        what = f"--quota or --quota-by differs on {', '.join(others[:5])}{' and others' * (len(others) > 5)}"
+        yield Finding("quotas", "warning", what, "give all agents the same; each logs its quotas at startup")
 
 
 def _refusals(stats: dict[str, Any]) -> Iterator[Finding]:

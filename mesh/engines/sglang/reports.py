@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import queue
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -26,6 +25,7 @@ from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import page_names, page_seed
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.supervisor import supervised_thread
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -102,7 +102,7 @@ class Reporter:
         self._rate, self._load = PrefillRate(), EngineLoad()
         self._ask_peers_at = 0.0
         self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="kvmesh-reports", daemon=True)
+        self._thread = supervised_thread("kvmesh-reports", self._run)
         self._thread.start()
 
     def send(self, report: Report) -> None:

@@ -32,13 +32,13 @@ from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
 from kvmesh.engines.vllm.engine_core import endpoint_of, idle_blocks_watch, shutdown_watch, watch_arrivals
 from kvmesh.engines.vllm.events import BlockEvents
-from kvmesh.engines.vllm.handover import log_unusable_handover
+from kvmesh.engines.vllm.handover.params import log_unusable_handover
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata, MeshWorkerMetadata
 from kvmesh.engines.vllm.reports import Serving
 from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
-from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler
+from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
 from kvmesh.engines.vllm.sharing_rules import is_shareable, isolate_if_unshareable
 from kvmesh.engines.vllm.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
@@ -308,17 +308,19 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             LookupClient(self._link, caches),
             pool,
             list(caches.values()),
-            chunk_tokens=chunk_tokens,
-            num_blocks=self._kv_cache_config.num_blocks,
-            tail_tokens=kinds.alignment(config, self._kv_cache_config),
-            tails=settings.get("tails", True),
-            has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
-            ahead=identity.lookahead_tokens(config),
-            loads=self._kv_transfer_config.is_kv_consumer,
-            saves=self._kv_transfer_config.is_kv_producer,
-            handovers=self._is_alone,
-            pauses=config.parallel_config.data_parallel_size == 1,  # ranks may step in lockstep
-            deadline_s=settings.get("deadline_s"),
+            SchedulerSettings(
+                chunk_tokens=chunk_tokens,
+                num_blocks=self._kv_cache_config.num_blocks,
+                tail_tokens=kinds.alignment(config, self._kv_cache_config),
+                tails=settings.get("tails", True),
+                has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
+                lookahead_tokens=identity.lookahead_tokens(config),
+                loads=self._kv_transfer_config.is_kv_consumer,
+                saves=self._kv_transfer_config.is_kv_producer,
+                handovers=self._is_alone,
+                pauses=config.parallel_config.data_parallel_size == 1,  # ranks may step in lockstep
+                deadline_s=settings.get("deadline_s"),
+            ),
             add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
             serving=self._serving(list(caches.values())),
         )

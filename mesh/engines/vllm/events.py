@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import logging
 import queue
-import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -24,6 +23,7 @@ import msgspec
 
 from kvmesh.engines.link import AgentLink
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.supervisor import supervised_thread
 
 EVENT_POLL_S: Final = 0.1
 """The interval between polls of the agent."""
@@ -57,7 +57,7 @@ class BlockEvents:
         self._since = (0, 0)
         """The epoch of the agent's journal, and the last entry of it that we know."""
         self._busy_until = 0.0
-        self._thread = threading.Thread(target=self._run, name="kvmesh-events", daemon=True)
+        self._thread = supervised_thread("kvmesh-events", self._run)
         self._thread.start()
 
     def add_candidate(self, key: bytes, events: Callable[[], Sequence[Any]]) -> None:
@@ -105,9 +105,6 @@ class BlockEvents:
                 self._ask()
             except KVMeshError:
                 self._withdraw(list(self._announced))
-            except Exception:
-                log.exception("internal error in kvmesh: its KV events are no longer published")
-                return
 
     def _ask(self) -> None:
         now = time.monotonic()

@@ -22,9 +22,9 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media, chain_of, tail_of
-from kvmesh.engines.vllm.handover import chains_of, expected_chain, warn_of_recompute
-from kvmesh.engines.vllm.handover_wait import HandoverWait
-from kvmesh.engines.vllm.handover_waiter import HandoverWaiter
+from kvmesh.engines.vllm.handover.params import chains_of, expected_chain, warn_of_recompute
+from kvmesh.engines.vllm.handover.wait import HandoverWait
+from kvmesh.engines.vllm.handover.waiter import HandoverWaiter
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
@@ -34,6 +34,7 @@ from kvmesh.limits import ENGINE_DEADLINE_MIN_S
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, UnsupportedModelError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S
+from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
@@ -124,7 +125,7 @@ class LookupClient:
             "kvmesh finds other tensor-parallel sizes again",
         )
         for _ in range(ENGINE_LOOKUP_THREADS):
-            threading.Thread(target=self._run, args=(self._queue,), name="kvmesh-lookups", daemon=True).start()
+            supervised_thread("kvmesh-lookups", self._run).start()
         self.handovers = HandoverWaiter(link)
         self.answered = threading.Event()
         """Set whenever a lookup is done."""
@@ -139,8 +140,8 @@ class LookupClient:
             self._queue.put(None)
         self.handovers.close()
 
-    def _run(self, lookups: queue.SimpleQueue[PrefixLookup | None]) -> None:
-        while (lookup := lookups.get()) is not None:
+    def _run(self) -> None:
+        while (lookup := self._queue.get()) is not None:
             try:
                 if not self._answer(lookup):
                     continue

@@ -151,6 +151,8 @@ class SaveJob:
     prefill_tokens_per_s: float | None
     ttl_s: float | None = None
     label: str = ""
+    beside: Sequence[bytes] = ()
+    """See `Mesh.put`."""
 
 
 @dataclass(frozen=True, slots=True)

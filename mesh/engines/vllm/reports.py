@@ -11,7 +11,6 @@ import functools
 import itertools
 import logging
 import queue
-import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
@@ -22,7 +21,7 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.handover import handover_of
+from kvmesh.engines.vllm.handover.params import handover_of
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import HeadSlice
@@ -33,6 +32,7 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import PrefillEnd, Role
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_TELL_S: Final = 3.0
 """How often an idle engine reports its models. Its agent forgets engines that report nothing."""
@@ -110,6 +110,8 @@ def keeping_report(tracker: RequestTracker) -> Keeping | None:
     hint, lookup = hint_of(tracker.request), tracker.lookup
     if hint is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
         return None
+    if tracker.hands_over and hint.keep_s == 0:  # the decode engine has yet to read them; then they go first anyway
+        hint = Hint(label=hint.label)
     chains = {
         space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
         for cache_id, space in lookup.by_cache.items()
@@ -138,7 +140,7 @@ class Reporter:
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
         self._load = serving.limits
         self._ask_peers_at = 0.0
-        threading.Thread(target=self._run, name="kvmesh-reports", daemon=True).start()
+        supervised_thread("kvmesh-reports", self._run).start()
 
     def send(self, report: Report) -> None:
         """Queue a report for the thread. Never blocks."""
@@ -159,7 +161,7 @@ class Reporter:
                 pass  # the link logs it
             except (KVMeshError, OSError) as error:
                 self._outage.failed(error)
-            except Exception:
+            except Exception:  # no pause, in which the queue would grow
                 log.exception("internal error in kvmesh: a report to the agent failed; the engine continues")
 
     def _next(self) -> Report | None:

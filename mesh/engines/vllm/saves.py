@@ -95,15 +95,15 @@ class SavePlanner:
         counts: Counter[str],
         *,
         chunk_tokens: int,
-        ahead: int = 0,
+        lookahead_tokens: int = 0,
     ) -> None:
-        """`counts`: see `stats`. `ahead`: see `Namespace.lookahead_tokens`."""
+        """`counts`: see `stats`. `lookahead_tokens`: see `Namespace.lookahead_tokens`."""
         self._pool = pool
         self._savers = _savers(caches)
         self._rate = rate
         self._counts = counts
         self._chunk_tokens = chunk_tokens
-        self._ahead = ahead
+        self._lookahead_tokens = lookahead_tokens
         self._active: dict[int, _ActiveSave] = {}
         """By `job_id`."""
         self._readers: dict[int, list[int]] = {}
@@ -183,7 +183,7 @@ class SavePlanner:
         if self._chunk_block_ids(cache, chunks[:1], block_ids) is None:
             chunks = chunks[1:]  # vLLM has released a part of the first chunk in an earlier step
         # The last chunks' lookahead tokens may be drafts, or never come. A separate save keeps the others from waiting.
-        known = max(0, (tracker.request.num_tokens - self._ahead) // self._chunk_tokens - chunks.start)
+        known = max(0, (tracker.request.num_tokens - self._lookahead_tokens) // self._chunk_tokens - chunks.start)
         for some in filter(None, (chunks[:known], chunks[known:])):
             self._add_pending(tracker, cache, some, self._chunk_block_ids(cache, some, block_ids))
 
@@ -271,7 +271,7 @@ class SavePlanner:
         computed: int = request.num_computed_tokens - request.num_in_flight_tokens
         if tracker.preemptions_at_start != request.num_preemptions or computed <= tracker.cached_tokens:
             return 0
-        return max(0, min(computed, int(request.num_tokens) - self._ahead))
+        return max(0, min(computed, int(request.num_tokens) - self._lookahead_tokens))
 
     def _save_hit_end(self, tracker: RequestTracker, final: int, block_ids_of: Callable[[], BlockIds]) -> None:
         """Save the tail where the cache hit ended. A hit that ends within a chunk shows where a shared prefix ends. One
@@ -319,7 +319,9 @@ class SavePlanner:
     def _handed_tokens(self, tracker: RequestTracker) -> int:
         """How many tokens of the prompt a decode engine loads."""
         request, size = tracker.request, (tracker.lookup and tracker.lookup.tail_tokens) or self._chunk_tokens
-        return max(0, int(request.num_tokens - request.num_output_tokens) - max(self._ahead, 1)) // size * size
+        return (
+            max(0, int(request.num_tokens - request.num_output_tokens) - max(self._lookahead_tokens, 1)) // size * size
+        )
 
     def _save_tail(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> None:
         for save in self._tail_saves(tracker, end, block_ids):
@@ -349,7 +351,7 @@ class SavePlanner:
         tracker, chunks = save.tracker, end // self._chunk_tokens
         assert tracker.lookup is not None
         self._extend_keys(tracker, chunks)
-        tokens, size = tracker.request.all_token_ids[: end + self._ahead], tracker.lookup.tail_tokens
+        tokens, size = tracker.request.all_token_ids[: end + self._lookahead_tokens], tracker.lookup.tail_tokens
         tails = {
             cache.rank: tail_of(_slice(tracker, cache), cache, tokens, tracker.media, chunks=chunks, tail_tokens=size)
             for cache in self._savers[save.kind]
@@ -371,7 +373,12 @@ class SavePlanner:
         save.keys = keys
         deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(len(keys) * self._chunk_tokens)
         rate, ttl_s = self._rate.break_even_tokens_per_s, _tail_ttl_s(tracker) if save.is_tail else None
-        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label)
+        first, *more = self.savers
+        chain = _slice(tracker, first).keys
+        beside = () if not more else [*chain, *keys] if save.is_tail else chain[: save.chunks.stop]
+        job = SaveJob(
+            job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, [*map(bytes, beside)]
+        )
         self._watch(job_id, save.block_ids)
         self._active[job_id], self._new[job_id] = save, job
         self._counts["computed_chunks"] += len(keys) * len(savers)
@@ -402,7 +409,7 @@ class SavePlanner:
             keys = tracker.keys.setdefault(cache_id, list(lookup.chains[space.digest]))
             first, last = len(keys) * self._chunk_tokens, chunks * self._chunk_tokens
             if last > first:
-                tokens = tracker.request.all_token_ids[first : last + self._ahead]
+                tokens = tracker.request.all_token_ids[first : last + self._lookahead_tokens]
                 parent = keys[-1] if keys else ROOT_KEY
                 keys += chain_of(space, tokens, tracker.media, parent=parent, first=first)
 

@@ -28,6 +28,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
@@ -35,9 +36,9 @@ import msgspec
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media
-from kvmesh.engines.vllm.handover import handover_of, is_for_decoder
-from kvmesh.engines.vllm.handover_sender import HandoverSender
-from kvmesh.engines.vllm.handover_wait import HandoverWait
+from kvmesh.engines.vllm.handover.params import handover_of, is_for_decoder
+from kvmesh.engines.vllm.handover.sender import HandoverSender
+from kvmesh.engines.vllm.handover.wait import HandoverWait
 from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait
@@ -49,6 +50,7 @@ from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
 from kvmesh.protocol.reasons import Reason
+from kvmesh.transport import supervisor
 
 ENGINE_ASK_AGAIN_S: Final = 1.0
 """A lookup that found no namespace is repeated after this time, so that at least the request's chunks are saved."""
@@ -67,6 +69,27 @@ _NO_STATES: Final[Mapping[str, BoundaryStates]] = {}
 log = logging.getLogger("vllm.kvmesh")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SchedulerSettings:
+    """What the scheduler side needs of the engine's configuration."""
+
+    chunk_tokens: int
+    num_blocks: int
+    tail_tokens: int = 0
+    """The length of a tail's short chunks (`chains`)."""
+    tails: bool = True
+    """Without, only handovers have a tail."""
+    has_one_group: bool = True
+    """vLLM has no other KV cache group, not even one that is not shared."""
+    lookahead_tokens: int = 0
+    loads: bool = True
+    saves: bool = True
+    handovers: bool = True
+    pauses: bool = True
+    """See `LookupWait.pause`."""
+    deadline_s: float | None = None
+
+
 class MeshConnectorScheduler:
     """Tracks the requests of one engine. `caches`: the caches of all workers, full attention first."""
 
@@ -75,43 +98,36 @@ class MeshConnectorScheduler:
         lookups: LookupClient,
         pool: BlockPool,
         caches: Sequence[WorkerCacheSpec],
+        settings: SchedulerSettings,
         *,
-        chunk_tokens: int,
-        num_blocks: int,
-        tail_tokens: int = 0,
-        tails: bool = True,
-        has_one_group: bool = True,
-        ahead: int = 0,
-        loads: bool = True,
-        saves: bool = True,
-        handovers: bool = True,
-        pauses: bool = True,
-        deadline_s: float | None = None,
         add_candidate: Callable[[Any, int, bytes], None] | None = None,
         serving: Serving | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`tail_tokens`: the length of a tail's short chunks (`chains`); without `tails`, only handovers have one.
-        `has_one_group`: vLLM has no other KV cache group, not even one that is not shared. `ahead`: see
-        `Namespace.lookahead_tokens`. `loads`, `saves`: whether this engine loads and saves. `handovers`: see
-        `handover`. `pauses`: see `LookupWait.pause`. `add_candidate` gets each chunk of a request: its index and its
-        key."""
-        self._lookups = lookups
-        self._caches = caches
-        self._chunk_tokens = chunk_tokens
-        self._tail_tokens = 0 if tail_tokens == chunk_tokens or any(one.is_state for one in caches) else tail_tokens
-        self._tails = tails
-        self._reports_invalid_blocks = has_one_group and {(one.reach, one.groups) for one in caches} == {(None, (0,))}
-        self._num_blocks = num_blocks
-        self._ahead = ahead
-        self._wants_loads, self._wants_saves = loads, saves
-        self._rate = PrefillRate(deadline_s=deadline_s)
+        """`add_candidate` gets each chunk of a request: its index and its key."""
+        self._lookups, self._caches, self._settings = lookups, caches, settings
+        self._chunk_tokens, self._lookahead_tokens = settings.chunk_tokens, settings.lookahead_tokens
+        has_tails = settings.tail_tokens != settings.chunk_tokens and not any(cache.is_state for cache in caches)
+        self._tail_tokens = settings.tail_tokens if has_tails else 0
+        is_full_attention = all(cache.reach is None for cache in caches)
+        is_one_group = settings.has_one_group and all(cache.groups == (0,) for cache in caches)
+        self._reports_invalid_blocks = is_full_attention and is_one_group
+        self._rate = PrefillRate(deadline_s=settings.deadline_s)
+        self._task_errors = supervisor.errors.total()
         self._step_timer = StepTimer(self._rate)
-        self._refresher = LookupRefresher(lookups.submit, len(caches) * (2 if tails and self._tail_tokens else 1))
+        self._refresher = LookupRefresher(
+            lookups.submit, len(caches) * (2 if settings.tails and self._tail_tokens else 1)
+        )
         self.counts: Counter[str] = Counter()
         """See `stats`."""
-        self._saves = SavePlanner(pool, caches, self._rate, self.counts, chunk_tokens=chunk_tokens, ahead=ahead)
-        self._handovers = handovers
+        self._saves = SavePlanner(
+            pool,
+            caches,
+            self._rate,
+            self.counts,
+            chunk_tokens=self._chunk_tokens,
+            lookahead_tokens=self._lookahead_tokens,
+        )
         self._add_candidate = add_candidate
         self._clock = clock
         self._requests: dict[str, RequestTracker] = {}
@@ -132,16 +148,18 @@ class MeshConnectorScheduler:
         """The last step computed nothing."""
         self._lookup_wait = LookupWait(clock)
         self._report_load_at = 0.0
-        serves_all = {(one.kind, one.stage[1], one.reach) for one in caches} == {(0, 1, None)}
+        is_pipelined = any(cache.stage[1] > 1 for cache in caches)
+        has_one_chain_per_shard = is_full_attention and not is_pipelined and not any(cache.kind for cache in caches)
         self._serving, self._pool, self._stepped_at = serving or Serving(), pool, clock()
-        self._reporter = Reporter(lookups, self._rate, self._serving, self._since_step_s, serves_all=serves_all)
-        self._sender = HandoverSender(self._saves, lookups.nodes, self._reporter.send, num_blocks, clock)
-        self._pauses = pauses
+        self._reporter = Reporter(
+            lookups, self._rate, self._serving, self._since_step_s, serves_all=has_one_chain_per_shard
+        )
+        self._sender = HandoverSender(self._saves, lookups.nodes, self._reporter.send, settings.num_blocks, clock)
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_arrival(self, request: Any, spaces: FindSpaces) -> None:
         """Prefetch for a request that will be near the head of the queue. Called in vLLM's input thread."""
-        if self._is_prefilling and self._wants_loads and len(self._waiting) + self._arrivals < QUEUE_HEAD_REQUESTS:
+        if self._is_prefilling and self._settings.loads and len(self._waiting) + self._arrivals < QUEUE_HEAD_REQUESTS:
             self._arrivals += 1
             tokens = request.all_token_ids[: request.num_tokens - 1]
             self._lookups.submit(PrefixLookup(tokens, (), spaces, self._rate, True, self._clock(), prefetches=True))
@@ -149,17 +167,17 @@ class MeshConnectorScheduler:
     def may_load(self, request: Any) -> bool:
         """False if the request is known to load nothing."""
         tracker = self._requests.get(request.request_id)
-        return self._wants_loads and (tracker is None or not tracker.bypass)
+        return self._settings.loads and (tracker is None or not tracker.bypass)
 
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
         """Track a new request and start its lookup. A lookup thread calls `spaces`."""
         self._stepped_at = self._clock()
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
         tracker.arrived_at = self._stepped_at
-        tracker.hands_over = self._handovers and self._wants_saves and is_for_decoder(request)
+        tracker.hands_over = self._settings.handovers and self._settings.saves and is_for_decoder(request)
         hint = hint_of(request) or Hint()
         tracker.is_kept, tracker.label = tracker.hands_over or bool(hint.keep_s), hint.label
-        if self._wants_loads:
+        if self._settings.loads:
             self._waiting[request.request_id] = tracker
             self._rate.waiting_requests = len(self._waiting)
         self._look_up(tracker)
@@ -169,7 +187,7 @@ class MeshConnectorScheduler:
         self._quiet_tokens.pop(request.request_id, None)  # the request may have been preempted
         if (tracker := self._requests.get(request.request_id)) is not None:
             self._saves.stop_at_handover(tracker, computed)
-        if tracker is None or tracker.bypass or not self._wants_loads:
+        if tracker is None or tracker.bypass or not self._settings.loads:
             return 0
         if tracker.preemptions_at_lookup != request.num_preemptions:
             self._look_up(tracker)  # preempted: the request has more tokens than at its last lookup
@@ -198,7 +216,7 @@ class MeshConnectorScheduler:
         if tokens <= 0 or (whole <= 0 and rate is not None and tokens < TAIL_ALONE_S * rate):
             return 0
         waiting = sum(load.num_blocks for load in self._loads.values())
-        if waiting and (waiting + count_blocks(self._caches, tokens)) * ENGINE_LOADS_SHARE > self._num_blocks:
+        if waiting and (waiting + count_blocks(self._caches, tokens)) * ENGINE_LOADS_SHARE > self._settings.num_blocks:
             return None
         if whole > 0 and self._is_being_loaded(tracker, computed):
             return None
@@ -258,22 +276,22 @@ class MeshConnectorScheduler:
         request = tracker.request
         tracker.preemptions_at_lookup = request.num_preemptions
         # The last token is not loaded, but a draft model may read it ahead.
-        end = request.num_tokens - (not self._ahead)
+        end = request.num_tokens - (not self._lookahead_tokens)
         if chunks is not None:
-            end = min(end, chunks * self._chunk_tokens + self._ahead)
+            end = min(end, chunks * self._chunk_tokens + self._lookahead_tokens)
         tokens, now = request.all_token_ids[:end], self._clock()
         tracker.newer = None
-        handover = handover_of(request) if self._handovers and tracker.lookup is None else None
-        has_tail = self._tails or tracker.hands_over or handover is not None
+        handover = handover_of(request) if self._settings.handovers and tracker.lookup is None else None
+        has_tail = self._settings.tails or tracker.hands_over or handover is not None
         tracker.lookup = PrefixLookup(
             tokens,
             tracker.media,
             tracker.spaces,
             self._rate,
-            wants_load=self._wants_loads,
+            wants_load=self._settings.loads,
             asked_at=now,
             wait=None if handover is None else HandoverWait(handover, time.monotonic()),
-            tail_tokens=self._tail_tokens * has_tail,
+            tail_tokens=self._tail_tokens if has_tail else 0,
         )
         self._lookups.submit(tracker.lookup)
 
@@ -347,7 +365,12 @@ class MeshConnectorScheduler:
             are_blocks_idle=are_blocks_idle and self._reports_invalid_blocks,  # a sliding window frees blocks early
         )
         self._new_loads = []
-        if self._pauses and was_idle and self._is_idle and not (plan.released or self._loads or self.has_active_saves):
+        if (
+            self._settings.pauses
+            and was_idle
+            and self._is_idle
+            and not (plan.released or self._loads or self.has_active_saves)
+        ):
             self._lookup_wait.pause(self._lookups.answered, self._requests.values())
         self._lookup_wait.step_planned()
         return plan
@@ -361,7 +384,7 @@ class MeshConnectorScheduler:
             self._begin_running(tracker)
         self._save(tracker, functools.partial(block_ids_of, request.request_id), computes, states)
         left: int = request.num_tokens - request.num_computed_tokens  # tokens scheduled beyond these are drafts
-        save_at = self._saves.next_save_at(tracker, saves=self._wants_saves) if left <= 1 else 0
+        save_at = self._saves.next_save_at(tracker, saves=self._settings.saves) if left <= 1 else 0
         self._quiet_tokens[request.request_id] = save_at - request.num_computed_tokens - computes
         return computes if left <= 1 else max(0, computes - left)
 
@@ -374,7 +397,7 @@ class MeshConnectorScheduler:
         self._saves.drop_pending_saves(tracker)
         self._waiting.pop(tracker.request.request_id, None)
         if is_first:
-            self._reporter.send(scheduled_report(tracker, self._lookups, handovers=self._handovers))
+            self._reporter.send(scheduled_report(tracker, self._lookups, handovers=self._settings.handovers))
 
     def request_finished(self, request: Any, block_ids: BlockIds) -> tuple[bool, dict[str, Any] | None]:
         """The request has finished or was aborted. It still has its blocks.
@@ -434,7 +457,7 @@ class MeshConnectorScheduler:
         """Save the chunks that were completed, and record those that the next step completes with `computes` tokens."""
         tracker.adopt_newer()
         lookup = tracker.lookup
-        if self._wants_saves:
+        if self._settings.saves:
             try:
                 if lookup is not None and lookup.done.is_set() and tracker.request.request_id not in self._loads:
                     if lookup.by_cache:
@@ -496,6 +519,8 @@ class MeshConnectorScheduler:
 
     def take_counts(self) -> Counter[str]:
         """The counts since the last call, for the engine's metrics."""
+        self.counts["task_errors"] = (task_errors := supervisor.errors.total()) - self._task_errors
+        self._task_errors = task_errors
         counts = +self.counts  # drops zero counts
         self.counts.clear()
         return counts

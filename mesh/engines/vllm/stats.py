@@ -22,6 +22,7 @@ _COUNTERS = {
     "saved_bytes": "Bytes saved to this node's agent",
     "known_chunks": "Chunks not saved because a node already has them",
     "dropped_chunks": "Chunks not saved: the agent was full or unavailable, or vLLM reused the blocks",
+    "task_errors": "Internal errors of background threads in the scheduler's process; each restarts its thread",
     "load_us": "Time spent loading KV cache, in microseconds",
     "save_us": "Time spent saving KV cache, in microseconds",
 }

@@ -323,7 +323,7 @@ class MeshConnectorWorker:
             counts["known_chunks"] += known
             if known < len(keys):
                 chunks = {keys[index]: partial(copy, index) for index in range(known, len(keys))}
-                result = mesh.put(space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False)
+                result = mesh.put(space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False, beside=save.beside)
                 counts["saved_chunks"] += result.stored
                 counts["saved_bytes"] += result.bytes_stored
                 counts["known_chunks"] += result.existed

@@ -36,7 +36,7 @@ class Mesh:
         spiller, store = self.a.agent.spiller, self.a.agent.store
         for keys in prompts:
             self.a.put(keys, space, **terms)
-            coldest = lambda: next(iter(store.order.chunks.values()))  # noqa: E731
+            coldest = lambda: store.hottest()[-1]  # noqa: E731
             self.agents.wait_for(lambda: store.extents.free_bytes or not spiller._planner.is_last_copy(coldest()))  # noqa: B023
             self.cache.settle()
             self.agents.wait_for(self._is_indexed)

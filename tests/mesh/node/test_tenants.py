@@ -8,8 +8,8 @@ import pytest
 from kvmesh.cli.top import By, _table
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.namespace import salted
+from kvmesh.provenance.facts import Origin
 from kvmesh.queries import tenants
-from kvmesh.tiers.provenance import Origin
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.tiers.support import SPACE, Node, chain
 
@@ -34,7 +34,7 @@ def test_a_disk_keeps_its_quotas_after_a_restart(agents):
     node.put(keys, QUIET)
     flood(node, 4)
     node.restart()
-    agents.wait_for(lambda: tag_of("quiet") in node.agent.disk.disks[0].index.order._tenants)
+    agents.wait_for(lambda: tag_of("quiet") in node.agent.disk.disks[0].index.order.quotas._tenants)
     for seed in range(20, 30):
         node.put(chain(seed, 4, FLOOD), FLOOD)
     assert node.get(keys, QUIET) == 8

@@ -142,6 +142,17 @@ def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing
     assert (found.engine.node, found.reason) == ("b", "0 of 10 chunks cached, 10 assumed from earlier requests")
 
 
+@pytest.mark.parametrize(("bytes_per_s", "has_output", "copies"), [(1.0, True, 1), (1e12, True, 0), (1.0, False, 0)])
+def test_a_served_session_that_is_slow_to_move_gets_a_second_copy(cluster, bytes_per_s, has_output, copies):
+    router, asked = Decider(cluster, a=load(), b=load(10**6, a=bytes_per_s)), []
+    router._proxy.selector.copy_session = lambda *call: asked.append(call[:2])
+    found = router.decide(InferenceRequest("m", "", TOKENS), {"a": 0, "b": 0})
+    with Attempt(found.engine, "m", found.work):
+        found.work.begun_at = 0.0 if has_output else inf
+        assert not asked
+    assert asked == [("a", "b")] * copies
+
+
 def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
     cluster: ClusterMap, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,8 @@ from collections import defaultdict
 
 import pytest
 
-from kvmesh.store.duplicates import READER_SHOWS_S, DuplicatesFirst
+from kvmesh.store.duplicates import READER_SHOWS_S
+from kvmesh.store.eviction import Eviction
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from tests.mesh.store.test_store import PAGE, SPACE, key
@@ -17,7 +18,7 @@ class Node:
 
     def __init__(self, pages=6):
         self.now, self.holders, self.evicted = 0.0, defaultdict(int), []
-        self.order = DuplicatesFirst(self.holders.__getitem__, lambda: self.now)
+        self.order = Eviction(lambda: self.now, self.holders.__getitem__)
         self.store = Store(pages * PAGE, on_admit=lambda _: None, on_evict=self.evicted.append, order=self.order)
         self.store.add_owner("me")
         self.put(OLD)
@@ -33,7 +34,7 @@ class Node:
     def read(self, chain, *, reader_has=CHAIN):
         self.now += 1
         for number in chain:
-            self.order.lent(key(number))
+            self.order.duplicates.read_by_peer(key(number))
         for number in reader_has:
             self.holders[key(number)] |= 2
 
@@ -48,7 +49,7 @@ def test_chain_fetched_by_peer_is_evicted_first_from_its_end(read):
     node = Node()
     node.read(read)
     assert node.next_victims(4) == [13, 12, 11, 3]
-    assert node.order.evicted == 3
+    assert node.order.duplicates.evicted == 3
 
 
 @pytest.mark.parametrize(
@@ -64,7 +65,7 @@ def test_chain_fetched_by_peer_is_evicted_first_from_its_end(read):
         lambda node: node.store.retention.prolong([key(13)], pinned=True),
         lambda node: node.store.retention.keep([key(13)], Keep(1e9)),
         lambda node: node.holders.clear(),
-        lambda node: node.order.forget_readers(),
+        lambda node: node.order.duplicates.forget_readers(),
     ],
     ids=["used again", "read again", "leased", "pinned", "kept", "the reader is gone", "the reader drains"],
 )

@@ -7,11 +7,11 @@ import time
 import pytest
 
 import kvmesh
+from kvmesh.provenance.display_names import Labels
 from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.tiers import held_chunks
-from kvmesh.tiers.labels import Labels
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, put
 from tests.support.waiting import wait_until

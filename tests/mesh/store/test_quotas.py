@@ -6,10 +6,13 @@ import pytest
 
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import parse_quotas
-from kvmesh.store.quotas import IDLE_S, TenantShares, memory_order
+from kvmesh.settings import parse_disk
+from kvmesh.store.eviction import Eviction
+from kvmesh.store.quotas import IDLE_S, TenantShares
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.transport.errors import SettingsError
+from tests.mesh.cli.fakes import Cli
 
 PAGE = 4096
 
@@ -53,7 +56,7 @@ class Memory:
     def __init__(self, *quotas):
         self.now, self.numbers = 0.0, iter(range(10**9))
         shares = TenantShares(parse_quotas(quotas), lambda space_id: tag_of(space_id.decode()))
-        self.order = memory_order(lambda _: self.holders, lambda: self.now, shares, 20 * PAGE)
+        self.order = Eviction(lambda: self.now, lambda _: self.holders).limit(shares, 20 * PAGE)
         self.store = Store(20 * PAGE, on_admit=bool, on_evict=bool, order=self.order)
         self.store.add_owner(self)
         self.holders = 0
@@ -112,7 +115,7 @@ def test_duplicates_and_finished_chunks_go_before_the_quotas_act():
     memory = Memory("flood=10%")
     lent, finished = memory.put("quiet", 1), memory.put("quiet", 1)
     memory.put("flood", 18)
-    memory.order.lent(lent[0])
+    memory.order.duplicates.read_by_peer(lent[0])
     memory.order.demote(finished)
     memory.holders = 1
     memory.put("other", 2)
@@ -137,5 +140,23 @@ def test_each_tenants_order_follows_the_order_of_all_chunks(seed):
             case _:
                 memory.store.retention.keep(chain[:1], Keep(1e9))
         for name in memory.store.space_bytes:
-            own = [key for key, chunk in memory.order.chunks.items() if chunk.space_id == name]
-            assert list(memory.order._tenants[tag_of(name.decode())].chunks) == own
+            own = [chunk for chunk in memory.order._policy.victims() if chunk.space_id == name]
+            assert list(memory.order.quotas.tenant_of(name).order.victims()) == own
+
+
+@pytest.mark.parametrize("where", ["flag", "variable", "file"])
+@pytest.mark.parametrize("text", ["a,b = 90%, my batch=10 %", "a,b=90%,my batch=10%,"])
+def test_quotas_are_read_as_people_type_them(capsys, monkeypatch, tmp_path, text, where):
+    cli, started = Cli(capsys, monkeypatch), []
+    monkeypatch.setattr("kvmesh.cli.node_flags.OutputFlags.run", lambda _, __, settings: started.append(settings) or 0)
+    monkeypatch.setenv("KVMESH_QUOTA", text if where == "variable" else "")
+    (tmp_path / "file").write_text(f'quota = "{text}"' * (where == "file"))
+    assert cli("agent", f"--config={tmp_path}/file", *["--quota", text] * (where == "flag")).code == 0
+    assert str(parse_quotas(started[0].quotas)) == "a,b 90%, my batch 10%, each other 0%"
+
+
+def test_two_values_in_one_are_not_misread():
+    for parse, text in ((parse_quotas, ["chat=90% batch=10%"]), (parse_disk, "/a:1GiB, /b:1GiB")):
+        with pytest.raises(SettingsError):
+            parse(text)
+    assert parse_disk(" /a : 1GiB") == parse_disk("/a:1GiB")

@@ -1,11 +1,12 @@
 """A cluster of real agents beside a model of what it promises, as a Hypothesis state machine.
 
-Agents a and b have disks, the others have none. Cache nodes join, and a restart may change a node's quotas.
-Rules take numbers and choose by them, since what is possible depends on
+Agents a and b have disks, the others have none. b has quotas, and writes only what was asked for twice. Cache nodes
+join, and a restart may change a node's quotas. Rules take numbers and choose by them, since what is possible depends on
 the agents' threads. After each rule the cluster settles, and the invariants are checked.
 """
 
 import contextlib
+import functools
 import itertools
 import shutil
 import sys
@@ -21,13 +22,15 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 import kvmesh
 from kvmesh.keys.namespace import salted
-from tests.mesh.tiers.support import SPACE, Node
+from kvmesh.node.agent import Agent
+from tests.mesh.tiers.support import SPACE, Node, purge_through
 from tests.support import content
 from tests.support.agents import LocalAgents
 
 MEMORY, DISK, SHARE = 12, 24, 6
 """In chunks."""
 TTL_S, KEEP_S, STEP_S = 1000, 100_000, 2000
+"""A step also passes the minute for which the labels of evicted chunks are remembered."""
 SHARDS = [replace(SPACE, tenant=salted("acme", "u1"), shard=(rank, 2)) for rank in range(2)]
 SPACES = (SHARDS[0], replace(SPACE, model="other"), SHARDS[1])
 PROMPTS = [(space, space.chain([7] * 4 + [number] * 8)) for space in SPACES for number in (1, 2)]
@@ -41,6 +44,8 @@ QUOTAS = [
     {"quotas": ("acme=10%",), "quota_by": "tenant"},
     {"quotas": ("u1=90%", "0%"), "quota_by": "salt"},
 ]
+PROTECTED = replace(SPACE, tenant="protected")
+PROTECTING = {"quotas": ("protected=75%", "10%"), "quota_by": "tenant"}
 
 number, prompt, label = st.integers(0, 11), st.sampled_from(range(len(PROMPTS))), st.sampled_from(["x", "y"])
 
@@ -59,8 +64,16 @@ class Cluster(RuleBasedStateMachine):
         """By label: the keys of which a purge must find every copy."""
         self.purged = set()
         self.retained, self.pinned = defaultdict(set), defaultdict(set)
+        self.unfair = []
+        self.stack.enter_context(
+            mock.patch.object(
+                Agent, "_evicting", lambda *call, real=Agent._evicting: self._evicting(*call) or real(*call)
+            )
+        )
         for name in "abc":
-            self._add(name, disks=(DISK,) * (name in "ab"))
+            self._add(
+                name, disks=(DISK,) * (name in "ab"), **(PROTECTING | {"disk_write": "asked"} if name == "b" else {})
+            )
         self.settled()
 
     def teardown(self):
@@ -100,11 +113,40 @@ class Cluster(RuleBasedStateMachine):
     @rule(at=number)
     def turn_over(self, at):
         """New users of a TP 2 engine fill the memory."""
+        node, new = self._node(at), []
         for _ in range(MEMORY // 4):
             tenant = salted("", f"user {next(self.numbers)}")
             for space in (replace(one, tenant=tenant) for one in SHARDS):
-                content.put(self._node(at).mesh, space, content.chain_of(space, 0, 2))
-            self._settle(self._node(at))
+                content.put(node.mesh, space, keys := content.chain_of(space, 0, 2))
+                new += keys
+            self._settle(node)
+        if node.settings["disk_write"] == "asked":
+            assert not self.agents.do(lambda: any(map(node.agent.disk.get, new))), "a spill has caused a disk write"
+
+    @rule()
+    def flood_beside_a_protected_tenant(self):
+        for at in self._protecting():
+            self.turn_over(at)
+            self._node(at).put(keys := content.chain_of(PROTECTED, next(self.numbers), 2), PROTECTED)
+            for _ in range(2):
+                self.turn_over(at)
+                self.settled()
+            assert self._node(at).mesh.delete(keys) == 2, "a flood has displaced a tenant within its quota"
+
+    @rule()
+    def drain_a_protected_tenant_to_full_peers(self):
+        if self._protecting():
+            self._add(f"d{next(self.numbers)}", disks=())
+            self.settled()
+            (node := self.live[-1]).put(keys := content.chain_of(PROTECTED, next(self.numbers), 2), PROTECTED)
+            for at in range(len(self.live) - 1):
+                self.turn_over(at)
+            self.settled()
+            assert not node.mesh.drain()["lost"]["chunks"], "a drain has lost a tenant within its quota"
+            self._stop(node, is_killed=False)
+            del self.away[node]
+            for peer in self.live:
+                peer.mesh.delete(keys)
 
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x"]), ttl_s=st.sampled_from([None, TTL_S]))
     def keep(self, at, which, label, ttl_s):
@@ -147,6 +189,28 @@ class Cluster(RuleBasedStateMachine):
     def purge(self, at, selection):
         if self._purge(at, **dict([selection])):
             self.purged.update(key for _, keys in SELECTIONS[selection] for key in keys)
+
+    @rule(label=label, joins=st.booleans())
+    def purge_through_a_controller(self, label, joins):
+        names = tuple(node.name for node in self.live) if joins else ("absent",)
+        controller = self.agents.start_controller(name := f"c{next(self.numbers)}", join=names)
+        if joins:
+            self.agents.wait_for(lambda: controller.discovery.agents().keys() == set(names))
+            if self._purge(0, functools.partial(purge_through, self.agents, controller), label=label):
+                self.purged |= self.labelled.pop(label, set())
+        else:
+            assert not purge_through(self.agents, controller, label=label)["complete"], "a lone controller is sure"
+        self.agents.stop(name)
+
+    @rule(at=number)
+    def purge_beside_an_agent_without_labels(self, at):
+        """It advertises what 50b9dfe does of labels. tests/compat runs the release itself."""
+        with mock.patch("kvmesh.node.process.LABELS_FEATURE", "old"):
+            self._add(f"o{next(self.numbers)}", disks=())
+        self.settled()
+        assert not self._node(at).mesh.purge(label="none")["complete"], "an agent without labels is trusted"
+        self._stop(old := self.live[-1], is_killed=False)
+        del self.away[old]
 
     @rule(at=number)
     def wipe_the_absent(self, at):
@@ -229,6 +293,7 @@ class Cluster(RuleBasedStateMachine):
         for node in self.live:
             self._settle(node)
         self.agents.wait_for(agree)
+        assert not self.unfair, "a tenant within its quota has lost a chunk to one over it"
         for node in self.live:
             self.agents.do(lambda node=node: self._check_namespaces(node.agent))
             held = self._held(node)
@@ -243,6 +308,26 @@ class Cluster(RuleBasedStateMachine):
         assert len(agent.journal.descriptions) <= 5, "a salt is described"
         counted = sum(row.held_bytes for row in agent.tenants.largest())
         assert counted == agent.store.stats().chunk_bytes, "the tenants' bytes do not add up"
+
+    def _evicting(self, agent, chunk):
+        order = agent.store.order
+        if (
+            order.quotas
+            and order.quotas.owners[chunk].excess_bytes <= 0
+            and not (chunk.is_duplicate or order.is_idle(chunk))
+        ):
+            ends = [one for one in order.chunks.values() if one.is_evictable and not order.followers[one.key]]
+            if sum(order.quotas.owners[one].excess_bytes > 0 for one in ends) > 1:  # one may be the new chunk's prefix
+                self.unfair.append(chunk)
+
+    def _protecting(self):
+        """The nodes with the quotas of `PROTECTING`, and nothing else that competes for their memory."""
+        tables = {at: node.agent.store.retention for at, node in enumerate(self.live) if not self._is_broken(node)}
+        return [
+            at
+            for at, table in tables.items()
+            if self.live[at].settings.get("quotas") == PROTECTING["quotas"] and not (table.kept or table.pinned)
+        ]
 
     def _node(self, at):
         return self.live[at % len(self.live)]
@@ -265,10 +350,10 @@ class Cluster(RuleBasedStateMachine):
         if label:
             self.labelled[label] |= set(keys).difference(*self.away.values())
 
-    def _purge(self, at, **selection):
+    def _purge(self, at, purge=None, **selection):
         before = {node: self._held(node) for node in self.live}
         try:
-            is_complete = self._node(at).mesh.purge(**selection)["complete"]
+            is_complete = (purge or self._node(at).mesh.purge)(**selection)["complete"]
         except kvmesh.CallerError:  # no node knows the model
             is_complete = not any(node.sizes for node in self.away)
         else:

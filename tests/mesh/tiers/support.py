@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import itertools
+import json
 import shutil
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import kvmesh
+from kvmesh.client.cluster import ClusterClient
 from kvmesh.disk.volume import Volume
+from kvmesh.protocol import queries
 from tests.support import content
 from tests.support.agents import LocalAgents
 from tests.support.content import KIB, space_of
@@ -102,6 +106,13 @@ class Node:
         data = b"".join((folder / "kvmesh/data").read_bytes() for folder in self.folders)
         pages = [content.bytes_of(key, SPACE.chunk_bytes).tobytes() for key in keys]
         return sum(one[:64] in data or one[-64:] in data for one in pages)
+
+
+def purge_through(agents: LocalAgents, controller: Any, **selection: Any) -> dict[str, Any]:
+    def ask(query):
+        return json.loads(agents.run(controller.handle(queries.CALL_PREFIX + queries.encode(query))))
+
+    return ClusterClient.purge(SimpleNamespace(_ask=ask, nodes=lambda: ask(queries.NodesQuery())), **selection)
 
 
 @contextmanager

@@ -2,16 +2,20 @@
 it for long."""
 
 import os
+from unittest import mock
 
 import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from kvmesh.disk import terms
+from kvmesh.node.adoption import Adopter
 from kvmesh.protocol.queries import KnownAgent
+from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.label_table import pack_labels
 from kvmesh.store.retention import RetentionTable
-from kvmesh.tiers.peer_labels import PeerLabels
+from kvmesh.store.spill import SpillPlanner
+from kvmesh.tiers.peer_reads import PeerReads
 from kvmesh.transport.errors import CallerError
 from tests.mesh.tiers.cluster_model import Cluster
 
@@ -43,7 +47,19 @@ def keep_without_prolonging(table, chain, keep, real=RetentionTable.keep):
     return count
 
 
+def without_quotas(method):
+    def call(owner, *args):
+        order = owner._store.order
+        with mock.patch.object(order, "quotas", None), mock.patch.object(order.duplicates, "inner", order._policy):
+            return method(owner, *args)
+
+    return call
+
+
 FAULTS = {
+    "a spill is a request": ("caused a disk write", PeerReads, "purpose_of", lambda *_: "request"),
+    "a spill ignores quotas": ("a flood has displaced", SpillPlanner, "scan", without_quotas(SpillPlanner.scan)),
+    "a drain ignores quotas": ("a drain has lost", Adopter, "_fitting", without_quotas(Adopter._fitting)),
     "a fetch carries no labels": ("purged chunk", PeerLabels, "reading", lambda *_: lambda _key: None),
     "a record has no labels": ("purged chunk", terms, "pack_labels", lambda _: pack_labels(0)),
     "a node without disks is a doubt": ("all disks present", KnownAgent, "of_member", with_disks),

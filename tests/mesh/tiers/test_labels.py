@@ -8,9 +8,9 @@ import pytest
 from kvmesh.client import purge
 from kvmesh.disk.record import RECORD_BYTES, pack, unpack_all
 from kvmesh.protocol.queries import LabelsAnswer
+from kvmesh.provenance import peer_labels
 from kvmesh.store import label_table
 from kvmesh.store.label_table import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
-from kvmesh.tiers import peer_labels
 from tests.mesh.engines.vllm.pair import patient
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain

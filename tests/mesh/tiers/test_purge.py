@@ -16,8 +16,8 @@ from kvmesh.disk.record import pack, unpack_all
 from kvmesh.disk.volume import Volume
 from kvmesh.keys.namespace import salted, unsalted
 from kvmesh.protocol import queries
-from kvmesh.tiers import provenance
-from kvmesh.tiers import purge as node_purge
+from kvmesh.provenance import facts as provenance
+from kvmesh.purge import purger as node_purge
 from kvmesh.transport.errors import ProtocolError
 from tests.mesh.cli.fakes import Cli
 from tests.mesh.tiers.support import SPACE, Node, chain

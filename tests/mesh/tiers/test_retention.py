@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from kvmesh.disk.record import unpack_all
 from tests.mesh.cli.fakes import Cli
+from tests.mesh.engines.vllm.shelf import Shelf
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 from tests.support import content
 from tests.support.agents import LocalAgents
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(("share", "kept"), [(0.0, 0), (0.125, 8), (0.5, 12)])
@@ -155,3 +158,14 @@ def test_a_batch_job_without_retention_leaves_a_chat_in_the_cache(agents: LocalA
         agents.wait_for(lambda: node.agent.store.order.chunks.keys() - chat <= table.finished)
     assert node.count(list(chat)) == 8
     engine.close()
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+def test_keep_s_0_spares_a_handover(hands_over):
+    with closing(Engine(shelf := Shelf())) as engine:
+        hint = {"keep_s": 0, "label": "x"}
+        engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint, "do_remote_decode": hands_over})
+        engine.wait_lookups()
+        engine.run()
+        wait_until(lambda: any(label for _, _, label in shelf.kept), 10, "the hint is reported")
+    assert any(keep_s == 0 for _, keep_s, _ in shelf.kept) != hands_over

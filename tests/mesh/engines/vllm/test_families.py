@@ -357,7 +357,7 @@ def test_a_prefiller_saves_the_state_at_a_shared_prefix_and_at_the_handover(star
 
 
 def test_a_decoder_stops_waiting_for_a_prefill_that_never_comes(start, monkeypatch, caplog):
-    monkeypatch.setattr("kvmesh.engines.vllm.handover_wait.HANDOVER_WAIT_S", 0.0)
+    monkeypatch.setattr("kvmesh.engines.vllm.handover.wait.HANDOVER_WAIT_S", 0.0)
     d = start(PLAIN)
     request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=0.05).params())
     d.run()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 
 from tests.mesh.engines.vllm import fixtures
@@ -99,7 +101,7 @@ def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
 ) -> None:
     """It does not ask the mesh after a preemption."""
     a = start(kinds=kinds, blocks=200, shares=False)
-    a.planner._wants_loads = False
+    a.planner._settings = dataclasses.replace(a.planner._settings, loads=False)
     keys = preempt_when_saved(a, shelf)
     del shelf.chunks[keys[2]]
     a.run()

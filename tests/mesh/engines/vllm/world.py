@@ -28,7 +28,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, CacheId, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler
+from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from tests.mesh.engines.vllm.pool import BLOCK, PLAIN, Kind, Pool
@@ -149,11 +149,13 @@ class Engine:
             self.lookups,
             self.pool,
             list(self.ranks.values()),
-            chunk_tokens=CHUNK,
-            num_blocks=blocks,
-            ahead=ahead,
-            tail_tokens=BLOCK * tails,
-            deadline_s=deadline_s,
+            SchedulerSettings(
+                chunk_tokens=CHUNK,
+                num_blocks=blocks,
+                lookahead_tokens=ahead,
+                tail_tokens=BLOCK * tails,
+                deadline_s=deadline_s,
+            ),
         )
         self.requests: dict[str, Request] = {}
         self._finished: set[str] = set()

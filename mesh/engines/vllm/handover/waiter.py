@@ -1,4 +1,4 @@
-"""Drives the handover waits of a decode engine (`handover_wait`), with a bounded number of threads.
+"""Drives the handover waits of a decode engine (`handover.wait`), with a bounded number of threads.
 
 Pollers wait for the chunks of the oldest handovers, and prefetch them while the prefill goes on. Listeners follow the
 signals of each prefill node, with one query for all of its handovers. So a wait without a poller costs nothing, and
@@ -17,10 +17,11 @@ from typing import Final
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.handover_wait import HANDOVER_WAIT_S, HandoverWait
+from kvmesh.engines.vllm.handover.wait import HANDOVER_WAIT_S, HandoverWait
 from kvmesh.protocol.handover import SIGNALS_MAX, PrefillEnd
 from kvmesh.protocol.queries import Signals
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.supervisor import supervised_thread
 
 POLLERS_MAX: Final = 16
 LISTENERS_MAX: Final = 10
@@ -89,7 +90,7 @@ class HandoverWaiter:
 
     def _start(self, kind: str, most: int, run: Callable[[], None]) -> None:
         if self._threads[kind] < most:
-            threading.Thread(target=run, name="kvmesh-handovers", daemon=True).start()
+            supervised_thread("kvmesh-handovers", run).start()
             self._threads[kind] += 1
 
     def _resume_if_over(self, wait: HandoverWait) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.protocol.queries import DISKS_META, LABELS_FEATURE, Call, KnownAgent, RosterAnswer, RosterQuery, ask_peer
-from kvmesh.tiers.provenance import Provenance
+from kvmesh.provenance.facts import Provenance
 
 NOTE_INTERVAL_S: Final = 1.0
 ANSWER_S: Final = 2.0

@@ -24,9 +24,9 @@ import msgspec
 
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
+from kvmesh.provenance.display_names import Labels
+from kvmesh.provenance.fact_log import FactLog
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
-from kvmesh.tiers.fact_log import FactLog
-from kvmesh.tiers.labels import Labels
 
 LABELLED_MAX: Final = 500_000
 """Pairs of a late label and a chunk, of some 150 bytes each. Beyond it the oldest labels are dropped."""

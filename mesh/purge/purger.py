@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from difflib import get_close_matches
 from typing import Final, TypeVar
 
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import PurgeAnswer, PurgeQuery
-from kvmesh.store.label_table import PENDING, label_set
+from kvmesh.provenance.facts import Origin, Provenance
+from kvmesh.store.label_table import PENDING, SATURATED_BITS, label_set
 from kvmesh.tiers.held_chunks import HeldChunks
-from kvmesh.tiers.provenance import Origin, Provenance
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 READ_AT_ONCE: Final = 8192
@@ -38,8 +39,8 @@ Verdict = Callable[[bytes, bytes], bool | None]
 class NodePurger:
     """The purges of one node."""
 
-    def __init__(self, held: HeldChunks) -> None:
-        self._held, self._facts = held, held.provenance
+    def __init__(self, held: HeldChunks, tenant_names: Collection[str] = ()) -> None:
+        self._held, self._facts, self._tenant_names = held, held.provenance, tenant_names
         self._found: dict[str, list[bytes]] = {}
         """By label: the matching keys, which a client reads page by page."""
         self._fences: dict[tuple[str, str, bytes], tuple[Verdict, float]] = {}
@@ -113,15 +114,30 @@ class NodePurger:
                 if chunk.space_id and (is_meant := verdict(chunk.space_id, key)) is not False:  # scratch has no id
                     sizes[is_meant][key] = chunk.size_bytes
         answer, matches, ends_s = PurgeAnswer(unattributed=len(sizes[None])), sizes[True], time.monotonic() + DELETE_S
+        if query.step == "count" and not matches and not query.keys:
+            answer.similar = self._similar(query)
+        labels = self._held.retention.labels.sets if query.by == "label" else {}
         async for keys in _batches(list(matches), DELETED_AT_ONCE):
+            shared = sum(labels.get(key, 0).bit_count() > SATURATED_BITS for key in keys)
             if query.step == "delete":
                 if answer.chunks and time.monotonic() > ends_s:
                     answer.is_busy = True
                     break
                 self._held.delete(keys)
             answer.chunks += len(keys)
+            answer.shared += shared
             answer.size_bytes += sum(map(matches.__getitem__, keys))
         return answer
+
+    def _similar(self, query: PurgeQuery) -> list[str]:
+        """Tenants are known by name only from ``--quota``, and salts never."""
+        names = (
+            self._facts.shown.recent() if query.by == "label" else self._tenant_names if query.by == "tenant" else ()
+        )
+        folded = {name.casefold(): name for name in names}
+        return (
+            [] if query.value in names else [folded[one] for one in get_close_matches(query.value.casefold(), folded)]
+        )
 
     def _verdict(self, query: PurgeQuery) -> Verdict:
         doubt = query.unattributed or None

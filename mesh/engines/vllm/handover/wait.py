@@ -9,7 +9,7 @@
 | timed out | neither a chunk nor a signal came in time: the prefill engine hangs, or is of an older release |
 
 The first end is final. After a signal, each node is polled once more without waiting, so that this node's agent learns
-where the chunks are. No I/O, clock or lock; `handover_waiter` drives the wait.
+where the chunks are. No I/O, clock or lock; `handover.waiter` drives the wait.
 """
 
 from __future__ import annotations

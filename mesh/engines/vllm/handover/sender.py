@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from kvmesh.engines.vllm.handover import tag_of
+from kvmesh.engines.vllm.handover.params import tag_of
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID
 from kvmesh.engines.vllm.reports import EndedPrefill
 from kvmesh.engines.vllm.request_tracker import RequestTracker

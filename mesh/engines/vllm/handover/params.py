@@ -10,7 +10,7 @@ gets that id as ``kvmesh_handover_id``; behind other proxies it makes its own.
 
 The prefill engine responds before its last chunks are saved, and holds their blocks until they are. Then it signals the
 id to its agent, as the router does if the prefill fails. The decode engine waits for the chunks or for that signal
-(`handover_wait`), and prefills the chunks that did not arrive.
+(`handover.wait`), and prefills the chunks that did not arrive.
 
 Any client can send these fields. They name no address, block or key: only members of the mesh, which are polled for the
 keys of the request's own prompt. Waits and held blocks are bounded.
@@ -27,7 +27,7 @@ from typing import Any
 
 import msgspec
 
-from kvmesh.engines.vllm.handover_wait import ExpectedChain
+from kvmesh.engines.vllm.handover.wait import ExpectedChain
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import FIELD, Chain, Handover, handover_in, parse_handover

@@ -64,9 +64,10 @@ class FactLog:
                 self._facts, self._replaces = [], False
                 await asyncio.get_running_loop().run_in_executor(self._threads, self._write, facts, replaces)
                 self.has_failed &= not replaces
-        except OSError as error:
+        except Exception as error:  # noqa: BLE001 - the facts are lost, whatever the cause
             if not self.has_failed:
-                log.warning("cannot write %s (%s): a purge after a restart may miss chunks", self.path, error.strerror)
+                why = getattr(error, "strerror", None) or repr(error)
+                log.warning("cannot write %s (%s): a purge after a restart may miss chunks", self.path, why)
             self.has_failed = True
         finally:
             self.saving = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from kvmesh.store.store import Store
@@ -57,6 +58,10 @@ class Labels:
             found.setdefault(self._labels[key][0], []).append(bytes(key))
         found.pop("", None)
         return found
+
+    def recent(self) -> set[str]:
+        """The newest labels."""
+        return set(islice(dict.fromkeys(label for label, _ in reversed(self._labels.values())), LISTED_MAX))
 
     def forget(self, label: str | None) -> None:
         """Stop showing `label`, or all labels if it is None."""

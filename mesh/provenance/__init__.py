@@ -1,0 +1,1 @@
+"""Whose chunks these are: their labels, tenants and served models, as purges and the CLI need them."""

@@ -1,0 +1,54 @@
+"""The eviction policy. To try another one, implement `EvictionOrder`, and return it from `new_order`.
+
+Memory, disks, each tenant under ``--quota`` and `kvmesh replay` all get their order there. A policy only ranks chunks:
+`kvmesh.store.eviction` skips those that must stay, and wraps the rules for quotas and duplicates around it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+from kvmesh.store.chunk import Chunk
+
+
+class EvictionOrder(Protocol):
+    """Held chunks, in the order of their eviction."""
+
+    def add(self, chunk: Chunk) -> None:
+        """A chunk is admitted."""
+
+    def remove(self, chunk: Chunk) -> None:
+        """A chunk is gone."""
+
+    def used(self, chunks: Sequence[Chunk]) -> None:
+        """These chunks were used. A chunk is useless without its prefix, so that follows it here."""
+
+    def victims(self) -> Iterator[Chunk]:
+        """All chunks, the next victim first. Called for each eviction. Nothing changes while the iterator is used."""
+
+
+class LruOrder:
+    """Least recently used first; of one prompt the end first."""
+
+    def __init__(self) -> None:
+        self._chunks: OrderedDict[Chunk, None] = OrderedDict()
+
+    def add(self, chunk: Chunk) -> None:
+        self._chunks[chunk] = None
+
+    def remove(self, chunk: Chunk) -> None:
+        del self._chunks[chunk]
+
+    def used(self, chunks: Sequence[Chunk]) -> None:
+        for chunk in chunks:
+            self._chunks.move_to_end(chunk)
+
+    def victims(self) -> Iterator[Chunk]:
+        return iter(self._chunks)
+
+
+def new_order() -> EvictionOrder:
+    """An empty order of the policy in use."""
+    return LruOrder()

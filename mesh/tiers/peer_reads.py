@@ -1,0 +1,39 @@
+"""Says why a peer reads a chunk. Only a read for a new request shows that the chunk is worth writing to disk.
+
+The holder knows of every other read beforehand: it has offered the chunk, or a decode engine has waited for it. So this
+needs nothing of the reader's release or transport. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Literal
+
+from kvmesh.store.store import Store
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+Purpose = Literal["request", "handover", "move", "second copy"]
+
+
+class PeerReads:
+    """The reads that one node expects."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._expected: OrderedDict[bytes, Purpose] = OrderedDict()
+
+    def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
+        """Later reads of these chunks have this purpose; of a handover's, only the next."""
+        for key in keys:
+            self._expected.pop(key, None)
+            if purpose != "request":
+                self._expected[key] = purpose
+        while len(self._expected) > CHAIN_CHUNKS_MAX:
+            self._expected.popitem(last=False)
+
+    def purpose_of(self, key: bytes) -> Purpose:
+        """Call once for each read."""
+        if (purpose := self._expected.get(key, "request")) == "handover":
+            del self._expected[key]
+        return "move" if self._store.is_draining else purpose

@@ -1,0 +1,96 @@
+"""Quotas, disks, shards and second copies beside cache nodes and drains."""
+
+import time
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+import kvmesh
+from kvmesh.cli.doctor.checks import check_running
+from kvmesh.store.quotas import IDLE_S
+from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.tiers.support import SPACE, Node, chain
+
+CHAT, BATCH = replace(SPACE, tenant="chat"), replace(SPACE, tenant="batch")
+QUOTAS = ("chat = 90%, batch=10%",)
+
+
+def test_a_spill_ends_no_quota_and_writes_no_disk(agents, monkeypatch):
+    monkeypatch.setattr("kvmesh.node.spill.MEMBERS_FRESH_S", 0.02)
+    a = Node(agents, "a", memory=32, quotas=QUOTAS, disk_write="asked")
+    Node(agents, "cache", (), memory=256, is_cache_node=True, join=("a",))
+    agents.wait_for(lambda: a.agent.spiller._sizes)
+    a.put(chat := chain(0, 8, CHAT), CHAT)
+    for seed in range(40):
+        a.put(chain(seed, 4, BATCH), BATCH)
+    agents.wait_for(lambda: a.agent.spiller.counts["spilled"] >= 16)
+    assert (a.count(chat), a.disk()["written"]) == (8, 0)
+
+
+@pytest.mark.parametrize(("space", "moved"), [(CHAT, 8), (BATCH, 0)])
+def test_a_drain_displaces_hotter_chunks_only_of_a_tenant_over_its_quota(agents, space, moved):
+    a, b = Node(agents, "a", (), quotas=QUOTAS), Node(agents, "b", (), quotas=QUOTAS, join=("a",))
+    a.put(keys := chain(0, 8, space), space)
+    agents.do(lambda: [setattr(chunk, "used_s", chunk.used_s - 10) for chunk in a.agent.store.hottest()])
+    b.put(chain(1, 16, BATCH), BATCH)
+    agents.wait_alive(a.agent, "b")
+    a.mesh.drain()
+    assert b.count(keys) == moved
+
+
+@pytest.mark.parametrize(("quotas", "memory", "chunks_min"), [(QUOTAS, 256, 12), ((), 40, 16)])
+def test_the_shards_of_a_prompt_that_does_not_fit_keep_one_prefix(agents, quotas, memory, chunks_min):
+    node = Node(agents, "a", (), memory=memory, quotas=quotas)
+    node.put(chain(0, memory, CHAT), CHAT)
+    with closing(Engine(agents.mesh("a"), tp=4, shares=False, budget=64, deadline_s=10.0)) as engine:
+        for _ in range(2):
+            request = engine.ask(range(321), 1, "batch")
+            engine.wait_lookups()
+            engine.run()
+    assert request.loaded_tokens >= 8 * chunks_min
+
+
+def test_doctor_warns_of_agents_with_other_quotas(agents, caplog):
+    caplog.set_level("INFO")
+    a = agents.start("a", quotas=QUOTAS)
+    assert "quotas by tenant: chat 90%, batch 10%, each other 0%" in caplog.text
+    agents.start("same", quotas=("batch=10%", "chat=90%"), join=("a",))
+    agents.start("other", join=("a",))
+    agents.wait_alive(a, "same", "other")
+    found = check_running(agents.directory / "a.sock", kvmesh.connect)
+    assert [one.what for one in found] == ["--quota or --quota-by differs on other"]
+
+
+def second_copy(agents, taken, idle_s=0.0):
+    """`a` offers a session of 4 chunks to `b`, of whose 16 so many are taken."""
+    a, b, answers = Node(agents, "a", disk_write="asked"), Node(agents, "b", (), join=("a",)), []
+    a.put(session := chain(0))
+    b.put(own := chain(1, taken))
+    agents.wait_alive(a.agent, "b")
+    agents.do(lambda: [setattr(chunk, "used_s", time.monotonic() - idle_s) for chunk in b.agent.store.hottest()])
+
+    async def spill(*args, real=a.agent.spiller._spill):
+        answers.append(await real(*args))
+
+    a.agent.spiller._spill = spill
+    agents.do(lambda: a.agent.spiller.copy_session("b", [session]))
+    agents.wait_for(lambda: answers)
+    a.settle()
+    assert (a.disk()["written"], a.agent.store.order.duplicates._peer_reads) == (0, {})
+    return b, session, own
+
+
+@pytest.mark.parametrize(("taken", "idle_s", "held"), [(12, 0, (4, 12)), (16, 600, (0, 16)), (16, IDLE_S, (4, 12))])
+def test_a_second_copy_takes_only_free_or_idle_memory(agents, taken, idle_s, held):
+    b, session, own = second_copy(agents, taken, idle_s)
+    assert (b.count(session), b.count(own)) == held
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_second_copy_goes_first_until_it_is_used(agents, is_used):
+    b, session, own = second_copy(agents, 12)
+    assert not is_used or b.get(session) == 4
+    b.settle()
+    b.put(chain(2))
+    assert (b.count(session), b.count(own)) == ((4, 8) if is_used else (0, 12))

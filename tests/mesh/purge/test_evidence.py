@@ -1,0 +1,56 @@
+"""A purge is complete only on evidence."""
+
+from contextlib import closing
+
+import pytest
+
+from kvmesh.client.purge import Purge
+from kvmesh.protocol.queries import PurgeQuery
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.engines.vllm.world import Engine
+from tests.mesh.tiers.support import SPACE, Node, chain, purge_through
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("join", [(), ("absent",)])
+def test_a_controller_without_agents_completes_nothing(agents, join, dry_run):
+    done = purge_through(agents, agents.start_controller("c", join=join), tenant="acme", dry_run=dry_run)
+    assert not done["complete"]
+    assert ("--join" if join else "no agent") in done["nodes"][0]["problem"]
+
+
+@pytest.mark.parametrize("lost", ["", "RosterQuery", "find", "delete", "erase", "forget"])
+def test_no_missing_answer_counts_as_success(agents, lost):
+    (node := Node(agents)).put(chain(0), label="x")
+
+    def ask(query):
+        return {} if getattr(query, "step", type(query).__name__) == lost else node.mesh._ask(query)
+
+    done = Purge(ask, PurgeQuery("label", "x")).run(node.mesh.nodes(), gone=(), dry_run=False, timeout_s=10)
+    assert done["complete"] == (not lost)
+
+
+@pytest.mark.parametrize(
+    ("hint", "outcome"),
+    [({"label": "7", "keep_s": 1e9}, (8, True)), ({"label": "7", "kep_s": 1}, (8, True)), ({"label": 7}, (0, False))],
+)
+def test_a_mistake_in_a_hint_loses_no_label(agents, hint, outcome):
+    node = Node(agents, disks=())
+    with closing(Engine(agents.mesh("a"))) as engine:
+        engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint})
+        engine.wait_lookups()
+        engine.run()
+    done = node.mesh.purge(label="7")
+    assert (done["chunks"], done["complete"]) == outcome
+
+
+@pytest.mark.slow  # 500 puts
+def test_a_typo_exits_with_0_and_gets_suggestions(agents, capsys, monkeypatch):
+    node, cli = Node(agents, disks=(), memory=600, quotas=("chat=50%",)), Cli(capsys, monkeypatch)
+    for number in range(500):
+        keys = SPACE.chain([0] * SPACE.chunk_tokens + [number + 1] * SPACE.chunk_tokens)
+        node.mesh.put(SPACE, dict.fromkeys(keys, lambda _: None), label=f"customer {number}")
+    for selection, note in {"--label=custmer 7": "'customer 7'", "--tenant=Chat": "'chat'"}.items():
+        ran = cli("purge", "--yes", selection, f"--agent={node.mesh.socket}")
+        assert (ran.code, f"check the spelling: did you mean {note}" in ran.err) == (0, True)
+        assert ("1 of them are prefixes" in ran.err) == ("label" in selection)

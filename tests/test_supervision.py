@@ -1,0 +1,106 @@
+"""No endless task or thread dies in silence."""
+
+import ast
+import asyncio
+import pkgutil
+import queue
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvmesh.router.process import open_router
+from kvmesh.settings import RouterSettings
+from kvmesh.transport import open_zmq, supervisor
+from kvmesh.web.metrics import exposition_text
+from tests.mesh.conftest import agents
+from tests.mesh.engines.vllm.world import Engine
+from tests.support.waiting import wait_until, wait_until_async
+
+__all__ = ["agents"]
+
+ROOT = Path(__file__).parents[1]
+UNSUPERVISED = {
+    "transport/zmq/bulk_thread.py _run": "it cannot restart, and fails /healthz",
+    "transport/zmq/sender.py _run": "the same",
+    "mesh/disk/eraser.py _run": "it ends with its queue, and starts with the next item",
+    "mesh/disk/offloader.py _work": "the same",
+    "mesh/store/inspector.py _run": "the same",
+    "mesh/provenance/fact_log.py _save": "the same",
+}
+"""Tasks and threads with a ``while`` loop that start without the supervisor."""
+TASKS = (
+    "node.agent:Agent.sweep", "kv_events.gpu_events:EngineEvents.run", "purge.roster:Roster.run",
+    "node.adoption:Adopter.release_pins", "node.spill:Spiller.run", "node.spill:Spiller.copy_sessions",
+    "sessions.listener:Listener._accept", "sessions.listener:Listener._watch_path",
+    "web.overview:Overview.record_history", "router.process:RouterTasks._follow", "router.pool:EnginePool.watch",
+    "router.pool:EnginePool.watch_sleep", "disk.threads:DiskThreads._work", "client.leases:LeaseRenewer._run",
+    "client:watch._run", "engines.vllm.reports:Reporter._run", "engines.vllm.lookups:LookupClient._run",
+)  # fmt: skip
+
+
+def bare_loops(sources):
+    trees, found = {path: [*ast.walk(ast.parse(text))] for path, text in sources.items()}, set()
+    loops = {
+        (path, node.name)
+        for path, nodes in trees.items()
+        for node in nodes
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and any(isinstance(inner, ast.While) for inner in ast.walk(node))
+    }
+    for path, nodes in trees.items():
+        for call in (node for node in nodes if isinstance(node, ast.Call)):
+            if ast.unparse(call.func).endswith(("create_task", "ensure_future", "spawn", "threading.Thread")):
+                for work in (*call.args[:1], *(one.value for one in call.keywords if one.arg == "target")):
+                    owner, _, name = ast.unparse(getattr(work, "func", work)).rpartition(".")
+                    if any((where, name) in loops for where in ([path] if owner in ("", "self") else trees)):
+                        found.add(f"{path} {name}")
+    return found
+
+
+@pytest.mark.slow  # it parses all source
+def test_every_loop_is_supervised_or_known_to_end():
+    paths = [path for folder in ("mesh", "transport", "discovery") for path in (ROOT / folder).rglob("*.py")]
+    assert bare_loops({str(path.relative_to(ROOT)): path.read_text() for path in paths}) == UNSUPERVISED.keys()
+    assert bare_loops({"a": "async def poll():\n while 1: pass", "b": "asyncio.create_task(x.poll())"}) == {"b poll"}
+
+
+@pytest.mark.slow  # an agent, a router and an engine
+def test_each_task_restarts_after_an_exception(agents, monkeypatch, caplog):
+    calls = Counter()
+    for task in TASKS:
+        owner, _, name = f"kvmesh.{task}".rpartition(".")
+        (failures := queue.SimpleQueue()).put(MemoryError(f"injected into {task}"))
+        real = getattr(pkgutil.resolve_name(owner), name)
+
+        def fail_once(*args, task=task, real=real, failures=failures):
+            calls[task] += 1
+            if not failures.empty():
+                raise failures.get()
+            return real(*args)
+
+        monkeypatch.setattr(pkgutil.resolve_name(owner), name, fail_once)
+    monkeypatch.setattr(supervisor, "errors", Counter())
+    agents.start("a", http_port=0, disks=(f"{agents.directory}:1MiB",))
+    settings = RouterSettings("r", mesh_port=0, port=0, http_port="off", membership="static", join=("a:1",))
+    agents._enter("r", open_router(settings, agents._opens("r")))
+    with closing(Engine(agents.mesh("a"), shares=False, deadline_s=10.0)) as engine:
+        for _ in range(2):
+            request = engine.ask(range(65), 1)
+            engine.wait_lookups()
+            engine.run()
+        assert request.loaded_tokens == 64
+        wait_until(lambda: all(calls[task] > 1 for task in TASKS), 10, "all have restarted")
+    assert all(f"injected into {task}" in caplog.text for task in TASKS)
+    assert b"kvmesh_task_errors_total %d" % len(TASKS) in exposition_text(agents.mesh("a").stats(), {}, "")[0]
+
+
+def test_a_thread_that_cannot_restart_is_a_fault_of_its_node(monkeypatch):
+    async def run():
+        transport = await open_zmq("127.0.0.1", 0, None, None)
+        await wait_until_async(lambda: supervisor.faults.get(asyncio.get_running_loop()), 10, "it is a fault")
+        await transport.close()
+
+    monkeypatch.setattr("kvmesh.transport.zmq.sender.Sender._turn", lambda _: 1 / 0)
+    asyncio.run(run())
