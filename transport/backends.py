@@ -53,6 +53,7 @@ from kvmesh.transport.onesided.reader import (
 from kvmesh.transport.read_iterator import check_wants, iterated
 from kvmesh.transport.route_table import FALLBACK_BACKEND, RouteTable
 from kvmesh.transport.shm.shm_backend import ShmBackend
+from kvmesh.transport.zmq.lanes import lane_count
 from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
 
 OFFER_WAIT_S: Final = 0.02
@@ -94,7 +95,7 @@ async def open_transport(
         return await (lease_server.handle(request) if request[:1] == CALL_PREFIX else handler(request))
 
     zmq = await open_zmq(host, port, source, handle, access=access, for_readers=for_readers, insecure=insecure)
-    threads = ThreadPoolExecutor(COPY_THREADS, "kvmesh-copy")
+    threads = ThreadPoolExecutor(COPY_THREADS * lane_count(), "kvmesh-copy")
     counters = Counters()
     lease_server = LeaseServer(source, instance, zmq.verifying, counters)  # before any call: the loop had no turn
     transport = MeshTransport(

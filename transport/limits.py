@@ -89,7 +89,7 @@ them."""
 LEASES_PER_READER_MAX: Final = 256
 """Batches that are lent to one reader at once: those of 64 reads."""
 COPY_THREADS: Final = 2
-"""Threads of one transport that copy and hash. Two reach the memory's bandwidth; one does not."""
+"""Threads that copy and hash, for each lane of a transport. Two reach the memory's bandwidth in one copy."""
 COPY_ON_LOOP_BYTES_MAX: Final = 256 * KIB
 """The loop itself copies or hashes up to this size: waking a thread takes longer."""
 

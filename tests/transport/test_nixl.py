@@ -23,7 +23,7 @@ from kvmesh.transport.errors import ProtocolError, UnreachableError
 from kvmesh.transport.interface import Region
 from kvmesh.transport.limits import MIB
 from kvmesh.transport.nixl import nixl_backend as nixl
-from kvmesh.transport.nixl.nixl_backend import NIXL_STOP_GRACE_S, NIXL_TRANSFER_STARTS_MAX
+from kvmesh.transport.nixl.nixl_backend import NIXL_STOP_GRACE_S
 from kvmesh.transport.nixl.offer import (
     NIXL_METADATA_BYTES_MAX,
     NIXL_OFFER_BYTES_MAX,
@@ -282,7 +282,7 @@ async def offered(node: Side) -> bytes:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_transfers_restart_after_reader_process_dies() -> None:
+def test_no_transfer_waits_for_the_next_reader_process() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
@@ -290,33 +290,16 @@ def test_transfers_restart_after_reader_process_dies() -> None:
             assert process is not None
             freeze(process)  # it has the move then, and does nothing of it
             move = mover.start_transfer(here.pieces((0, 0, SIZE)))
-            os.kill(process, signal.SIGKILL)
+            here.end.reading.kill()
             async with asyncio.timeout(LONG_S):
-                await move.wait()
-            assert move.starts == 2
+                for _ in ("before it is reaped", "after that"):
+                    with pytest.raises(UnreachableError, match="restarting"):
+                        mover.start_transfer(here.pieces((0, 0, 1)))
+                    with pytest.raises(UnreachableError, match="has exited"):
+                        await move.wait()
+                await here.end._up.wait()
+                await mover.start_transfer(here.pieces((0, 0, SIZE))).wait()
             assert here.bytes == there.bytes
-            await mover.close()
-
-    asyncio.run(main())
-
-
-@pytest.mark.long  # NIXL's processes start several times
-@slow
-def test_a_move_does_not_begin_again_for_ever() -> None:
-    async def main() -> None:
-        async with side(pattern=1, served=True) as there, side() as here:
-            mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
-            serving = there.end.serving.pid
-            assert serving is not None
-            freeze(serving)
-            move = mover.start_transfer(here.pieces((0, 0, SIZE)))
-            for start in range(1, NIXL_TRANSFER_STARTS_MAX + 1):
-                await wait_until_async(lambda: move.starts == start, LONG_S, "the process has it")  # noqa: B023
-                here.end.reading.kill()
-            async with asyncio.timeout(LONG_S):
-                with pytest.raises(UnreachableError, match="again"):
-                    await move.wait()
-                await move.stop()
             await mover.close()
 
     asyncio.run(main())

@@ -10,9 +10,9 @@ machines.
 Runs on the loop. NIXL itself runs in the two processes; process_supervisor.py says why. All of this relies on one fact:
 a process that has exited and was reaped writes nothing. Two kinds of transfer end only with the reading process. One
 was stopped, but did not end within NIXL_STOP_GRACE_S because its peer hangs. The other failed, and NIXL does not say
-which bytes may still arrive. Transfers of other peers start again in the next process and write the same bytes. A
-process connects to a peer once and does not forget it, because UCX keeps the connection. After NIXL_CONNECTIONS_MAX
-peers, a new process without connections replaces it.
+which bytes may still arrive. The next process may take minutes to register the arena, so transfers of other peers fail
+meanwhile, and go over zmq. A process connects to a peer once and does not forget it, because UCX keeps the connection.
+After NIXL_CONNECTIONS_MAX peers, a new process without connections replaces it.
 
 An offer is a claim of the peer. Its size is checked before it is parsed, then its fields, and reads stay within the
 size that it states. The metadata in it is NIXL's own binary format, which we cannot check. So it goes to the reading
@@ -72,8 +72,6 @@ NIXL_CONNECT_S: Final = 2.0
 NIXL_STOP_GRACE_S: Final = 1.0
 """How long a stopped transfer may take to end. After that, the reading process is ended, and its other transfers begin
 again in the next one."""
-NIXL_TRANSFER_STARTS_MAX: Final = 2
-"""Processes that one transfer is given to. There is a second one because another peer may have ended the first."""
 NIXL_OPEN_S: Final = 3.0
 """How long the start of an agent waits for NIXL."""
 
@@ -160,7 +158,9 @@ class NixlBackend(OneSidedBackend):
         await self.serving.close()
 
     def begin(self, arena: NixlRemoteArena, runs: list[tuple[int, int, int]]) -> NixlTransfer:
-        """Start to copy, now or when the next reading process is ready."""
+        """Start to copy. Raises `UnreachableError` while no reading process is ready."""
+        if not self._up.is_set() or self.reading.killed == self.reading.pid:
+            raise UnreachableError("the NIXL reader process is restarting")
         transfer = NixlTransfer(self, next(self._numbers), arena, runs)
         self._transfers[transfer.number] = transfer
         if runs:
@@ -171,9 +171,6 @@ class NixlBackend(OneSidedBackend):
 
     def call_off(self, transfer: NixlTransfer) -> None:
         """Stop a transfer. If it does not end soon, the process is ended."""
-        if not transfer.starts or not self._up.is_set():
-            self._drop(transfer)  # no process has it, since the last one was reaped
-            return
         self.reading.send(StopTransfer(transfer.number))
         asyncio.get_running_loop().call_later(NIXL_STOP_GRACE_S, self._check_stopped, transfer)
 
@@ -214,9 +211,6 @@ class NixlBackend(OneSidedBackend):
             self.reading.send(ConnectPeer(peer.number, offer.agent, offer.metadata, offer.base, offer.size_bytes))
 
     def _submit(self, transfer: NixlTransfer) -> None:
-        if not self._up.is_set():
-            return
-        transfer.starts += 1
         self._connect(transfer.arena.peer)
         for first in range(0, len(transfer.runs), NIXL_RUNS_PER_MESSAGE):
             part = transfer.runs[first : first + NIXL_RUNS_PER_MESSAGE]
@@ -238,8 +232,6 @@ class NixlBackend(OneSidedBackend):
         for transfer in list(self._transfers.values()):
             if transfer.arena.peer is peer:
                 transfer.fail(reason)
-                if not transfer.starts or not self._up.is_set():
-                    self._drop(transfer)
 
     def _check_stopped(self, transfer: NixlTransfer) -> None:
         if transfer.number in self._transfers:
@@ -261,8 +253,6 @@ class NixlBackend(OneSidedBackend):
         for peer in self._peers.values():
             if not peer.known.is_set():
                 self._connect(peer)  # a caller waits for it
-        for transfer in list(self._transfers.values()):
-            self._submit(transfer)
 
     def _handle(self, message: FromChild) -> None:
         match message:
@@ -278,8 +268,7 @@ class NixlBackend(OneSidedBackend):
                 self._drop(transfer)
 
     def _reading_died(self) -> None:
-        """Everything that was under way has ended. Transfers begin again in the next process, unless their peer may be
-        the cause."""
+        """Everything that was under way has ended."""
         self._up.clear()
         for peer in list(self._peers.values()):
             if peer.connected and not peer.known.is_set():
@@ -288,10 +277,8 @@ class NixlBackend(OneSidedBackend):
                 del self._peers[peer.offer]
             peer.connected = False
         for transfer in list(self._transfers.values()):
-            if transfer.starts >= NIXL_TRANSFER_STARTS_MAX:
-                transfer.fail("the NIXL reader process exited again")
-            if transfer.failed or transfer.stopped:
-                self._drop(transfer)
+            transfer.fail("the NIXL reader process has exited")
+            self._drop(transfer)
 
 
 def _ignore(message: FromChild) -> None:
@@ -354,17 +341,10 @@ class NixlTransfer(Transfer):
     ) -> None:
         self._backend = backend
         self.number, self.arena, self.runs = number, arena, runs
-        self.starts = 0
-        """The number of processes that it was given to."""
         self.stopped = False
         self._error: str | None = None
         self._outcome = asyncio.Event()
         self._quiet = asyncio.Event()
-
-    @property
-    def failed(self) -> bool:
-        """Whether it has failed."""
-        return self._error is not None
 
     async def wait(self) -> None:
         await self._outcome.wait()

@@ -185,6 +185,8 @@ class ProcessSupervisor:
         self._decoder = msgspec.msgpack.Decoder(FromChild)
         self._task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
+        self.killed = 0
+        """The last child that was killed. It may take long to unpin a large arena and exit."""
         self.first = asyncio.Event()
         """Set when the first child is ready, or could not start."""
 
@@ -206,6 +208,7 @@ class ProcessSupervisor:
     def kill(self) -> None:
         """End the child now. `on_death` is called, and another child starts."""
         if self._child is not None:
+            self.killed = self._child.pid
             os.kill(self._child.pid, signal.SIGKILL)  # it is not reaped yet, so the process id is still its own
 
     async def close(self) -> None:

@@ -51,6 +51,7 @@ from kvmesh.transport.onesided.messages import (
     unpack_items,
 )
 from kvmesh.transport.slices import run_count, runs
+from kvmesh.transport.zmq.lanes import lane_count
 
 LEASE_RENEW_S: Final = LEASE_S_MAX / 2
 """The reader asks for more time this long after it asked for the lease, if it still copies."""
@@ -292,7 +293,12 @@ async def _hash(threads: Executor, copy_runs: Sequence[CopyRun]) -> None:
     if sum(run.into.nbytes for run in copy_runs) <= COPY_ON_LOOP_BYTES_MAX:
         _hash_runs(copy_runs)
     else:
-        await await_to_completion(asyncio.get_running_loop().run_in_executor(threads, _hash_runs, copy_runs))
+        by_chunk: dict[int, list[CopyRun]] = {}
+        for run in copy_runs:
+            by_chunk.setdefault(id(run.hashed_buffer), []).append(run)
+        chunks, lanes, start = [*by_chunk.values()], lane_count(), asyncio.get_running_loop().run_in_executor
+        shares = ([run for runs in chunks[lane::lanes] for run in runs] for lane in range(min(lanes, len(chunks))))
+        await await_to_completion(asyncio.gather(*(start(threads, _hash_runs, share) for share in shares)))
 
 
 def _hash_runs(copy_runs: Sequence[CopyRun]) -> None:
