@@ -38,7 +38,7 @@ from rich.table import Table
 
 ROUNDS = 15
 TIME_UNITS = {"s": 1.0, "ms": 1e3, "µs": 1e6, "ns": 1e9}
-LESS_IS_BETTER = (*TIME_UNITS, "bytes", "MiB", "tokens", "nats", "lost", "% time", "% missed", "copies")
+LESS_IS_BETTER = (*TIME_UNITS, "bytes", "MiB", "tokens", "nats", "lost", "% time", "% missed", "copies", "calls")
 COLUMNS = 100
 """What a table takes at most."""
 

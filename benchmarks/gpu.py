@@ -3,7 +3,8 @@
 An agent, and the worker side of vLLM's connector with caches as large models have them, without a model. `bytes` saves
 and loads while the GPU is busy, and compares: it fails at the first wrong byte, and the exit status is then 1. `speed`
 and `harm` need torch alone; where vLLM is installed, its own way to copy is measured, too. `engine` starts vLLM servers
-with a small model: ``KVMESH_VLLM`` names the interpreter that has vLLM.
+with a small model: ``KVMESH_VLLM`` names the interpreter that has vLLM. `counts` needs no GPU: it counts a load's work
+on the simulated one.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
 import torch
 
 from benchmarks.agents import agents
@@ -27,6 +29,7 @@ from benchmarks.figures import Call, Figure, Prepared, Skip, in_turns, main, rat
 from kvmesh.client import cuda
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.vllm.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
+from tests.support import gpu_counts, late_gpu
 from tests.vllm.servers import PYTHON, Server, Servers
 
 TITLE = "gpu: copies between the host memory cache and a GPU"
@@ -65,6 +68,21 @@ def right_bytes(rounds: int) -> list[Figure]:
             if wrong := wrong_bytes(mesh, Shape("", 5, heads, 128), order, dtype):
                 raise AssertionError(f"{wrong} wrong bytes: {heads} heads, order {order}, {dtype}")
     return [Figure("KV cache layouts copied correctly", len(cases), "forms", goal=len(cases))]
+
+
+def counts(rounds: int) -> list[Figure]:
+    """A local hit of 50,000 tokens in one worker."""
+    with pytest.MonkeyPatch.context() as patch:
+        late_gpu.install(patch)
+        with agents(["gpu"], memory="3200MiB") as (agent,):
+            found = {shape.name: gpu_counts.load_counts(agent.mesh, shape, 195) for shape in gpu_counts.MODELS}
+        del agent
+        late_gpu.wait_until_unregistered()
+    return [
+        Figure(f"{name}, {own['batches']} batches: {what}", own[what], "calls", goal=goal)
+        for name, own in found.items()
+        for what, goal in {"kernels": 2 * own["batches"], "waits": own["batches"], "Python calls": 6000}.items()
+    ]
 
 
 def speed(rounds: int) -> list[Figure]:
@@ -243,7 +261,7 @@ def first_tokens(servers: dict[str, Server], rounds: int) -> dict[str, float]:
     return {name: statistics.median(taken) for name, taken in times.items()}
 
 
-SECTIONS = {"bytes": right_bytes, "speed": speed, "harm": harm, "engine": engine}
+SECTIONS = {"bytes": right_bytes, "speed": speed, "harm": harm, "engine": engine, "counts": counts}
 
 if __name__ == "__main__":
     main(SECTIONS, TITLE, file=Path("gpu.json"))

@@ -1,7 +1,7 @@
 """Checksums of several chunks at once, while others are copied.
 
-One core computes 25 GB/s, which is half of what the bus of a GPU moves. So where there are cores to spare, other
-threads do this. The lock of the interpreter is free meanwhile.
+One core computes about 10 GB/s from memory, a fifth of what the bus of a GPU moves. So where there are cores to spare,
+other threads do this. The lock of the interpreter is free meanwhile.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 from kvmesh.transport.checksum import checksum
 
-CHECKSUM_THREADS: Final = min(3, (os.cpu_count() or 1) // 8)
+CHECKSUM_THREADS: Final = min(8, (os.cpu_count() or 1) // 4)
 """Beside the thread that copies."""
 CHECKSUM_THREAD_BYTES_MIN: Final = 1024 * 1024
 """A smaller chunk is done before another thread has begun."""

@@ -20,13 +20,14 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import itertools
 import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -39,6 +40,8 @@ from kvmesh.transport.limits import MIB
 
 STEP_BYTES = 8 * MIB
 """The size of one registration. It takes some milliseconds."""
+FIRST_BYTES = 1024 * MIB
+"""The self-test is tried when so much is registered, and again at each doubling."""
 SELF_TEST_RETRY_S: Final = 10.0
 """When a self-test is tried again that found no room in the arena, or no agent."""
 REGISTER_AGAIN_S = 1.0
@@ -48,33 +51,33 @@ ALLOCATION_STALL_S = 10.0
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 Reserve = Callable[[Mappings, int], AbstractContextManager[int]]
 """Reserves so many bytes of an arena for a block, and gives their offset. Raises `KVMeshError` if it cannot."""
 
 _lock = threading.Lock()
+_paths: weakref.WeakSet[CopyPath] = weakref.WeakSet()
 _errors: dict[int, str] = {}
 """By GPU: why it copies as pageable."""
 
 
 class HostBytes(NamedTuple):
-    """The bytes of a chunk in the arena, as flat pieces of which CUDA can copy each."""
+    """The bytes of chunks in the arena, as flat pieces of which CUDA can copy each."""
 
     pieces: list[torch.Tensor]
+    sizes: list[int]
     is_pinned: bool
     """Copies return before they are done: wait for their stream."""
 
     def upload(self, into: torch.Tensor) -> None:
         """Copy to flat bytes on a GPU, in the current stream."""
-        for piece, part in zip(self.pieces, self._split(into), strict=True):
+        for piece, part in zip(self.pieces, into.split_with_sizes(self.sizes), strict=True):
             part.copy_(piece, non_blocking=self.is_pinned)
 
     def download(self, source: torch.Tensor) -> None:
         """Copy from flat bytes on a GPU, in the current stream."""
-        for piece, part in zip(self.pieces, self._split(source), strict=True):
+        for piece, part in zip(self.pieces, source.split_with_sizes(self.sizes), strict=True):
             piece.copy_(part, non_blocking=self.is_pinned)
-
-    def _split(self, on_gpu: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        return on_gpu.split_with_sizes([len(piece) for piece in self.pieces])
 
 
 class CopyPath:
@@ -84,6 +87,10 @@ class CopyPath:
     def __init__(self, device: torch.device, test_bytes: int = MIB) -> None:
         self.device = device
         self._test_bytes = test_bytes
+        self.staging_bytes = 0
+        """The GPU memory that it holds."""
+        with _lock:
+            _paths.add(self)
         self._passed: weakref.WeakKeyDictionary[Arena, Arena] = weakref.WeakKeyDictionary()
         """For the mappings of each arena that has passed the self-test, its pinned one."""
         self._tests: weakref.WeakKeyDictionary[Arena, threading.Thread] = weakref.WeakKeyDictionary()
@@ -94,15 +101,14 @@ class CopyPath:
         """Why this GPU has fallen back to pageable copies; empty if it has not."""
         return _errors.get(self.device.index, "")
 
-    def run(self, view: torch.Tensor, copy: Callable[[HostBytes], None]) -> None:
-        """Call `copy` with the bytes of `view`, a contiguous part of a chunk. If it raises, call it once more, with
-        pageable memory. `copy` leaves nothing in flight, also when it raises."""
-        pageable = HostBytes([view.view(-1).view(torch.uint8)], False)
+    def run(self, views: Sequence[torch.Tensor], copy: Callable[[HostBytes], T]) -> T:
+        """Call `copy` with the bytes of `views`, contiguous parts of chunks. If it raises, call it once more, with
+        pageable memory. `copy` leaves nothing in flight when it raises."""
         try:
-            copy(self._pinned(view) or pageable)
+            return copy(self._pinned(views) or _pageable(views))
         except RuntimeError as error:
             fall_back(self.device.index, str(error))
-            copy(pageable)
+            return copy(_pageable(views))
 
     def start(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> threading.Thread | None:
         """Register what is allocated of the arena, and run the self-test once. Returns the thread that does it."""
@@ -140,24 +146,22 @@ class CopyPath:
         finally:
             torch.cuda.current_stream(self.device).synchronize()
 
-    def _pinned(self, view: torch.Tensor) -> HostBytes | None:
+    def _pinned(self, views: Sequence[torch.Tensor]) -> HostBytes | None:
+        spans = [(view.data_ptr(), view.nbytes) for view in views]
         with _lock:
             passed = [] if self.error else list(self._passed.items())
         for arena, pinned in passed:
-            if 0 <= (offset := view.data_ptr() - arena.address) < arena.size_bytes:
-                is_registered = offset + view.nbytes <= registration.registered_bytes(pinned)
-                return _pieces(pinned, offset, view.nbytes) if is_registered else None
+            if arena.address <= min(spans)[0] and sum(max(spans)) <= arena.address + pinned.registered_bytes:
+                return _pieces(pinned, spans, arena.address)
         return None
 
     def _prepare(self, mappings: Mappings, reserve: Reserve, on_end: Callable[[], None]) -> None:
         pinned = mappings.pinned
         try:
-            error = registration.register(pinned, pinned.allocated_bytes(), STEP_BYTES)
-            if not error and mappings.writable not in self._passed:
-                error = self._test(mappings, reserve)
+            error = self._register(mappings, reserve)
         except KVMeshError as why:
             log.debug("the self-test of GPU copies is postponed: %s", str(why))
-            self._retry(pinned, SELF_TEST_RETRY_S if registration.is_registered(pinned) else REGISTER_AGAIN_S)
+            self._retry(pinned, SELF_TEST_RETRY_S if registration.has_ended(pinned) else REGISTER_AGAIN_S)
             return
         except Exception as why:  # noqa: BLE001 - whatever it is, pageable copies do without it
             error = f"the self-test raised {type(why).__name__}: {why}"
@@ -165,10 +169,27 @@ class CopyPath:
             fall_back(self.device.index, error)
             on_end()
             return
-        with _lock:
-            self._passed[mappings.writable] = self._passed[mappings.readable] = pinned
-        if not registration.is_registered(pinned):
+        if not registration.has_ended(pinned):
             self._retry(pinned, REGISTER_AGAIN_S)
+
+    def _register(self, mappings: Mappings, reserve: Reserve) -> str:
+        """Register what is allocated, and use it from the first self-test on. Returns the error of either."""
+        pinned, allocated = mappings.pinned, mappings.pinned.allocated_bytes()
+        with _lock:
+            staging_bytes = sum(path.staging_bytes for path in _paths if path.device == self.device)
+        for end in (min(FIRST_BYTES << turn, allocated) for turn in range((allocated // FIRST_BYTES).bit_length() + 1)):
+            if error := registration.register(pinned, end, STEP_BYTES, staging_bytes=staging_bytes):
+                return error
+            try:
+                if mappings.writable not in self._passed and (error := self._test(mappings, reserve)):
+                    return error
+            except KVMeshError:
+                if end == allocated or registration.has_ended(pinned):
+                    raise
+            else:
+                with _lock:
+                    self._passed[mappings.writable] = self._passed[mappings.readable] = pinned
+        return ""
 
     def _retry(self, pinned: Arena, after_s: float) -> None:
         with _lock:
@@ -179,7 +200,7 @@ class CopyPath:
         """What is wrong with pinned copies; empty if nothing is. Each direction is checked by itself."""
         size_bytes = self._test_bytes
         spare_bytes = 0 if size_bytes > STEP_BYTES else max(0, min(STEP_BYTES, mappings.pinned.size_bytes - size_bytes))
-        registered_bytes = registration.registered_bytes(mappings.pinned)
+        registered_bytes = mappings.pinned.registered_bytes
         if registered_bytes < min(size_bytes + spare_bytes, mappings.pinned.size_bytes):
             raise KVMeshError("the agent has not allocated enough of its memory yet")
         pattern = np.random.default_rng().integers(0, 256, size_bytes, dtype=np.uint8)
@@ -187,7 +208,7 @@ class CopyPath:
             offset += min(-(offset + size_bytes // 2) % STEP_BYTES, spare_bytes)  # a step begins in the middle
             if offset + size_bytes > registered_bytes:
                 raise KVMeshError("the agent has not allocated the free part of its memory yet")
-            host = _pieces(mappings.pinned, offset, size_bytes)
+            host = _pieces(mappings.pinned, [(offset, size_bytes)])
             memory = np.frombuffer(mappings.writable.view(offset, size_bytes), np.uint8)
             try:
                 memory[:] = pattern
@@ -212,13 +233,13 @@ def default_path(device: torch.device) -> CopyPath:
 def copy_to_chunk(source: torch.Tensor, into: torch.Tensor) -> None:
     """Copy from a GPU into the view of a reserved chunk, of the same dtype and size. Returns when the copy is done."""
     path, flat = default_path(source.device), source.detach().contiguous().view(-1).view(torch.uint8)
-    path.run(into, lambda host: path.download(host, flat))
+    path.run([into], lambda host: path.download(host, flat))
 
 
 def copy_to_gpu(view: torch.Tensor, device: torch.device) -> torch.Tensor:
     """A copy of a chunk's view on a GPU. Returns when the copy is done."""
     path, flat = default_path(device), torch.empty(view.nbytes, dtype=torch.uint8, device=device)
-    path.run(view, lambda host: path.upload(host, flat))
+    path.run([view], lambda host: path.upload(host, flat))
     return flat.view(view.dtype).view(view.shape)
 
 
@@ -278,8 +299,21 @@ def fallback_error() -> str:
         return next((f"GPU {device}: {error}" for device, error in _errors.items()), "")
 
 
-def _pieces(pinned: Arena, offset: int, size_bytes: int) -> HostBytes:
-    memory = (ctypes.c_char * size_bytes).from_address(pinned.address + offset)
-    memory.arena = pinned  # type: ignore[attr-defined]  # so it stays mapped and registered
-    cuts = range(STEP_BYTES - offset % STEP_BYTES, size_bytes, STEP_BYTES)
-    return HostBytes(list(torch.frombuffer(memory, dtype=torch.uint8).tensor_split(list(cuts))), True)
+def _pageable(views: Sequence[torch.Tensor]) -> HostBytes:
+    return HostBytes([view.view(-1).view(torch.uint8) for view in views], [view.nbytes for view in views], False)
+
+
+def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> HostBytes:
+    """`spans`: address and size, in a mapping of the same arena at `base`."""
+    memory, cuts = flat_bytes(pinned), list[tuple[int, int]]()
+    for address, size_bytes in spans:
+        start, end = address - base, address - base + size_bytes
+        cuts += itertools.pairwise((start, *range(start - start % STEP_BYTES + STEP_BYTES, end, STEP_BYTES), end))
+    return HostBytes([memory[start:end] for start, end in cuts], [end - start for start, end in cuts], True)
+
+
+def flat_bytes(arena: Arena) -> torch.Tensor:
+    """A whole mapping, which stays mapped and registered as long as the tensor lives."""
+    memory = (ctypes.c_char * arena.size_bytes).from_address(arena.address)
+    memory.arena = arena  # type: ignore[attr-defined]
+    return torch.frombuffer(memory, dtype=torch.uint8)

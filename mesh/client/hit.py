@@ -17,7 +17,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvmesh.client.checksums import checksum_threads, start_checksum
 from kvmesh.client.connection import AgentSocket
@@ -59,7 +59,8 @@ class Hit:
         """The requested part of each chunk, or None for whole chunks."""
         self.wanted = len(chain)
         self._connection = connection
-        self._arena = arena
+        self._arena, self._pinned = arena, connection.arenas.pinned
+        self._chunk_bytes = space.chunk_bytes
         self._wait_s = deadline_s + CLIENT_REPLY_GRACE_S
         self._on_settled = on_settled
         self._chain = chain
@@ -187,6 +188,30 @@ class Hit:
         return f"<Hit {len(self._offsets)} of {self.wanted} chunks, {state}>"
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    def _batches(self, chunks_max: int) -> Iterator[list[Any]]:
+        """The verified bytes of the chunks that have arrived, as flat tensors that are valid only until `close`. A part
+        must be contiguous."""
+        from kvmesh.client import cuda
+
+        memory, first, cut = cuda.flat_bytes(self._arena), 0, self.part and self.part.slice
+        size_bytes, inner = (cut.bytes, cut.offset_bytes) if cut else (self._chunk_bytes, 0)
+        assert not cut or cut.end - inner == size_bytes
+        while True:
+            self._wait_for(first)
+            if not (offsets := self._offsets[first : first + chunks_max]):
+                return
+            self._start_verifying(first + 1, 2 * chunks_max)
+            self._leases.check()
+            batch = [memory[offset + inner * (offset in self._wholes) :][:size_bytes] for offset in offsets]
+            for good, offset in enumerate(offsets):
+                try:
+                    self._verify(first + good, offset)
+                except CorruptChunkError:
+                    yield from [batch[:good]] if good else ()
+                    raise
+            yield batch
+            first += len(batch)
+
     def _wait_for(self, index: int) -> None:
         """Wait until the chunk `index` is there, or until the last report."""
         while self._final is None and (index < 0 or index >= len(self._offsets)):
@@ -225,18 +250,20 @@ class Hit:
         self._connection.close()
         self._on_settled(self._connection)
 
-    def _start_verifying(self, first: int) -> None:
+    def _start_verifying(self, first: int, chunks_min: int = 0) -> None:
         """Have other threads verify the next chunks that are there, while the caller uses the one before them."""
-        if self._verify_all and first < len(self._offsets):
-            for offset in self._offsets[first : first + checksum_threads(self._stored(self._offsets[first]).nbytes)]:
+        if self._verify_all and (
+            threads := checksum_threads(self.part.slice.bytes if self.part else self._chunk_bytes)
+        ):
+            for offset in self._offsets[first : first + max(threads, chunks_min)]:
                 if offset not in self._started:
                     self._started[offset] = start_checksum(self._stored(offset))
 
     def _stored(self, offset: int) -> memoryview:
         """The bytes that are stored at `offset`: a whole chunk, or only the part of it."""
-        if self.part is None or offset in self._wholes:
-            return self._arena.view(offset, self.space.chunk_bytes)
-        return self._arena.view(offset, self.part.slice.bytes)
+        size_bytes = self._chunk_bytes if self.part is None or offset in self._wholes else self.part.slice.bytes
+        is_mapped = offset + size_bytes <= self._pinned.registered_bytes  # else each 64 KiB take a page fault
+        return (self._pinned if is_mapped else self._arena).view(offset, size_bytes)
 
     def _verify(self, index: int, offset: int) -> None:
         if not self._verify_all or offset in self._verified:

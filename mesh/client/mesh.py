@@ -58,7 +58,7 @@ from kvmesh.transport.errors import (
 )
 
 if TYPE_CHECKING:
-    from kvmesh.client.tensors import Value
+    from kvmesh.client.tensors import BatchWriter, Value
     from kvmesh.client.warm import Document, Warmed
 
 log = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class Mesh(EngineClient):
     def put(
         self,
         space: Namespace,
-        chunks: Mapping[bytes, Value],
+        chunks: Mapping[bytes, Value | BatchWriter],
         *,
         pin: bool = False,
         ttl_s: float | None = None,
@@ -128,16 +128,18 @@ class Mesh(EngineClient):
 
         Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
-        from kvmesh.client import cuda, registration, tensors
+        from kvmesh.client import cuda, tensors
 
         self._check_size(space)
-        for value in chunks.values():
+        values = {key: value for key, value in chunks.items() if not isinstance(value, tensors.BatchWriter)}
+        writer = next((value for value in chunks.values() if isinstance(value, tensors.BatchWriter)), None)
+        for value in values.values():
             tensors.check(space, value)
         if ttl_s is not None and not ttl_s > 0:
             raise CallerError(f"ttl_s is {ttl_s}: use the seconds until the chunks expire, more than 0")
         _check_label(label)
         keys = list(chunks)
-        paths = [cuda.default_path(gpu) for gpu in set().union(*map(tensors.gpus_of, chunks.values()))]
+        paths = [cuda.default_path(gpu) for gpu in set().union(*map(tensors.gpus_of, values.values()))]
         if paths:
             self.start_pinning(*paths, wait=True)
         with self._connection(space) as connection:
@@ -155,13 +157,17 @@ class Mesh(EngineClient):
             offsets = self._call(connection, request, protocol.ReserveReply).offsets
             new = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]
             arena, _, pinned = connection.arenas
-            summed = pinned if registration.is_registered(pinned) else arena  # registering has mapped all its pages
             sums: list[Callable[[], int]] = []
             try:
-                for key, offset in new:
-                    summed.map_pages(offset, space.chunk_bytes)
-                    tensors.write(tensors.views(arena, offset, space), chunks[key])
-                    sums.append(start_checksum(summed.view(offset, space.chunk_bytes)))
+                while batch := dict(new[len(sums) : len(sums) + (writer.chunks_max if writer else 1)]):
+                    summed = pinned if max(batch.values()) + space.chunk_bytes <= pinned.registered_bytes else arena
+                    for key, offset in batch.items():
+                        summed.map_pages(offset, space.chunk_bytes)
+                        if writer is None:
+                            tensors.write(tensors.views(arena, offset, space), values[key])
+                    if writer is not None:
+                        writer.write({key: tensors.views(arena, offset, space) for key, offset in batch.items()})
+                    sums += [start_checksum(summed.view(offset, space.chunk_bytes)) for offset in batch.values()]
             finally:
                 # Commit the complete chunks, whatever happened to the next one.
                 done = [key for key, _ in new[: len(sums)]]

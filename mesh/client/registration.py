@@ -11,6 +11,8 @@ GPU does not end it. The rules of CUDA that matter here:
 - Registering spoils a CUDA graph that another thread captures. Engines start it after their capture.
 - Registering allocates the pages that are missing, and Linux charges them to the engine's cgroup. So only steps that
   the agent has allocated (`kvmesh.node.prefault`) are registered, and later calls add the others.
+- Registering takes GPU memory for page tables, 8 bytes for each 4 KiB (NVIDIA's driver 595.45, ``uvm_mmu.c``), after
+  the engine has sized its KV cache. So the cost is measured, and registering stops within `GPU_BYTES_MAX`.
 
 Knows nothing of chunks. Any thread may call it.
 """
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import logging
 import os
 import threading
 import time
@@ -30,19 +33,33 @@ from typing import Any, Final
 import torch
 
 from kvmesh.store.arena import Arena
+from kvmesh.transport.limits import GIB, MIB
 
 PORTABLE: Final = 1
 """cudaHostRegisterPortable: for all devices of this process."""
 READ_ONLY: Final = 8
 """cudaHostRegisterReadOnly: required for a mapping without write access."""
 EXIT_WAIT_S: Final = 5.0
+GPU_BYTES_MAX = 448 * MIB
+"""For page tables and staging buffers together. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is
+not torch's (``v1/worker/extensible_kv_cache.py``)."""
+ENGINE_SHARE: Final = 0.1
+"""Free memory beyond this share of the GPU may be used, too."""
+FREE_BYTES_MIN: Final = 256 * MIB
+COST_SHARE_ASSUMED: Final = 8 / 4096
+STEPS_MEASURED = 128
+"""Steps between two measurements. They are used as soon as all of them are registered."""
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class _Registration:
-    """The part of a mapping that is registered: its first `size_bytes`, in steps at these `addresses`."""
+    """The part of a mapping that is registered, in steps at these `addresses`."""
 
-    size_bytes: int = 0
+    cost_bytes: int = 0
+    """Of GPU memory."""
+    is_capped: bool = False
     addresses: list[int] = field(default_factory=list)
     error: str = ""
     """CUDA's. Then no part of the mapping counts as registered, and nothing is tried again."""
@@ -67,7 +84,9 @@ def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def register(arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = PORTABLE) -> str:
+def register(
+    arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = PORTABLE, *, staging_bytes: int = 0
+) -> str:
     """Register the steps of a mapping that lie in its first `allocated_bytes`, for as long as it lives. Returns CUDA's
     error; empty if there was none. Call it in a thread of `start_thread`."""
     with _lock:
@@ -76,21 +95,50 @@ def register(arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = P
             mapped, device = arena.view(0, arena.size_bytes), torch.cuda.current_device()
             weakref.finalize(arena, _unregister_soon, device, done.addresses, mapped, os.getpid()).atexit = False
         end = allocated_bytes if allocated_bytes == arena.size_bytes else allocated_bytes // step_bytes * step_bytes
-        if not done.error and done.size_bytes < end:
-            done.error = _register_steps(arena.address, range(done.size_bytes, end, step_bytes), flags, done.addresses)
-            done.size_bytes = 0 if done.error else end
+        while not (done.error or done.is_capped) and (start := arena.registered_bytes) < end:
+            steps, before = range(start, min(start + STEPS_MEASURED * step_bytes, end), step_bytes), _outside_torch()
+            if not _has_room(done.cost_bytes + staging_bytes, (steps.stop - start) * cost_share(arena)):
+                done.is_capped = True
+                log.warning(
+                    "only %.1f of the %.1f GiB of the host memory cache are registered with CUDA, so other copies are "
+                    "slower: all would take %.0f MiB of GPU memory. Lower --gpu-memory-utilization or --memory",
+                    start / GIB, arena.size_bytes / GIB, arena.size_bytes * cost_share(arena) / MIB,
+                )  # fmt: skip
+                break
+            done.error = _register_steps(arena.address, steps, flags, done.addresses)
+            arena.registered_bytes = 0 if done.error else steps.stop
+            done.cost_bytes += 0 if done.error else _outside_torch() - before
         return done.error
 
 
-def registered_bytes(arena: Arena) -> int:
-    """How much of this mapping is registered, from the front."""
-    done = _registrations.get(arena)
-    return 0 if done is None else done.size_bytes
+def cost_share(arena: Arena) -> float:
+    """The GPU memory that registering takes for each byte: as measured, once something is registered."""
+    size_bytes = arena.registered_bytes
+    return max(_registrations[arena].cost_bytes, 0) / size_bytes if size_bytes else COST_SHARE_ASSUMED
+
+
+def has_ended(arena: Arena) -> bool:
+    """Whether all of this mapping is registered, or as much as the GPU's memory allows."""
+    return is_registered(arena) or _registrations.get(arena, _Registration()).is_capped
 
 
 def is_registered(arena: Arena) -> bool:
     """Whether all of this mapping is registered."""
-    return registered_bytes(arena) == arena.size_bytes
+    return arena.registered_bytes == arena.size_bytes
+
+
+def _has_room(taken_bytes: int, more_bytes: float) -> bool:
+    free_bytes, total_bytes = torch.cuda.mem_get_info()
+    kept_free = (
+        FREE_BYTES_MIN if taken_bytes + more_bytes <= GPU_BYTES_MAX else max(ENGINE_SHARE * total_bytes, 2 * GIB)
+    )
+    return free_bytes - more_bytes >= kept_free
+
+
+def _outside_torch() -> int:
+    """The GPU memory in use, without that of torch, which the running model changes."""
+    free_bytes, total_bytes = torch.cuda.mem_get_info()
+    return total_bytes - free_bytes - torch.cuda.memory_reserved()
 
 
 def _register_steps(base: int, offsets: range, flags: int, addresses: list[int]) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -40,6 +40,13 @@ def views(arena: Arena, offset: int, space: Namespace, on_end: Callable[[], None
         for name, (start, spec) in space.placements.items()
     }
     return next(iter(found.values())) if len(found) == 1 else found
+
+
+class BatchWriter(NamedTuple):
+    """As the value of all chunks of a put: `write` fills the views of up to `chunks_max` new chunks, by key."""
+
+    chunks_max: int
+    write: Callable[[Mapping[bytes, Any]], None]
 
 
 def part_view(

@@ -21,6 +21,7 @@ from kvmesh.client.connection import forget_in_child
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
 
 if TYPE_CHECKING:
+    from kvmesh.client.hit import Hit
     from kvmesh.client.mesh import Mesh
     from kvmesh.keys.namespace import Namespace
 
@@ -104,13 +105,53 @@ class AgentLink:
 
         `copy` may raise `KVMeshError` to end the load. Such errors are part of the result, and never raised here.
         """
+
+        def take(hit: Hit, loaded: LoadedChunks) -> None:
+            for view in hit:
+                copy(loaded.count, view)
+                loaded.count += 1
+                del view  # its lease ends with it
+
+        return self._load(space, keys, take, terms)
+
+    def load_batches(
+        self,
+        space: Namespace,
+        keys: Sequence[bytes],
+        chunks_max: int,
+        copy: Callable[[int, Any], Callable[[], object]],
+        **terms: Any,
+    ) -> LoadedChunks:
+        """As `load`, but `copy` gets the flat bytes of up to `chunks_max` chunks. It returns a function that waits for
+        its copy, which is called only after the next copy has begun."""
+
+        def take(hit: Hit, loaded: LoadedChunks) -> None:
+            waits: list[Callable[[], object]] = []
+
+            def finish(wait: Callable[[], object]) -> None:
+                count, loaded.count = loaded.count, 0  # if it raises, no chunk counts
+                wait()
+                loaded.count = count
+
+            try:
+                for batch in hit._batches(chunks_max):  # noqa: SLF001 - its views have no leases of their own
+                    waits.append(copy(loaded.count, batch))
+                    loaded.count += len(batch)
+                    if waits[1:]:
+                        finish(waits.pop(0))
+            finally:
+                for wait in waits:
+                    finish(wait)
+
+        return self._load(space, keys, take, terms)
+
+    def _load(
+        self, space: Namespace, keys: Sequence[bytes], take: Callable[[Hit, LoadedChunks], None], terms: dict[str, Any]
+    ) -> LoadedChunks:
         loaded = LoadedChunks()
         try:
             with self.use() as mesh, mesh.get(space, keys, **terms) as hit:
-                for view in hit:
-                    copy(loaded.count, view)
-                    loaded.count += 1
-                    del view  # its lease ends with it
+                take(hit, loaded)
                 loaded.fetched, loaded.bytes_moved, loaded.reason = hit.fetched, hit.bytes_moved, hit.reason
                 loaded.missing = next(iter(hit.missing), "")
         except LeaseError as error:

@@ -23,7 +23,6 @@ from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads
 from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
-from collections.abc import Sequence
 
 
 class LocalNode(NamedTuple):

@@ -36,6 +36,8 @@ class Arena:
         self.size_bytes = size_bytes
         self._fd = self._tracked_fd = -1
         self._allocated_bytes = 0
+        self.registered_bytes = 0
+        """How much of this mapping is registered with CUDA, from the front. Those pages are in the page table."""
         try:
             self._map = syscalls.map_arena(fd, size_bytes, writable=writable)
             if tracks_allocation:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 READ_ONLY = 8
+MADV_POPULATE_READ = 22
 CALL_BYTES_MAX = 512 << 30
 ERRORS = {
     1: "invalid argument",
@@ -49,6 +50,8 @@ class Runtime:
         """Those on which copies have the faults; None: all."""
         self.has_read_only = True
         self.pinned_copies = 0
+        self.free_bytes = 1 << 30
+        """Before anything is registered: vLLM's margin."""
         self.allocated_bytes = 0
         """Pages that did not exist before they were registered."""
         self.is_capturing = False
@@ -68,6 +71,11 @@ class Runtime:
 
     def current_device(self) -> int:
         return getattr(self._thread, "device", 0)
+
+    def mem_get_info(self) -> tuple[int, int]:
+        # Page tables are in GPU memory, and take 8 bytes for each 4 KiB of a mapped range (NVIDIA's driver 595.45,
+        # kernel-open/nvidia-uvm: uvm_mmu.c:1122, uvm_map_external.c:455).
+        return self.free_bytes - sum(size for size, _ in list(self.registered.values())) // 512, 80 << 30
 
     def call(self, *, unsafe: bool = False) -> int:
         """Any call of the runtime. Returns its error."""
@@ -92,6 +100,7 @@ class Runtime:
             # The driver pins the pages, which faults them in (Linux, core-api/pin_user_pages). A page is charged to the
             # cgroup of the process that allocates it (Linux, admin-guide/cgroup-v2, "Memory Ownership").
             self.allocated_bytes += _absent_bytes(address, size_bytes)
+            ctypes.CDLL(None).madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), MADV_POPULATE_READ)
         return self._result(code)
 
     def _refusal(self, address: int, size_bytes: int, flags: int) -> int:
@@ -136,7 +145,7 @@ class Runtime:
         self.call()
         if code := self._thread.__dict__.pop("error", 0):
             raise RuntimeError(f"CUDA error: {ERRORS[code]}")
-        is_merged = name in ("index_select", "index_copy_") and arguments[0].shape[1] > 1
+        is_merged = name == "index_put_" or (name == "index_select" and arguments[1] == 0)
         if is_merged and "kernels over all layers raise" in self.faults:
             raise RuntimeError("CUDA error: invalid configuration argument")
 
@@ -160,6 +169,24 @@ class Runtime:
         if f"pinned {'uploads' if is_up else 'downloads'} flip a byte" in faults:
             return lambda target, source: target.copy_(source)[-1:].bitwise_not_()
         return None
+
+
+def kernels_of(name: str, arguments: tuple[Any, ...]) -> int:
+    """torch halves the widest dimension of an indexing operation until each operand spans under 2 GiB. The kernel
+    computes the indexed dimension itself, in 64 bits. (aten/src/ATen: TensorIterator.cpp, ``can_use_32bit_indexing``
+    and ``SplitUntil32Bit``; native/cuda/IndexKernel.cu; native/cuda/Indexing.cu.)"""
+    if name not in ("index_select", "index_copy_", "index_put_"):
+        return 1
+    cache, indexed = arguments[0], 0 if name == "index_put_" else arguments[1]
+
+    def split(shape: list[int]) -> int:
+        extents = [(size - 1) * stride * cache.itemsize for size, stride in zip(shape, cache.stride(), strict=True)]
+        if 1 + sum(extents) < 2**31:
+            return 1
+        at = extents.index(max(extents))
+        return sum(split([*shape[:at], half, *shape[at + 1 :]]) for half in (shape[at] // 2, -(-shape[at] // 2)))
+
+    return split([1 if at == indexed else size for at, size in enumerate(cache.shape)])
 
 
 def _absent_bytes(address: int, size_bytes: int) -> int:

@@ -26,11 +26,11 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from tests.support.cuda_runtime import Runtime
+from tests.support.cuda_runtime import Runtime, kernels_of
 
 CUDA = torch.device("cuda", 0)
 counts: Counter[str] = Counter()
-"""What was asked of the device: "kernels" and "copies over the bus"."""
+"""What was asked of the device: "kernels", "waits" for our streams, and "copies over the bus"."""
 runtime = Runtime()
 _streams: weakref.WeakSet[Stream] = weakref.WeakSet()
 _lock = threading.RLock()
@@ -108,6 +108,7 @@ class Stream:
                 self._work.popleft()()
 
     def synchronize(self) -> None:
+        counts["waits"] += self.is_ours
         self.run(self.begun)
 
     def record_event(self, event: Event | None = None) -> Event:
@@ -129,6 +130,7 @@ class Event:
 
     def synchronize(self) -> None:
         runtime.call()
+        counts["waits"] += self.stream is not None and self.stream.is_ours
         if self.stream is not None and not (self.stream.is_ours and "events do not wait" in runtime.faults):
             self.stream.run(self.until)
 
@@ -203,7 +205,7 @@ def _run(func: Any, args: Any, kwargs: Any) -> Any:
         return tree_map(lambda one: GpuTensor(one, gpu) if isinstance(one, torch.Tensor) else one, made)
     crosses = name == "copy_" and isinstance(args[0], GpuTensor) != isinstance(args[1], GpuTensor)
     waits = crosses and not (args[2:] and args[2])
-    counts["copies over the bus" if crosses else "kernels"] += 1
+    counts["copies over the bus" if crosses else "kernels"] += kernels_of(name, plain)
     if crosses:
         is_up = isinstance(args[0], GpuTensor)
         spoil = runtime.copy(args[1] if is_up else args[0], is_up=is_up, gpu=gpu)
@@ -270,7 +272,7 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
         "Stream": Stream, "Event": Event, "stream": stream, "current_stream": current_stream, "cudart": lambda: new,
         "set_device": new.set_device, "current_device": new.current_device, "device_count": lambda: gpus,
         "is_available": lambda: True, "synchronize": _synchronize, "_sleep": lambda _: None,
-        "get_device_name": lambda _: "simulated",
+        "get_device_name": lambda _: "simulated", "mem_get_info": new.mem_get_info, "memory_reserved": lambda: 0,
     }  # fmt: skip
     for name, value in places.items():
         patch.setattr(torch.cuda, name, value)
@@ -283,5 +285,6 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
         lambda at, _, size: from_address(at, torch.device("cpu"), size),
     )
     patch.setattr(cuda, "_errors", {})
+    patch.setattr(cuda, "_paths", weakref.WeakSet())
     cuda.default_path.cache_clear()
     return new

@@ -132,10 +132,10 @@ def _pace_connectors(block_tokens: int) -> None:
         from kvmesh.engines.vllm.saves import SavePlanner
         from kvmesh.engines.vllm.worker import MeshConnectorWorker
 
-        def write(call: Any, cache: Any, *args: Any) -> None:
+        def write(call: Any, cache: Any, *args: Any) -> Any:
             end = _reserve_bus(len(args[-1][0]) * block_tokens)
             call(cache, *args)
-            _sleep_until(end)
+            return lambda: _sleep_until(end)
 
         scale_constants(PACE)
         _wrap(PagedCache, "write", write)

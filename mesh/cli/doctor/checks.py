@@ -20,7 +20,7 @@ import socket
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -73,6 +73,8 @@ class Finding:
     what: str
     advice: str = ""
     """What to do. Empty: nothing."""
+    figures: dict[str, Any] = field(default_factory=dict)
+    """What was measured, for programs."""
 
 
 class AgentConnection(Protocol):

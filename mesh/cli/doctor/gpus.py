@@ -3,28 +3,32 @@ and measures the bandwidth. It starts a small agent of its own, so a running one
 
 from __future__ import annotations
 
+import os
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import torch
 
 from kvmesh.cli.bench import start_agent
 from kvmesh.cli.doctor.checks import Finding
-from kvmesh.client import cuda
+from kvmesh.client import cuda, registration
 from kvmesh.client.mesh import Mesh, connect
 from kvmesh.demo.children import Children
 from kvmesh.engines.vllm.gpu_check import CopyPair, Shape, wrong_bytes
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.version import __version__
 
 SHAPE = Shape("70B, tensor-parallel 8", 80, 1, 512)
 """Chunks of 10 MiB: each spans two registrations."""
 FORMS: Final = (("LBNHC", torch.bfloat16), ("BLHNC", torch.uint8))
 """Layers outermost, and blocks outermost."""
-TIMED_CHUNKS: Final = 4
+TIMED_CHUNKS: Final = 18
+"""Three batches."""
 ROUNDS: Final = 3
-"""All their chunks fit into the agent."""
+MEMORY = "2GiB"
+"""Of the agent. The driver takes GPU memory in pieces of 2 MiB, so less would not show the cost of registering."""
 _REPORT = "please report this output, with that of nvidia-smi"
 
 
@@ -34,8 +38,13 @@ def examine_gpus() -> list[Finding]:
         why = "is built without CUDA" if torch.version.cuda is None and torch.version.hip is None else "sees no GPU"
         advice = "run it in the engine's environment, and check nvidia-smi and CUDA_VISIBLE_DEVICES"
         return [Finding("gpus", "problem", f"torch {torch.__version__} {why}", advice)]
-    with Children() as children, connect(start_agent(children, "gpu-check")[0]) as mesh:
-        return [finding for index in range(torch.cuda.device_count()) for finding in _examine(mesh, index)]
+    found = []
+    with Children() as children:
+        socket = start_agent(children, "gpu-check", "--memory", MEMORY)[0]
+        for index in range(torch.cuda.device_count()):
+            with connect(socket) as mesh:  # a mapping for each GPU, as workers have
+                found += _examine(mesh, index)
+    return found
 
 
 def _examine(mesh: Mesh, index: int) -> list[Finding]:
@@ -46,9 +55,9 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
             return [Finding(name, "problem", f"{wrong:,} corrupt bytes", f"do not use kvmesh on this GPU; {_REPORT}")]
         path = cuda.default_path(torch.device("cuda", index))
         mesh.start_pinning(path, wait=True)
-        rates = [Finding(f"{name} {way}", "note", what) for way, what in _bandwidth(mesh).items()]
+        rates = [*_bandwidth(mesh, name), _memory(mesh, name)]
     except torch.cuda.OutOfMemoryError:
-        return [Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 1 GiB there")]
+        return [Finding(name, "warning", "not checked: it has no free memory", "stop its engine, or free 2 GiB there")]
     except (RuntimeError, KVMeshError) as error:
         return [Finding(name, "problem", str(error).partition("\n")[0], _REPORT)]
     what = f"{torch.cuda.get_device_name(index)}: data verified"
@@ -58,22 +67,32 @@ def _examine(mesh: Mesh, index: int) -> list[Finding]:
     return [Finding(name, "ok", what), *rates]
 
 
-def _bandwidth(mesh: Mesh) -> dict[str, str]:
+def _memory(mesh: Mesh, name: str) -> Finding:
+    with mesh._connection() as connection:  # noqa: SLF001 - no public API
+        pinned = connection.arenas.pinned
+    cost = round(registration.cost_share(pinned) * 1024, 2) if pinned.registered_bytes else None
+    what = "nothing was registered" if cost is None else f"registering takes {cost:g} MiB for each GiB of --memory"
+    versions = {"torch": str(torch.__version__), "cuda": torch.version.cuda, "kvmesh": __version__}
+    return Finding(f"{name} memory", "note", what, figures={"mib_per_gib": cost, "cores": os.cpu_count(), **versions})
+
+
+def _bandwidth(mesh: Mesh, name: str) -> Iterator[Finding]:
     pair = CopyPair(mesh, SHAPE, TIMED_CHUNKS)
 
-    def rate(call: Callable[[], None]) -> str:
+    def rate(call: Callable[[], None]) -> float:
         times_s = []
         for _ in range(ROUNDS):
             pair.renew()
             start = time.perf_counter()
             call()
             times_s.append(time.perf_counter() - start)
-        return f"{pair.size_bytes / statistics.median(times_s) / 1e9:.1f}"
+        return round(pair.size_bytes / statistics.median(times_s) / 1e9, 1)
 
     try:
         ways = {"up": (pair.load, pair.plain_up), "down": (pair.save, pair.plain_down)}
-        return {
-            way: f"{rate(ours)} GB/s; a plain pinned copy: {rate(plain)} GB/s" for way, (ours, plain) in ways.items()
-        }
+        for way, (batched, plain) in ways.items():
+            figures = {"bytes": pair.size_bytes, "gb_per_s": rate(batched), "plain_gb_per_s": rate(plain)}
+            what = "in batches {gb_per_s} GB/s; a plain pinned copy: {plain_gb_per_s} GB/s".format_map(figures)
+            yield Finding(f"{name} {way}", "note", what, figures=figures)
     finally:
         pair.close()

@@ -50,11 +50,12 @@ def worker_caches(
     found: list[tuple[WorkerCacheSpec, PagedCache]] = []
     spaces: set[bytes] = set()
     replay = kinds.replay_tokens(cache_config)
-    for number, kind, layers, is_alone in _forms(config, cache_config, tensors):
+    for number, kind, layers, is_alone in (forms := list(_forms(config, cache_config, tensors))):
         cache = PagedCache(
             layers=[tensors[name] for name in layers],
             num_blocks=cache_config.num_blocks,
             rows=list(layers.values()),
+            kinds=len(forms),
             chunk_blocks=chunk_tokens // kinds.block_tokens(config, kind.spec),
         )
         spec = identity.worker_cache_spec(

@@ -56,7 +56,15 @@ class _SharedLink(AgentLink):
 class BareWorker:
     """A worker with room for `chunks` chunks, which has run its self-test."""
 
-    def __init__(self, mesh: Mesh, shape: Shape, chunks: int, order: str = "LBHNC", dtype: torch.dtype = torch.uint8):
+    def __init__(
+        self,
+        mesh: Mesh,
+        shape: Shape,
+        chunks: int,
+        order: str = "LBHNC",
+        dtype: torch.dtype = torch.uint8,
+        allocate: Callable[..., torch.Tensor] | None = None,
+    ):
         sizes = {
             "L": shape.layers,
             "B": chunks * CHUNK_BLOCKS + 1,
@@ -64,7 +72,7 @@ class BareWorker:
             "N": BLOCK_TOKENS,
             "C": shape.token_bytes // dtype.itemsize,
         }
-        self.memory = torch.empty([sizes[one] for one in order], dtype=dtype, device="cuda")
+        self.memory = (allocate or torch.empty)([sizes[one] for one in order], dtype=dtype, device="cuda")
         layers = self.memory.permute([order.index(one) for one in "LBHNC"]).unbind()
         cache = PagedCache(layers, sizes["B"], chunk_blocks=CHUNK_BLOCKS)
         assert cache.gpu is not None

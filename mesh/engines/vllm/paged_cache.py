@@ -17,11 +17,15 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 import torch
 
-from kvmesh.engines.vllm.gpu_blocks import GpuBlocks
+from kvmesh.engines.vllm.gpu_blocks import BlockIds, GpuBlocks, Wait
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
+
+BATCH_BYTES: Final = 64 << 20
+"""Of one copy to or from a GPU, shared by a worker's kinds of layers. A batch has whole chunks, and at least one."""
 
 
 class PagedCache:
@@ -31,11 +35,18 @@ class PagedCache:
     """
 
     def __init__(
-        self, layers: Sequence[torch.Tensor], num_blocks: int, rows: Sequence[int] = (), *, chunk_blocks: int = 1
+        self,
+        layers: Sequence[torch.Tensor],
+        num_blocks: int,
+        rows: Sequence[int] = (),
+        *,
+        chunk_blocks: int = 1,
+        kinds: int = 1,
     ) -> None:
         """`layers`: a view ``[blocks, heads, tokens, content]`` for each layer. One block of the engine may be several
         consecutive blocks of the kernel. `rows`: for each layer, which list of block ids is its own; by default the
-        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU.
+        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU. `kinds`: how many caches the
+        worker has.
 
         Raises `UnsupportedModelError` if the layers' tensors differ in shape, strides, dtype or device.
         """
@@ -52,7 +63,10 @@ class PagedCache:
         self.head_bytes = first[0, 0].numel() * first.element_size() * (first.shape[0] // num_blocks)
         views = [_heads_first(layer.view(torch.uint8), num_blocks) for layer in layers]
         self._rows = rows or [0] * len(layers)
-        self.gpu = None if self.device.type == "cpu" else GpuBlocks(views, self._rows, chunk_blocks, self._awake)
+        fitting = min(BATCH_BYTES // kinds // (self.heads * self.head_bytes * len(layers)), num_blocks) // chunk_blocks
+        self.batch_chunks = 1 if self.device.type == "cpu" else max(fitting, 1)
+        batch_blocks = self.batch_chunks * chunk_blocks
+        self.gpu = None if self.device.type == "cpu" else GpuBlocks(views, self._rows, batch_blocks, self._awake)
         self._layers = [layer.numpy() for layer in views] if self.gpu is None else []
         self._changed = threading.Condition()
         self._copies = 0
@@ -68,6 +82,8 @@ class PagedCache:
         with self._changed:
             self._asleep = True
             self._changed.wait_for(lambda: not self._copies)
+        if self.gpu is not None:
+            self.gpu.synchronize()
 
     def wake(self) -> None:
         """Allow copies again: the cache's memory is back, at the same addresses."""
@@ -87,31 +103,34 @@ class PagedCache:
                 self._copies -= 1
                 self._changed.notify_all()
 
-    def read(self, block_ids: Sequence[Sequence[int]], into: torch.Tensor) -> None:
-        """Copy these blocks into a chunk, ``[heads, layers, blocks, bytes]``. Returns when the copy is done.
+    def read(self, block_ids: BlockIds, chunks: Sequence[torch.Tensor]) -> None:
+        """Copy these blocks into the bytes of at most `batch_chunks` chunks. Returns when the copy is done.
 
         Raises `KVMeshError` while the engine sleeps.
         """
         with self._awake():
             if self.gpu is not None:
-                self.gpu.read(block_ids, into)
+                self.gpu.read(block_ids, chunks)
                 return
-            target = into.numpy()
+            target = chunks[0].numpy().reshape(self.heads, self.layers, -1, self.head_bytes)
             for number, (layer, row) in enumerate(zip(self._layers, self._rows, strict=True)):
                 for index, block in enumerate(block_ids[row]):
                     target[:, number, index].reshape(layer[block].shape)[...] = layer[block]
 
-    def write(self, chunk: torch.Tensor, heads: tuple[int, int], skip: int, block_ids: Sequence[Sequence[int]]) -> None:
-        """Copy a chunk, ``[heads, layers, blocks, bytes]``, without its first `skip` blocks, to these heads of these
-        blocks. Returns when the copy is done. Raises as `read`."""
+    def write(self, chunks: Sequence[torch.Tensor], heads: tuple[int, int], skip: int, block_ids: BlockIds) -> Wait:
+        """Begin to copy at most `batch_chunks` chunks, without the first `skip` blocks, to these heads of these blocks.
+        Call the result before the chunks are released. Raises as `read`."""
         with self._awake():
             if self.gpu is not None:
-                self.gpu.write(chunk, heads, skip, block_ids)
-                return
-            source, ours = chunk.numpy(), slice(*heads)
+                return self.gpu.write(chunks, heads, skip, block_ids)
+            source, ours = (
+                chunks[0].numpy().reshape(heads[1] - heads[0], self.layers, -1, self.head_bytes),
+                slice(*heads),
+            )
             for number, (layer, row) in enumerate(zip(self._layers, self._rows, strict=True)):
                 for index, block in enumerate(block_ids[row], skip):
                     layer[block, ours] = source[:, number, index].reshape(layer[block, ours].shape)
+        return lambda: None
 
 
 def _heads_first(layer: torch.Tensor, num_blocks: int) -> torch.Tensor:

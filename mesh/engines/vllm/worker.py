@@ -1,8 +1,8 @@
 """The worker side: moves chunks between the mesh and the engine's blocks, in threads of its own.
 
-A load copies each chunk as it arrives. It ends with the deadline at the latest, and reports how many leading chunks
-arrived. The scheduler has the model prefill the rest. This holds for every failure: an agent that is absent or exits, a
-peer that dies, a checksum mismatch, an internal error.
+A load copies the chunks in batches, as they arrive. It ends with the deadline at the latest, and reports how many
+leading chunks arrived. The scheduler has the model prefill the rest. This holds for every failure: an agent that is
+absent or exits, a peer that dies, a checksum mismatch, an internal error.
 
 A save first looks up which chunks the mesh already has, and skips those. Saves share one thread, so they take one core
 at most. vLLM may give a save's blocks to other requests meanwhile. The save is then cancelled before anything is
@@ -30,11 +30,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, Final
 
 import torch
 
+from kvmesh.client.tensors import BatchWriter
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan, StepReport
@@ -251,24 +251,30 @@ class MeshConnectorWorker:
         counts: Counter[str],
     ) -> int:
         """Fill the heads of `source` in the blocks. Returns how many leading chunks arrived."""
-        kind, part = progress.kind, progress.part
-        shape = list(next(iter(source.space.tensors.values())).shape)
-        shape[0] = source.heads[1] - source.heads[0]
+        cache, part = self._caches[progress.kind], progress.part
 
-        def copy(index: int, view: torch.Tensor) -> None:
+        def copy(first: int, chunks: Sequence[torch.Tensor]) -> Callable[[], object]:
             if cancelled.is_set():
                 raise KVMeshError("the request has finished")
-            block_ids = _chunk_block_ids(part.block_ids, index, part.chunks)
-            skip = block_ids[0].count(NULL_BLOCK_ID)
-            wait_for_model()
-            self._caches[kind].write(view.view(shape), source.heads, skip, [row[skip:] for row in block_ids])
+            size = len(part.block_ids[0]) // part.chunks
+            start, end = first * size, (first + len(chunks)) * size
+            skip = part.block_ids[0][start:end].count(NULL_BLOCK_ID)
+            if not first:
+                wait_for_model()
+            return cache.write(chunks, source.heads, skip, [row[start + skip : end] for row in part.block_ids])
 
         if cancelled.is_set():
             return 0
         # The lookup has compared fetch and prefill time for all workers together, so only the deadline applies here.
         deadline_s = max(0.0, until - time.monotonic())
-        loaded = self._link.load(
-            source.space, source.keys, copy, deadline_s=deadline_s, part=source.part, is_reported=True
+        loaded = self._link.load_batches(
+            source.space,
+            source.keys,
+            cache.batch_chunks,
+            copy,
+            deadline_s=deadline_s,
+            part=source.part,
+            is_reported=True,
         )
         counts["fetched_bytes"] += loaded.bytes_moved
         if loaded.count < len(source.keys):
@@ -307,8 +313,14 @@ class MeshConnectorWorker:
             if cancelled.is_set():
                 raise KVMeshError("vLLM reused their blocks")
 
-        def copy(index: int, view: Any) -> None:
-            self._caches[save.kind].read(_chunk_block_ids(save.block_ids, index, len(keys)), view)
+        cache, size = self._caches[save.kind], len(save.block_ids[0]) // len(keys)
+        starts = {key: index * size for index, key in enumerate(keys)}
+
+        def copy(views: Mapping[bytes, Any]) -> None:
+            block_ids = [
+                [block for key in views for block in row[starts[key] : starts[key] + size]] for row in save.block_ids
+            ]
+            cache.read(block_ids, [*views.values()])
             check()  # after the copy: vLLM overwrites the blocks only after `cancelled` is set
 
         check()
@@ -322,7 +334,7 @@ class MeshConnectorWorker:
             known = chunks_worth_loading(costs_s, space.chunk_tokens, rate, save.deadline_s)
             counts["known_chunks"] += known
             if known < len(keys):
-                chunks = {keys[index]: partial(copy, index) for index in range(known, len(keys))}
+                chunks = dict.fromkeys(keys[known:], BatchWriter(cache.batch_chunks, copy))
                 result = mesh.put(space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False, beside=save.beside)
                 counts["saved_chunks"] += result.stored
                 counts["saved_bytes"] += result.bytes_stored
@@ -336,12 +348,6 @@ class MeshConnectorWorker:
 
 def _front(source: HeadSlice, chunks: int | None) -> HeadSlice:
     return replace(source, keys=source.keys[:chunks])
-
-
-def _chunk_block_ids(block_ids: Sequence[Sequence[int]], index: int, chunks: int) -> list[Sequence[int]]:
-    """The blocks of the chunk `index`, if `block_ids` are those of `chunks` chunks."""
-    size = len(block_ids[0]) // chunks
-    return [row[index * size : (index + 1) * size] for row in block_ids]
 
 
 def _threads(count: int, name: str, device: torch.device) -> ThreadPoolExecutor:

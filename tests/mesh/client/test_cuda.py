@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import gc
 import os
+import resource
 import threading
 import time
 from types import SimpleNamespace
@@ -101,9 +102,9 @@ def test_chunks_larger_than_a_registration_are_copied_pinned(agents, runtime, la
     runtime.pinned_copies = 0
     space = space_of(heads, layers, 16, cache.head_bytes)
     chain = space.chain([1])
-    mesh.put(space, {chain[0]: lambda view: cache.read([range(1, 17)], view)})
+    mesh.put(space, {chain[0]: lambda view: cache.read([range(1, 17)], [view])})
     with mesh.get(space, chain) as hit:
-        cache.write(hit[0], (0, heads), 0, [range(17, 33)])
+        cache.write([hit[0]], (0, heads), 0, [range(17, 33)])()
     assert torch.equal(whole[:, 17:], before[:, 1:17])
     assert runtime.pinned_copies == 2 * -(-space.chunk_bytes // (8 * MIB))
     assert not cuda.fallback_error()
@@ -148,9 +149,9 @@ def test_copies_are_pageable_until_the_arena_is_registered(mesh, runtime):
     mesh.start_pinning(cache.gpu)
     space = space_of(2, 4, 2, cache.head_bytes)
     try:
-        mesh.put(space, {space.chain([1])[0]: lambda view: cache.read([[1, 2]], view)})
+        mesh.put(space, {space.chain([1])[0]: lambda view: cache.read([[1, 2]], [view])})
         with mesh.get(space, space.chain([1])) as hit:
-            cache.write(hit[0], (0, 2), 0, [[3, 4]])
+            cache.write([hit[0]], (0, 2), 0, [[3, 4]])()
         assert torch.equal(whole[:, 3:], whole[:, 1:3])
         assert not cache.gpu.has_passed()
     finally:
@@ -234,6 +235,49 @@ def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
     assert "after a copy from the GPU" in cuda.fallback_error()
 
 
+@pytest.mark.parametrize(("free_bytes", "steps"), [(1 << 30, 16), (256 * MIB + 1024, 8), (20 << 30, 32)])
+def test_registering_stops_within_the_margin_of_the_engine(mesh, runtime, monkeypatch, caplog, free_bytes, steps):
+    _, cache = cache_of(2, 1, blocks=4)
+    monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
+    monkeypatch.setattr(registration, "GPU_BYTES_MAX", cache.gpu.staging_bytes + MIB // 512)
+    runtime.free_bytes = free_bytes
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert (len(runtime.registered), cache.gpu.has_passed()) == (steps, True)
+    assert caplog.text.count("Lower --gpu-memory-utilization") == (steps < 32)
+
+
+def test_what_is_registered_is_used_while_the_rest_is_not(mesh, runtime, monkeypatch):
+    (_, cache), register, in_use = cache_of(2, 1, blocks=4), runtime.cudaHostRegister, []
+    monkeypatch.setattr(cuda, "FIRST_BYTES", 4 * STEP)
+    monkeypatch.setattr(runtime, "cudaHostRegister", lambda *at: in_use.append(cache.gpu.has_passed()) or register(*at))
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert in_use == [False] * 4 + [True] * 28
+
+
+def test_verifying_a_registered_chunk_takes_no_page_faults(agents):
+    agents.start("a", memory=32 * MIB, allocated=True)
+    space, mesh = space_of(32 * MIB), agents.mesh("a")
+    mesh.start_pinning(wait=True)
+    agents.mesh("a").put(space, {space.chain([1])[0]: lambda _: None})
+    with mesh.get(space, space.chain([1])) as hit:
+        before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        assert len(next(hit._batches(4))) == 1
+        assert resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before < 128  # 512 through another mapping
+
+
+def test_a_corrupt_chunk_ends_its_batch_and_each_copy_is_waited_for(mesh, agents):
+    space, agent, events = space_of(64), agents.entered["a"], []
+    mesh.put(space, {key: random_bytes(64) for key in space.chain(range(8))})
+    agent.arena.view(agent.store.get(space.chain(range(8))[5]).offset, 1)[0] ^= 1
+
+    def copy(first, chunks):
+        events.append((first, len(chunks)))
+        return lambda: events.append(f"wait {first}")
+
+    assert AgentLink(lambda: mesh).load_batches(space, space.chain(range(8)), 3, copy).count == 5
+    assert events == [(0, 3), (3, 2), "wait 0", "wait 3"]
+
+
 # --- the self-test and the fallback ----------------------------------------------------------------------------------
 @pytest.mark.parametrize("fault", COPY_FAULTS)
 def test_a_broken_gpu_costs_speed_alone_and_is_reported(mesh, agents, runtime, caplog, fault):
@@ -308,10 +352,10 @@ def test_a_copy_of_blocks_that_raises_later_is_done_again(mesh, runtime, fault, 
     assert cache.gpu.has_passed()
     space = space_of(2, 4, 2, cache.head_bytes)
     runtime.faults |= {fault} if breaks_at == "save" else set()
-    mesh.put(space, {space.chain([1])[0]: lambda view: cache.read([[1, 2]], view)})
+    mesh.put(space, {space.chain([1])[0]: lambda view: cache.read([[1, 2]], [view])})
     runtime.faults.add(fault)
     with mesh.get(space, space.chain([1])) as hit:
-        cache.write(hit[0], (0, 2), 0, [[3, 4]])
+        cache.write([hit[0]], (0, 2), 0, [[3, 4]])()
     assert torch.equal(whole[:, 3:], whole[:, 1:3])
     assert cache.gpu.error.startswith("CUDA error")
 

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # it starts an agent
 @pytest.fixture
 def cli(capsys, monkeypatch):
     monkeypatch.setattr(gpus, "SHAPE", Shape("small", 4, 1, 512))
+    monkeypatch.setattr(gpus, "MEMORY", "64MiB")
     return Cli(capsys, monkeypatch)
 
 
@@ -30,12 +31,13 @@ def test_each_gpu_is_checked_by_itself(cli, monkeypatch):
     runtime = late_gpu.install(monkeypatch, gpus=3)
     runtime.faults, runtime.faulty_gpus = {"pinned downloads flip a byte"}, {1}
     found = findings(cli, 0)
-    statuses = [(one["name"], one["status"]) for one in found[::3]]
+    statuses = [(one["name"], one["status"]) for one in found[::4]]
     assert statuses == [("gpu 0", "ok"), ("gpu 1", "warning"), ("gpu 2", "ok")]
     assert [one["name"] for one in found if " GB/s; a plain pinned copy: " in one["what"]] == [
         f"gpu {index} {way}" for index in range(3) for way in ("up", "down")
     ]
-    assert found[3]["what"].endswith("copies are pageable: the self-test found corrupt data after a copy from the GPU")
+    assert (found[3]["figures"]["mib_per_gib"], found[1]["figures"]["bytes"]) == (2, 18 * gpus.SHAPE.chunk_bytes)
+    assert found[4]["what"].endswith("copies are pageable: the self-test found corrupt data after a copy from the GPU")
     assert not runtime.threads_on_gpu_0
 
 

@@ -7,7 +7,7 @@ import math
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -65,13 +65,13 @@ class Shelf:
             trouble = self._rng.choice(("short", "gone", "lease"))
         return _Hit(self, space, found, part, trouble)
 
-    def put(self, space: Namespace, chunks: Mapping[bytes, Callable[[torch.Tensor], None]], ttl_s=None, **_) -> Any:
+    def put(self, space: Namespace, chunks: Mapping[bytes, Any], ttl_s=None, **_) -> Any:
         self.takes.wait(20)
         self.spaces[space.digest] = space
         new = {key: fill for key, fill in chunks.items() if key not in self.chunks}
         for key, fill in new.items():
             view = torch.zeros(space.tensors[PAGES].shape, dtype=torch.uint8)
-            fill(view)
+            fill.write({key: view})
             self.chunks[key] = view
             self.puts.append(key)
             self.ttls[key] = ttl_s
@@ -139,6 +139,10 @@ class _Hit:
     def __exit__(self, *_: object) -> None:
         if self._trouble == "lease":
             raise LeaseError("the lease has run out")
+
+    def _batches(self, chunks_max):
+        views = iter(self)
+        return iter(lambda: [*itertools.islice(views, chunks_max)], [])
 
     def __iter__(self) -> Iterator[torch.Tensor]:
         for place, key in enumerate(self._keys):

@@ -219,10 +219,10 @@ def test_pages_are_copied_whole_with_kernel_blocks_that_are_smaller(rng: random.
     pages, other = PagedCache([first, second], 12), PagedCache([torch.zeros_like(first), torch.zeros_like(second)], 12)
     assert pages.head_bytes == 2 * 8 * 6 * 4
     chunk = torch.zeros(4, 2, 3, pages.head_bytes, dtype=torch.uint8)
-    pages.read([[5, 0, 7]], chunk)
+    pages.read([[5, 0, 7]], [chunk])
     # A block's heads one after the other, each with both of its kernel blocks.
     assert chunk[3, 1, 2].view(torch.float32).tolist() == second[14:16, 3].flatten().tolist()
-    other.write(chunk[1:3], (1, 3), 1, [[2, 9]])
+    other.write([chunk[1:3]], (1, 3), 1, [[2, 9]])()
     again = torch.zeros_like(chunk)
     other.read([[0, 2, 9]], again)
     assert torch.equal(again[1:3, :, 1:], chunk[1:3, :, 1:])

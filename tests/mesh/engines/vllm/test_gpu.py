@@ -24,9 +24,10 @@ from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from tests.mesh.engines.vllm import world
 from tests.mesh.engines.vllm.shelf import Shelf
+from tests.support import gpu_counts
 from tests.support import late_gpu as gpu
 from tests.support.agents import LocalAgents
-from tests.support.cuda_runtime import FAULTS
+from tests.support.cuda_runtime import FAULTS, kernels_of
 
 LAYERS, BLOCKS, HEADS, TOKENS, SIZE = 4, 16, 2, 4, 8
 
@@ -100,8 +101,8 @@ class Arena(Shelf):
     def __exit__(self, *_: object) -> None:
         self.place.fill_(99)
 
-    def __iter__(self) -> Iterator[torch.Tensor]:
-        yield self.place[:]
+    def _batches(self, _):
+        yield [self.place[:]]
 
     fetched = bytes_moved = 0
     reason = missing = ""
@@ -159,7 +160,7 @@ def test_gpu_cases_fail_without_wait_for_model(case: Callable[[Shelf], None], mo
 
 
 def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Way._wait", lambda *_: None)
+    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Staging.synchronize", lambda *_: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         save_and_load(Arena())
 
@@ -174,17 +175,47 @@ def test_a_gpu_gives_the_bytes_that_a_processor_gives(order: str, heads: int, si
     whole = memory.permute([order.index(one) for one in "LBHNC"])
     on_cpu, on_gpu = PagedCache(list(whole), 6), PagedCache(list(gpu.GpuTensor(whole)), 6, chunk_blocks=3)
     expected, chunk = (torch.zeros(heads, 5, 3, on_cpu.head_bytes, dtype=torch.uint8) for _ in range(2))
-    on_cpu.read([[5, 0, 4]], expected)
+    on_cpu.read([[5, 0, 4]], [expected])
     gpu.counts.clear()
-    on_gpu.read([[5, 0, 4]], chunk)
+    on_gpu.read([[5, 0, 4]], [chunk])
     assert torch.equal(chunk, expected)
-    assert gpu.counts == {"kernels": 1, "copies over the bus": 2}, "one gather for all layers"
+    assert (gpu.counts["kernels"], gpu.counts["copies over the bus"]) == (1, 2), "one gather for all layers"
     again = whole.clone()
-    on_cpu.write(expected[-1:], (heads - 1, heads), 1, [[1, 2]])
+    on_cpu.write([expected[-1:]], (heads - 1, heads), 1, [[1, 2]])()
     expected_cache = whole.clone()
     whole.copy_(again)
-    on_gpu.write(expected[-1:], (heads - 1, heads), 1, [[1, 2]])
+    on_gpu.write([expected[-1:]], (heads - 1, heads), 1, [[1, 2]])()
     assert torch.equal(whole, expected_cache)
+
+
+@pytest.mark.parametrize("order", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "BHLNC"])
+@pytest.mark.parametrize("skip", [0, 1, 3])
+@pytest.mark.parametrize("has_fallen_back", [False, True])
+def test_a_batch_moves_the_bytes_of_its_chunks(order, skip, has_fallen_back):
+    sizes = {"L": 3, "B": 14, "H": 4, "N": 2, "C": 8}
+    whole = torch.randint(255, [sizes[one] for one in order], dtype=torch.uint8).permute([*map(order.index, "LBHNC")])
+    cache, expected = PagedCache(list(gpu.GpuTensor(whole)), 14, chunk_blocks=2), whole.clone()
+    if has_fallen_back:
+        cuda.fall_back(0, "test")
+    source, target, chunks = [5, 1, 3, 2, 6, 4], [13, 7, 9, 8, 12, 10], torch.zeros(3, 4, 3, 2, 16, dtype=torch.uint8)
+    cache.read([source], list(chunks))
+    assert torch.equal(chunks, whole[:, source].reshape(3, 3, 2, 4, 16).permute(1, 3, 0, 2, 4))
+    cache.write(list(chunks[:, 1:3]), (1, 3), skip, [target[skip:]])
+    cache.sleep()  # which waits for the copy
+    expected[:, target[skip:], 1:3] = expected[:, source[skip:], 1:3]
+    assert torch.equal(whole, expected)
+    assert has_fallen_back or gpu.counts["kernels"] == 2 + bool(skip)
+    with pytest.raises(IndexError):
+        cache.gpu.read([[13, 14]], [chunks[0]])
+
+
+@pytest.mark.long  # chunks of their real sizes
+@pytest.mark.parametrize("shape", gpu_counts.MODELS, ids=lambda shape: shape.name)
+def test_a_batch_takes_one_kernel_and_one_wait_in_a_cache_of_real_size(agents, shape):
+    assert kernels_of("index_copy_", (torch.zeros(32, 7 << 28, dtype=torch.uint8, device="meta"), 1)) == 16
+    agents.start("a", memory=256 << 20, allocated=True)
+    counts = gpu_counts.load_counts(agents.mesh("a"), shape, 14)
+    assert counts["kernels"] == counts["waits"] == counts["batches"] > 1
 
 
 def test_evenly_spaced_layers_in_storages_of_their_own_take_one_kernel() -> None:
@@ -193,27 +224,27 @@ def test_evenly_spaced_layers_in_storages_of_their_own_take_one_kernel() -> None
     layers = [torch.from_numpy(one[0].numpy()) for one in memory]
     assert layers[0].untyped_storage().nbytes() == layers[0].nbytes
     chunk, expected = (torch.zeros(2, 5, 2, 32, dtype=torch.uint8) for _ in range(2))
-    PagedCache(layers, 12).read([[1, 11]], expected)
+    PagedCache(layers, 12).read([[1, 11]], [expected])
     cache = PagedCache([gpu.GpuTensor(layer) for layer in layers], 12, chunk_blocks=2)
     after = memory.clone()
     after[:, 0, [3, 4]] = after[:, 0, [1, 11]]
     gpu.counts.clear()
-    cache.read([[1, 11]], chunk)
-    cache.write(chunk, (0, 2), 0, [[3, 4]])
+    cache.read([[1, 11]], [chunk])
+    cache.write([chunk], (0, 2), 0, [[3, 4]])()
     assert gpu.counts["kernels"] == 2
     assert torch.equal(chunk, expected)
     assert torch.equal(memory, after)
 
 
-def test_layers_that_are_not_evenly_spaced_are_copied_one_by_one() -> None:
+def test_layers_may_lie_anywhere_and_have_their_own_blocks() -> None:
     layers = [torch.randint(0, 255, (12, 2, 4, 8), dtype=torch.uint8) for _ in range(3)]
     rows = [0, 1, 0]
     chunk, expected = (torch.zeros(2, 3, 2, 32, dtype=torch.uint8) for _ in range(2))
-    PagedCache(layers, 12, rows).read([[1, 2], [7, 5]], expected)
+    PagedCache(layers, 12, rows).read([[1, 2], [7, 5]], [expected])
     cache = PagedCache([gpu.GpuTensor(layer) for layer in layers], 12, rows, chunk_blocks=2)
-    cache.read([[1, 2], [7, 5]], chunk)
+    cache.read([[1, 2], [7, 5]], [chunk])
     assert torch.equal(chunk, expected)
-    cache.write(chunk, (0, 2), 0, [[3, 4], [9, 8]])
+    cache.write([chunk], (0, 2), 0, [[3, 4], [9, 8]])()
     assert torch.equal(layers[1][[9, 8]], layers[1][[7, 5]])
     assert torch.equal(layers[2][[3, 4]], layers[2][[1, 2]])
 

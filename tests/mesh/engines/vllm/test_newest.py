@@ -53,7 +53,7 @@ def test_a_chunk_of_an_extensible_cache_takes_one_kernel(monkeypatch):
     cache = PagedCache([late_gpu.GpuTensor(view) for view in views], blocks, chunk_blocks=16)
     chunk = torch.randint(1, 256, (1, 80, 16, cache.head_bytes), dtype=torch.uint8)
     late_gpu.counts.clear()
-    cache.write(chunk, (0, 1), 0, [range(1, 17)])
+    cache.write([chunk], (0, 1), 0, [range(1, 17)])()
     assert late_gpu.counts["kernels"] == 1
     assert torch.equal(memory[:, SPEC.page_size_bytes : committed], chunk.view(80, -1))
     assert not memory[:, committed:].any()
