@@ -11,6 +11,7 @@ import asyncio
 import json
 import os
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -78,9 +79,9 @@ class Client:
     times: list[float] = field(default_factory=list)
     _idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = field(default_factory=list)
 
-    async def ask(self, query: str = "") -> bytes:
+    async def ask(self, query: str = "", body: str = "") -> bytes:
         """One stream, to its end; notes how long it took."""
-        body = json.dumps({"model": "m", "messages": [{"role": "user", "content": "word " * TOKENS}]})
+        body = body or json.dumps({"model": "m", "messages": [{"role": "user", "content": "word " * TOKENS}]})
         head = f"POST /v1/chat/completions{query} HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
         request = f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
         started = asyncio.get_running_loop().time()
@@ -116,7 +117,7 @@ class World:
 
 
 @contextmanager
-def world() -> Iterator[World]:
+def world(*router_flags: str, tokens: int = TOKENS) -> Iterator[World]:
     """An engine, two agents that it belongs to, the router and nginx."""
     nginx = shutil.which("nginx") or shutil.which("nginx", path=FOLDER / "debian" / "usr" / "sbin")
     if nginx is None:
@@ -136,12 +137,12 @@ def world() -> Iterator[World]:
         return dict(json.loads(process.stdout.readline()))
 
     try:
-        engine = ready(start(sys.executable, "-m", "benchmarks.stub_engine", str(TOKENS)))["port"]
+        engine = ready(start(sys.executable, "-m", "benchmarks.stub_engine", str(tokens)))["port"]
         with agents("ab", memory="64MiB") as nodes:
             flags = ["--join", nodes[0].mesh.nodes()["nodes"][0]["gossip_address"], "--state-dir", str(folder)]
             flags += [word for name in "ab" for word in ("--backend", f"{name}=http://127.0.0.1:{engine}")]
             flags += ["--port", "0", "--mesh-port", "0", "--gossip-port", "0", "--log-level", "error"]
-            router = start(sys.executable, "-m", "kvmesh.cli", "router", "--json", "--name", "r", *flags)
+            router = start(sys.executable, "-m", "kvmesh.cli", "router", "--json", "--name", "r", *flags, *router_flags)
             port = int(ready(router)["proxy_address"].rpartition(":")[2])
             other = free_port()
             (folder / "nginx.conf").write_text(NGINX_CONF.format(folder=folder, engine=engine, port=other))
@@ -173,6 +174,29 @@ async def _settle(run: World) -> None:
         await asyncio.sleep(0.1)
     client.close()
     other.close()
+
+
+def breaks(rounds: int) -> list[Figure]:
+    """The turns of an agent: 200 messages of 2,000 bytes, and 20 tools. Its tokens are known from the turn before."""
+    random = Random(0)
+    messages = [{"role": ("user", "assistant")[at % 2], "content": random.randbytes(1000).hex()} for at in range(199)]
+    schema = {"type": "object", "properties": {name: {"type": "string"} for name in "abcde"}}
+    tools = [{"type": "function", "function": {"name": f"tool{at}", "parameters": schema}} for at in range(20)]
+    body = json.dumps({"model": "m", "messages": messages, "tools": tools})
+
+    async def cpu_ms(run: World) -> float:
+        run.tell()
+        await (client := Client(run.router)).ask(body=body)
+        before_s = sum(run.process.cpu_times()[:2])
+        for _ in range(50):
+            await client.ask(body=body)
+        client.close()
+        return float(sum(run.process.cpu_times()[:2]) - before_s) * 1000 / 50
+
+    with world(tokens=100_000) as on, world("--no-breaks", tokens=100_000) as off:
+        times = [[asyncio.run(cpu_ms(run)) for run in (on, off)] for _ in range(rounds)]
+    ours, without = map(statistics.median, zip(*times, strict=True))
+    return [Figure("CPU time for a request of 400 KB", ours, "ms", "with --no-breaks", without, goal_ratio=0.8)]
 
 
 def latency(rounds: int) -> list[Figure]:
@@ -268,4 +292,4 @@ def decisions(rounds: int) -> list[Figure]:
 
 
 if __name__ == "__main__":
-    main({"latency": latency, "streams": streams, "memory": memory, "decisions": decisions}, TITLE)
+    main({"latency": latency, "breaks": breaks, "streams": streams, "memory": memory, "decisions": decisions}, TITLE)

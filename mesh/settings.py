@@ -290,6 +290,8 @@ class RouterSettings(NodeSettings):
     """Requests to sleep, wake or reset go to all engines, unless they name one."""
     access_log: bool = False
     second_copies: bool = True
+    analyses_breaks: bool = True
+    sort_tools: bool = False
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)

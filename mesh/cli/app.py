@@ -8,6 +8,7 @@ import typer
 from typer.core import TyperArgument, TyperGroup, TyperOption
 
 from kvmesh.cli import bench, chunks, cluster, gossipkeys, machine, processes, replay
+from kvmesh.cli.breaks import breaks
 from kvmesh.cli.check import check
 from kvmesh.cli.drain import drain
 from kvmesh.cli.explain import explain, inspect
@@ -18,7 +19,7 @@ from kvmesh.cli.warm import warm
 
 COMMAND_GROUPS = {
     "Run": ("agent", "controller", "router", "demo"),
-    "Inspect the cluster": ("nodes", "top", "map", "locate", "route", "explain", "inspect"),
+    "Inspect the cluster": ("nodes", "top", "map", "locate", "route", "explain", "breaks", "inspect"),
     "Manage the cache": ("warm", "put", "get", "pin", "unpin", "evict", "purge", "drain"),
     "Security": ("keygen", "keys"),
     "Test and measure": ("doctor", "bench", "replay", "check"),
@@ -75,7 +76,7 @@ def kvmesh(
 
 for command in (
     processes.agent, processes.controller, processes.router, machine.demo,
-    cluster.nodes, top, cluster.map_, cluster.locate, cluster.route, explain, inspect,
+    cluster.nodes, top, cluster.map_, cluster.locate, cluster.route, explain, breaks, inspect,
     warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge, drain,
     gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
 ):  # fmt: skip

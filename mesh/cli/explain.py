@@ -220,6 +220,8 @@ def _print(document: Document) -> None:
     else:
         here = f", {human_count(local)} of them from its local cache" if local else ""
         print_line(printable(f"a get at {node} would return {found} now{here}"))
+    if any(chunk["reason"] == "absent" for chunk in document["by_chunk"]):
+        print_line("if it was sent before, `kvmesh breaks` shows what changed (docs/hit-rate.md)")
     if not document["map_complete"]:
         print_note("the node's cluster index is incomplete: more chunks may be cached")
 

@@ -257,6 +257,10 @@ def router(
         flag("--control-all", help="Send /sleep, /wake_up, resets and the like to all engines. Any client can do so."),
     ] = False,
     access_log: Annotated[bool, flag("--access-log", help="Log each request, without prompts or keys.")] = False,
+    sort_tools: Annotated[
+        bool, flag("--sort-tools", help="Forward tools in the order of their names. This changes the prompt.")
+    ] = False,
+    no_breaks: Annotated[bool, flag("--no-breaks", help="Do not analyse requests for `kvmesh breaks`.")] = False,
     no_second_copies: Annotated[
         bool, flag("--no-second-copies", help="Do not copy long sessions into a second node's unused memory.")
     ] = False,
@@ -290,6 +294,8 @@ def router(
         body_memory_bytes=parse_size(body_memory, flag="--body-memory"),
         control_all=control_all,
         access_log=access_log,
+        sort_tools=sort_tools,
+        analyses_breaks=not no_breaks,
         second_copies=not no_second_copies,
         shutdown_s=shutdown_s,
     )

@@ -1,4 +1,4 @@
-"""Tells requests from documents in the files of ``warm`` and ``explain``, by their content.
+"""Tells requests from documents in the files of ``warm``, ``explain`` and ``breaks``, by their content.
 
 Requests are one JSON object, a JSON list or JSON lines: bodies for OpenAI's or Anthropic's API, lines of their batch
 files, or conversations in ShareGPT's form. JSON without any request is a document.
@@ -6,11 +6,20 @@ files, or conversations in ShareGPT's form. JSON without any request is a docume
 
 from __future__ import annotations
 
+import codecs
+import gzip
 import json
+import shutil
+import sys
+import tempfile
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from kvmesh.cli.files import json_items
+from kvmesh.cli.files import STDIN, json_items
+from kvmesh.discovery.text import decode_text
 from kvmesh.transport.errors import SettingsError
 
 FORMATS: Final = ("auto", "text", "requests")
@@ -47,6 +56,52 @@ def requests_in(text: str, path: Path, form: str = "auto") -> dict[str, Request]
         if not isinstance(item, dict):
             raise SettingsError(f'{where}: a request is an object such as {{"messages": […]}}')
     return {where: request or {} for where, request in found.items()}  # `Mesh.warm` reports an empty one as failed
+
+
+class RequestLog:
+    """The requests of a file with their places, as often as wanted. JSON lines in UTF-8 are streamed, gzipped or not.
+    `stack` closes it. Raises `SettingsError`."""
+
+    def __init__(self, path: Path, stack: ExitStack) -> None:
+        self._name = "stdin" if path == STDIN else str(path)
+        try:
+            self._file: Any = sys.stdin.buffer if path == STDIN else stack.enter_context(path.open("rb"))
+            if not self._file.seekable():
+                source, self._file = self._file, stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+                shutil.copyfileobj(source, self._file)
+                self._file.seek(0)
+            if self._file.read(2) == b"\x1f\x8b":
+                self._file.seek(0)
+                self._file = gzip.GzipFile(fileobj=self._file, mode="rb")
+        except OSError as error:
+            raise SettingsError(f"cannot read {self._name}: {error.strerror}") from None
+
+    def __iter__(self) -> Iterator[tuple[str, Request]]:
+        where = ""
+        try:
+            for where, item in self._items():
+                if (request := _request(item)) is None:
+                    raise SettingsError(f'{where} is no request: it has no "messages", "input" or "prompt"')
+                yield where, request
+        except SettingsError:
+            raise
+        except (OSError, EOFError, zlib.error, ValueError) as error:
+            raise SettingsError(f"cannot read {self._name}: {error}") from None
+        if not where:
+            raise SettingsError(f"{self._name} has no requests")
+
+    def _items(self) -> Iterator[tuple[str, Any]]:
+        self._file.seek(0)
+        first = next(filter(None, map(bytes.strip, self._file)), b"").removeprefix(codecs.BOM_UTF8)
+        self._file.seek(0)
+        if first[:1] + first[-1:] != b"{}":
+            yield from json_items(decode_text(self._file.read()), self._name)
+            return
+        for number, line in enumerate(self._file, 1):
+            try:
+                yield from [(f"{self._name}, line {number}", json.loads(line))] if line.strip() else ()
+            except (ValueError, RecursionError) as error:
+                raise SettingsError(f"{self._name}, line {number}: invalid JSON: {error}") from None
 
 
 def _begins_with_request(text: str) -> bool:

@@ -36,11 +36,19 @@ class _Engine(msgspec.Struct):
     state: str
 
 
+class _Breaks(msgspec.Struct):
+    model: str
+    cause: str
+    requests: int
+    lost_tokens: int
+
+
 class RouterUsage(msgspec.Struct):
     """A part of what `kvmesh.router.statistics` counts."""
 
     ttft: _Histogram
     engines: list[_Engine]
+    breaks: list[_Breaks] | None = None
 
 
 class _Stats(msgspec.Struct):
@@ -79,7 +87,7 @@ class Top:
             one for one in self._discovery.members() if one.role == "agent" and one.state is not MemberState.LEFT
         ]
         members.sort(key=lambda member: member.name)
-        answers = await asyncio.gather(*map(self._ask, members))
+        answers, routers = await asyncio.gather(asyncio.gather(*map(self._ask, members)), self.routers())
         nodes = []
         for member, usage in zip(members, answers, strict=True):
             figures = {} if usage is None else asdict(usage)
@@ -90,6 +98,7 @@ class Top:
         answered = [usage for usage in answers if usage is not None]
         return {
             "nodes": nodes,
+            "breaks": _breaks([router.breaks for router in routers.values() if router.breaks is not None]),
             "prefixes": _together(usage.prefixes for usage in answered),
             "tenants": [asdict(row) for row in largest(row for usage in answered for row in usage.tenants)],
         }
@@ -100,6 +109,15 @@ class Top:
         if member.state is MemberState.FAILED:
             return None
         return await ask_peer(self._call, member.address, UsageQuery(), NodeUsage, TOP_TIMEOUT_S)
+
+
+def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
+    """The sums by model and cause, the costliest first. None if no router counts them."""
+    sums: dict[tuple[str, str], _Breaks] = {}
+    for row in chain.from_iterable(by_router):
+        known = sums.setdefault((row.model, row.cause), replace(row, requests=0, lost_tokens=0))
+        known.requests, known.lost_tokens = known.requests + row.requests, known.lost_tokens + row.lost_tokens
+    return [*map(asdict, sorted(sums.values(), key=lambda row: -row.lost_tokens))] if by_router else None
 
 
 def _together(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:

@@ -6,7 +6,6 @@ depends on the result. No I/O.
 
 from __future__ import annotations
 
-import re
 from array import array
 from collections.abc import Sequence
 from typing import Final
@@ -18,16 +17,26 @@ from kvmesh.routing.body import Body
 OVERLAP_BYTES: Final = 768
 ANCHOR_TOKENS: Final = 24
 ANCHORS_MAX: Final = 16
-_THINKING: Final = re.compile(rb'think>|"reasoning(?:_content)?":"|\[THINK]')
+_THINKING: Final = (b"think>", b'"reasoning":"', b'"reasoning_content":"', b"[THINK]")
+
+
+def has_thinking(text: bytes) -> bool:
+    """Whether a conversation, as JSON, has a model's reasoning."""
+    return any(mark in text for mark in _THINKING)
+
+
+def may_be_rewritten(text: bytes, new_bytes: int) -> bool:
+    """Many templates drop earlier thinking when the user speaks again."""
+    return b'"role":"user"' in text[-new_bytes:] and has_thinking(text)
 
 
 def end_of(question: Body, text: bytes, new_bytes: int) -> Body | None:
     """The request to ``/tokenize`` for the last `new_bytes` of `text`, which is `question` as JSON. None if only the
-    whole will do: many templates drop earlier thinking when the user speaks again."""
+    whole will do."""
     left = new_bytes + OVERLAP_BYTES
     if isinstance(question.prompt, str):
         return msgspec.structs.replace(question, prompt=question.prompt[-left:])
-    if b'"role":"user"' in text[-new_bytes:] and _THINKING.search(text):
+    if may_be_rewritten(text, new_bytes):
         return None
     messages = question.messages or []
     for first in range(len(messages) - 1, 0, -1):

@@ -20,6 +20,7 @@ The module needs ``kvmesh[gateway]``, so only a router that serves gateways impo
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Collection, Mapping
@@ -198,7 +199,7 @@ class EndpointPicker:
             headers = {name: value for name, value in exchange.headers.items() if not name.startswith(":")}
             call = Call(exchange.headers.get(":method", "POST"), target, headers, body)
             return await self._proxy.control.call(call, allowed)
-        request = await self._proxy.read(target, body, exchange.headers)
+        request = await self._proxy.read(target, body, exchange.headers, exchange.record)
         request = request if exchange.has_body else request._replace(is_inference=True)
         exchange.model, exchange.is_stream = request.model[:LOGGED_CHARS_MAX], request.is_stream
         exchange.record.model, exchange.record.is_inference = exchange.model, request.is_inference
@@ -234,6 +235,7 @@ class EndpointPicker:
                 attempt.begin(status, {})
                 attempt.feed(b"")
         exchange.prefilling.close()
+        asyncio.get_running_loop().call_soon(exchange.record.analyse)
         if status in FAILED:
             self._proxy.engines.check_soon()
         _set(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})

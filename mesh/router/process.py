@@ -139,6 +139,8 @@ async def open_router(
     gateway = None if settings.gateway_port is None else _gateway()
     if settings.gateway_tls and gateway is None:
         log.warning("--gateway-tls has no effect without --gateway-port")
+    if settings.sort_tools and gateway is not None:
+        log.warning("--sort-tools has no effect on requests through --gateway-port")
     epoch = epoch_now()
     proxy: Proxy | None = None
 
@@ -165,6 +167,8 @@ async def open_router(
             body_bytes_max=settings.body_memory_bytes,
             controls_all=settings.control_all,
             logs_access=settings.access_log,
+            analyses_breaks=settings.analyses_breaks,
+            sorts_tools=settings.sort_tools,
             signal_failure=tasks.signal_failure,
         )
         proxy.selector.copy_session = tasks.copy_session if settings.second_copies else None

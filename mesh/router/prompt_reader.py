@@ -14,12 +14,13 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
 
-from kvmesh.router.continuation import end_of, joined
+from kvmesh.router.continuation import end_of, has_thinking, joined, may_be_rewritten
 from kvmesh.router.engine import Engine
 from kvmesh.router.model_name import model_outside_json
 from kvmesh.router.pool import UNREACHABLE, is_own_fault
@@ -55,6 +56,8 @@ _ABSENT: Final = msgspec.Raw()
 _LISTED: Final = re.compile(rb'\[\s*["\[]')
 """A list of texts, or of lists of tokens."""
 
+OnTokens = Callable[[Sequence[int]], None]
+
 log = logging.getLogger(__name__)
 
 
@@ -71,6 +74,7 @@ class _Head(msgspec.Struct):
     use_beam_search: Any = None
     background: Any = None
     previous_response_id: Any = None
+    prompt_cache_key: Any = None
 
     @property
     def may_disaggregate(self) -> bool:
@@ -123,10 +127,12 @@ class PromptReader:
         headers: Mapping[str, str] | None = None,
         *,
         is_exact: bool = False,
+        analyse: Callable[[bytes, Body], OnTokens] | None = None,
     ) -> InferenceRequest:
         """Read the request `body` to `target`, a path with its query. `find` returns an engine that has a model.
         `headers`: those that engines require, such as an API key. An invalid request raises nothing: the engine that
-        gets it returns the error. `is_exact`: always tokenize, instead of estimating from a known prefix."""
+        gets it returns the error. `is_exact`: always tokenize, instead of estimating from a known prefix. `analyse`
+        gets the scope and the fields of a chat request; its result gets the prompt's tokens, if they become known."""
         path = target.partition("?")[0]
         is_inference, assumed = path in INFERENCE and bool(body), min(len(body) // CHARS_OF_TOKEN, ASSUMED_TOKENS_MAX)
         try:
@@ -143,8 +149,11 @@ class PromptReader:
         response_id = previous[:ID_CHARS_MAX] if isinstance(previous, str) else id_in_path(path)
         found = _Tokens(None, 0, "stored_response" if response_id else "no_text")
         if path in PATHS and not response_id:
-            scope = None if is_exact else msgspec.json.encode([path, head.cache_salt, dict(headers or {})])
-            found = await self._tokens(path, body, lambda: find(model), headers or {}, scope)
+            scope = msgspec.json.encode([path, head.cache_salt, dict(headers or {})])
+            scoped = analyse and partial(analyse, scope + msgspec.json.encode(head.prompt_cache_key))
+            found = await self._tokens(
+                path, body, lambda: find(model), headers or {}, None if is_exact else scope, scoped
+            )
         return InferenceRequest(
             model=model,
             salt=head.cache_salt or "",
@@ -159,7 +168,13 @@ class PromptReader:
         )
 
     async def _tokens(
-        self, path: str, body: bytes, find: Callable[[], Engine | None], headers: Mapping[str, str], scope: bytes | None
+        self,
+        path: str,
+        body: bytes,
+        find: Callable[[], Engine | None],
+        headers: Mapping[str, str],
+        scope: bytes | None,
+        analyse: Callable[[Body], OnTokens] | None,
     ) -> _Tokens:
         """The tokens of a request's prompt. `scope`: see `TokenCache`; None bypasses that cache."""
         try:
@@ -167,23 +182,29 @@ class PromptReader:
             text = b"" if scope is None or len(body) < TEXT_BYTES_MIN else _text_of(request)
         except (msgspec.DecodeError, UnicodeError, RecursionError):
             return _Tokens(None, 0, "unreadable")
+        on_tokens = analyse(request) if analyse is not None and request.prompt is None else None
 
         async def ask() -> _Tokens:
             found = await self._ask_engines(path, body, request, find, headers)
             if scope is not None and found.front and not found.more:
                 self._cache.add(scope, text, found.front)
+            if on_tokens is not None and found.front and not found.more:
+                on_tokens(found.front)
             return found
 
         async def learn(scope: bytes, known: KnownPrefix) -> None:
             await asyncio.sleep(LEARN_DELAY_S)
             if tokens := await self._continued(request, text, known, find(), headers):
                 self._cache.add(scope, text, tokens, known.joins + 1)
+                if on_tokens is not None and has_thinking(text):  # only these show what a later turn drops
+                    on_tokens(tokens)
             else:
                 await ask()
 
         if scope is None or (known := self._cache.find(scope, text)) is None:
             return await ask()
-        if known.more_tokens >= LEARN_TOKENS_MIN and sum(self._learning.values()) + len(body) <= LEARNING_BYTES_MAX:
+        is_due = known.more_tokens >= LEARN_TOKENS_MIN or may_be_rewritten(text, known.more_bytes)
+        if is_due and sum(self._learning.values()) + len(body) <= LEARNING_BYTES_MAX:
             self._learning[task := asyncio.create_task(learn(scope, known))] = len(body)
             task.add_done_callback(self._learning.pop)
         return _Tokens(known.tokens, known.more_tokens)

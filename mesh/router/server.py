@@ -27,6 +27,7 @@ from yarl import URL
 from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.router import stored_responses
 from kvmesh.router.bodies import Body, BodyMemory
+from kvmesh.router.breaks import Analysis, BreakCounts, with_sorted_tools
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
@@ -35,7 +36,7 @@ from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.headers import RANK, VIA, from_engine, to_engine
 from kvmesh.router.model_name import decompressed
 from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
-from kvmesh.router.prompt_reader import INFERENCE, PATHS, PromptReader
+from kvmesh.router.prompt_reader import INFERENCE, PATHS, OnTokens, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
@@ -90,11 +91,14 @@ class Proxy:
         body_bytes_max: int = BODY_MEMORY_BYTES_DEFAULT,
         controls_all: bool = False,
         logs_access: bool = False,
+        analyses_breaks: bool = True,
+        sorts_tools: bool = False,
         signal_failure: SignalFailure = lambda _node, _handover_id: None,
     ) -> None:
         """`prefetch`: see `EngineSelector`. `new_connections`: a session that never reuses a connection."""
         self.engines = engines
-        self.statistics = Statistics(logs_access=logs_access)
+        self.statistics = Statistics(logs_access=logs_access, analyses_breaks=analyses_breaks)
+        self._sorts_tools = sorts_tools
         self.selector = EngineSelector(engines, routes, prefetch, self.statistics, max_wait_s, prefill_tokens_min)
         self.select = self.selector.select
         self.control = Control(engines, new_connections, reaches_all=controls_all)
@@ -105,13 +109,25 @@ class Proxy:
         self._signal_failure = signal_failure
         self._warnings = ThrottledLog(log)
 
-    async def read(self, target: str, body: bytes, headers: Mapping[str, str]) -> InferenceRequest:
+    async def read(self, target: str, body: bytes, headers: Mapping[str, str], record: Record) -> InferenceRequest:
         """Read a request to `target`, a path with its query, with the help of an engine that has its model."""
+
+        def analyse(counts: BreakCounts, scope: bytes, request: Any) -> OnTokens:
+            record.analysis = Analysis(counts, scope, request)
+            return record.analysis.tokenized
+
         key = {name: value for name, value in headers.items() if name.lower() in KEY_HEADERS}
         await self.engines.read_models(key)
         plain = decompressed(body, headers.get("content-encoding", ""))
         # A disaggregated request needs the exact number of its uncached tokens.
-        return await self._prompts.read(target, plain, self.engines.least_busy, key, is_exact=self.engines.has_roles)
+        return await self._prompts.read(
+            target,
+            plain,
+            self.engines.least_busy,
+            key,
+            is_exact=self.engines.has_roles,
+            analyse=partial(analyse, self.statistics.breaks) if self.statistics.breaks else None,
+        )
 
     async def close(self) -> None:
         """Cancel the background tokenizing."""
@@ -160,7 +176,8 @@ class Proxy:
         order: list[int] = []
         if is_plain := hdrs.CONTENT_ENCODING not in request.headers:
             body, order = self._orders.arrange(body) or (body, order)
-        prompt = await self.read(target, body, request.headers)
+            body = with_sorted_tools(body) if self._sorts_tools and request.path in PATHS else body
+        prompt = await self.read(target, body, request.headers, record)
         record.model, record.is_inference = prompt.model[:LOGGED_CHARS_MAX], prompt.is_inference
         if is_plain and prompt.has_transfer_params:
             body = without_handover(body, has_roles=self.engines.has_roles)
@@ -221,6 +238,7 @@ class Proxy:
         status, data, decision = begun.answer.status, begun.data, begun.decision
         record.status, record.reason = status, decision.reason
         record.ttft_s = time.monotonic() - record.began_s if is_stream else None
+        asyncio.get_running_loop().call_soon(record.analyse)  # after the client has its first bytes
         if not decision.engine.is_up:
             self.engines.check_soon()
         if status == 200 and request.path.startswith(stored_responses.PATH):

@@ -13,6 +13,7 @@ from collections import Counter
 from typing import Any, Final
 
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
+from kvmesh.router.breaks import Analysis, BreakCounts
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 
@@ -33,7 +34,7 @@ access_log = logging.getLogger(__package__).getChild("access")
 class Record:
     """One request, from its first byte to the end of its response."""
 
-    __slots__ = ("began_s", "engine", "is_inference", "model", "reason", "status", "ttft_s")
+    __slots__ = ("analysis", "began_s", "engine", "is_inference", "model", "reason", "status", "ttft_s")
 
     def __init__(self) -> None:
         self.began_s = time.monotonic()
@@ -44,6 +45,14 @@ class Record:
         self.is_inference = False
         self.ttft_s: float | None = None
         """Known only for streamed responses."""
+        self.analysis: Analysis | None = None
+
+    def analyse(self) -> None:
+        """Look for a prefix break, once an engine has accepted the request."""
+        if self.analysis is not None and self.engine is not None and self.status == 200:
+            self.analysis.run(self.model if self.model in self.engine.models else OTHER_MODELS)
+        else:
+            self.analysis = None
 
 
 class Histogram:
@@ -65,7 +74,8 @@ class Histogram:
 class Statistics:
     """The counts of one router."""
 
-    def __init__(self, *, logs_access: bool = False) -> None:
+    def __init__(self, *, logs_access: bool = False, analyses_breaks: bool = True) -> None:
+        self.breaks = BreakCounts() if analyses_breaks else None
         self.decisions, self.fallbacks = Counter(dict.fromkeys(DECISIONS, 0)), Counter(dict.fromkeys(FALLBACKS, 0))
         self.retries = 0
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
@@ -78,6 +88,7 @@ class Statistics:
     def end(self, record: Record, method: str, path: str, client: str | None, request_id: str) -> None:
         """Count a request that has ended."""
         took_s = time.monotonic() - record.began_s
+        record.analyse()
         (self._own_statuses if record.engine is None else record.engine.statuses)[record.status] += 1
         if record.is_inference and record.status == 200:
             self._duration.add(took_s)
@@ -95,6 +106,7 @@ class Statistics:
                 "node": record.engine and record.engine.node,
                 "model": record.model,
                 "reason": record.reason,
+                "break": record.analysis and record.analysis.cause,
                 "client": client,
                 "request_id": request_id,
             }
@@ -129,6 +141,7 @@ class Statistics:
             "decisions": dict(self.decisions),
             "fallbacks": dict(self.fallbacks),
             "retries": self.retries,
+            "breaks": self.breaks and self.breaks.document(),
             "body_bytes": body_bytes,
             "ttft": self._ttft.document(),
             "duration": self._duration.document(),

@@ -40,6 +40,7 @@ class Body(msgspec.Struct, omit_defaults=True):
     instructions: str | None = None
     reasoning: dict[str, Any] | None = None
     previous_response_id: str | None = None
+    output_config: dict[str, Any] | None = None
 
 
 class Tokenized(msgspec.Struct):
@@ -53,14 +54,7 @@ def to_tokenize(request: Body) -> tuple[Body, bool]:
     first media on are left out."""
     if request.prompt is not None:
         return Body(request.model, first_prompt(request.prompt), add_special_tokens=request.add_special_tokens), False
-    messages, tools, effort = _conversation(request), request.tools, request.reasoning_effort
-    if request.input is not None:  # /v1/responses
-        tools = [_nested(tool) for tool in tools or () if tool.get("type") == "function"]
-        effort = (request.reasoning or {}).get("effort")
-    tools = [_from_messages(tool) if "input_schema" in tool else tool for tool in tools or ()]
-    more: dict[str, Any] = {"documents": request.documents} if request.documents else {}
-    if effort:
-        more |= {"reasoning_effort": effort, "enable_thinking": effort != "none"}
+    messages, (tools, keywords) = conversation_of(request), template_inputs(request)
     texts = list(itertools.takewhile(lambda message: "role" in message and not has_media(message), messages))
     is_complete = len(texts) == len(messages)
     tokenize = Body(
@@ -71,15 +65,30 @@ def to_tokenize(request: Body) -> tuple[Body, bool]:
         continue_final_message=request.continue_final_message if is_complete else None,
         add_special_tokens=request.add_special_tokens,
         chat_template=request.chat_template,
-        chat_template_kwargs=more | (request.chat_template_kwargs or {}) or None,
+        chat_template_kwargs=keywords or None,
     )
     return tokenize, any(map(has_media, messages))
+
+
+def template_inputs(request: Body) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """The tools and the keyword arguments that a chat template gets."""
+    tools, effort = request.tools, request.reasoning_effort
+    if request.input is not None:  # /v1/responses
+        tools = [_nested(tool) for tool in tools or () if tool.get("type") == "function"]
+        effort = (request.reasoning or {}).get("effort")
+    elif request.output_config is not None:  # /v1/messages
+        effort = request.output_config.get("effort", effort)
+    tools = [_from_messages(tool) if "input_schema" in tool else tool for tool in tools or ()]
+    more: dict[str, Any] = {"documents": request.documents} if request.documents else {}
+    if effort:
+        more |= {"reasoning_effort": effort, "enable_thinking": effort != "none"}
+    return tools, more | (request.chat_template_kwargs or {})
 
 
 def tokens_left_out(request: Body, question: Body) -> int:
     """About how many tokens an engine has to compute beyond those of `question`, which `to_tokenize` made. What is
     before the model's last answer was computed for that."""
-    left_out = _conversation(request)[len(question.messages or ()) :]
+    left_out = conversation_of(request)[len(question.messages or ()) :]
     return sum(map(_estimated, itertools.takewhile(lambda message: not _is_answer(message), reversed(left_out))))
 
 
@@ -95,7 +104,7 @@ def first_prompt(prompt: str | list[Any] | None) -> Any:
     return prompt[0] if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else prompt
 
 
-def _conversation(request: Body) -> list[dict[str, Any]]:
+def conversation_of(request: Body) -> list[dict[str, Any]]:
     """The messages of a prompt, as chat templates take them."""
     if request.input is not None:
         return from_responses(request.instructions, request.input)

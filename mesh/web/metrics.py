@@ -183,6 +183,13 @@ def _router_families(router: Document) -> Iterator[Metric]:
             by_model.add_metric([model, status], count)
         ttft.add_metric([model], _buckets(counts["ttft"]), counts["ttft"]["sum_s"])
     yield from (by_model, ttft)
+    for name, field, text in (("breaks", "requests", "Requests"), ("break_lost_tokens", "lost_tokens", "Lost tokens")):
+        family = CounterMetricFamily(
+            f"kvmesh_router_{name}_total", f"{text} of prefix breaks", labels=["model", "cause"]
+        )
+        for row in router.get("breaks") or ():
+            family.add_metric([row["model"], row["cause"]], row[field])
+        yield family
 
 
 def _buckets(histogram: Document) -> list[tuple[str, float]]:

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh.breaks.detector import ADVICE
 from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.reasons import SOURCES
@@ -153,6 +154,9 @@ def overview(
             _space(space, names, served) | {"prefixes": prefixes[space.namespace_id.hex()]} for space in spaces
         ],
         "tenants": [{**tenant, "name": tenant["name"][:TEXT_MAX]} for tenant in top["tenants"]],
+        "breaks": [
+            row | {"advice": ADVICE.get(row["cause"], "")} for row in (top.get("breaks") or ())[:NAMESPACES_SHOWN_MAX]
+        ],
         "moves": moves,
         "missed_chunks": missed,
         "prompt_tokens": tokens,

@@ -24,8 +24,8 @@ def start(servers, agent, name, core, *flags):
     return servers.start(name, agent.socket, core=core, port=port, flags=flags, extra=extra, wait=False)
 
 
-def router_of(cluster, agent):
-    router = cluster.router("r", join=[agent.gossip_address], flags=["--port", "0"])
+def router_of(cluster, agent, *flags):
+    router = cluster.router("r", join=[agent.gossip_address], flags=["--port", "0", *flags])
     return router, openai.OpenAI(base_url=f"http://{router.ready['proxy_address']}/v1", api_key="-", max_retries=0)
 
 

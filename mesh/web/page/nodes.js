@@ -1,4 +1,4 @@
-// The table of nodes, those with a problem first, and the table of tenants.
+// The table of nodes, those with a problem first, and the tables of tenants and of prefix breaks.
 
 import { $, bytes, count, fit, percent, put, sum, time } from "./parts.js";
 
@@ -68,5 +68,15 @@ export function drawTenants({ tenants }) {
       tokens ? `${percent(tokens - (prompt_tokens.computed ?? 0), tokens)} %` : "–",
     ];
     fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x ? "n" : ""));
+  });
+}
+
+/** Hidden while no router has found one. */
+export function drawBreaks({ breaks }) {
+  $("broken").hidden = !breaks.length;
+  fit($("breaks").tBodies[0], breaks.length, "tr").forEach((line, y) => {
+    const { model, cause, requests, lost_tokens, advice } = breaks[y];
+    const cells = [model, cause, count(requests), count(lost_tokens), advice];
+    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x === 2 || x === 3 ? "n" : ""));
   });
 }

@@ -1,7 +1,7 @@
 // Draws /api/v1/overview, every three seconds while somebody looks. What nodes say becomes text, never markup.
 
 import { drawCharts } from "./charts.js";
-import { drawNodes, drawTenants, isSilent, problemOf } from "./nodes.js";
+import { drawBreaks, drawNodes, drawTenants, isSilent, problemOf } from "./nodes.js";
 import { $, bytes, count, fit, path, percent, put, time } from "./parts.js";
 
 const REFRESH_MS = 3000;
@@ -189,6 +189,7 @@ function draw() {
   drawCharts(shown);
   drawNodes(shown);
   drawTenants(shown);
+  drawBreaks(shown);
   drawMap(shown);
   const largest = (counts) => Object.entries(counts).filter(([, n]) => n).sort((one, other) => other[1] - one[1]);
   const source = ([name, number]) => [name, number, `${percent(number, prompted(shown))} %`, SOURCES[name]];

@@ -1,0 +1,77 @@
+"""The parts of a chat request that reach its tokens, as text, in one form for all three APIs.
+
+Left out is what usually does not: sampling settings, ``cache_control``, ids, the order of a message's keys, and
+reasoning, which a template may or may not show.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any, NamedTuple
+
+import msgspec
+import xxhash
+
+from kvmesh.routing.body import Body, conversation_of, template_inputs
+from kvmesh.routing.conversations import Message
+
+
+class Parts(NamedTuple):
+    """Of one request."""
+
+    model: bytes
+    settings: bytes
+    system: bytes
+    tools: list[bytes]
+    sorted_tools: bytes
+    """The same whatever the order of the tools, and of the keys in their schemas."""
+    roles: list[str]
+    messages: list[bytes]
+    """Those after the system prompt."""
+
+    def text(self, part: str) -> str:
+        """The text of a `Break.part`."""
+        name, _, number = part.partition(" ")
+        found = b"".join(getattr(self, f"{name}s")[int(number) - 1 : int(number)]) if number else getattr(self, name)
+        return found.decode(errors="replace")
+
+
+def parts_of(request: Body) -> Parts:
+    """Raises `UnicodeError` or `RecursionError` for text that no engine takes."""
+    messages, (tools, keywords) = conversation_of(request), template_inputs(request)
+    system = [*itertools.takewhile(lambda message: message.get("role") in ("system", "developer"), messages)]
+    functions = [_fields(tool, "name", "description", "parameters") for tool in tools]
+    settings = keywords | ({"chat_template": request.chat_template} if request.chat_template else {})
+    return Parts(
+        model=(request.model or "").encode(),
+        settings=_sorted(settings),
+        system=b"\n".join(map(_text, system)),
+        tools=[*map(msgspec.json.encode, functions)],
+        sorted_tools=b"".join(sorted(map(_sorted, functions))),
+        roles=[str(message.get("role")) for message in messages[len(system) :]],
+        messages=[*map(_text, messages[len(system) :])],
+    )
+
+
+def _text(message: Message) -> bytes:
+    content, calls = message.get("content") or "", message.get("tool_calls")
+    text = ("\n".join(map(_part, content)) if isinstance(content, list) else str(content)).encode(errors="replace")
+    if calls and isinstance(calls, list):
+        text += msgspec.json.encode([_fields(call, "name", "arguments") for call in calls])
+    return text
+
+
+def _part(part: Any) -> str:
+    """An image is hashed, and not decoded."""
+    if not isinstance(part, dict) or "text" in part:
+        return str(part["text"] if isinstance(part, dict) else part)
+    return f"<{part.get('type')} {xxhash.xxh3_64_hexdigest(_sorted(part | {'cache_control': None}))}>"
+
+
+def _fields(tool: Any, *names: str) -> Any:
+    function = tool.get("function", tool) if isinstance(tool, dict) else tool
+    return {name: function.get(name) for name in names} if isinstance(function, dict) else function
+
+
+def _sorted(value: Any) -> bytes:
+    return msgspec.json.encode(value, order="sorted")
