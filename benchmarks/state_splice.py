@@ -3,6 +3,7 @@
 Each question has a prompt of four documents. It is computed as always, and compared with these ways:
 
 - *composed* of documents that were computed ahead of time;
+- *alike*: the same with documents of one form, which differ only in a name and two numbers;
 - *borrowed*: the same, but the base model has computed them, from which the model was tuned;
 - *a fact changed* and *a text cut out*: the new prompt is spliced from the old one;
 - *in reverse order*, all computed. Nothing is approximate here: it shows how firm the model's answers are;
@@ -21,6 +22,7 @@ import re
 from collections.abc import Sequence
 from functools import partial
 from itertools import count
+from random import Random
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -32,7 +34,15 @@ from benchmarks.agents import agents
 from benchmarks.figures import Figure
 from benchmarks.state_texts import DOCUMENTS, QUESTIONS
 from kvmesh.engines.transformers import MeshModel
-from kvmesh.engines.transformers.splice.check import PROMPT_DOCUMENTS, Comparison, Prompts, has_fact, prompt_documents
+from kvmesh.engines.transformers.splice.check import (
+    PROMPT_DOCUMENTS,
+    Comparison,
+    Prompts,
+    Question,
+    check,
+    has_fact,
+    prompt_documents,
+)
 from kvmesh.engines.transformers.splice.splicer import KnownText, Splicer
 from kvmesh.engines.transformers.splice.verdicts import Verdict, save_verdict
 
@@ -106,9 +116,24 @@ def splice(rounds: int, name: str = MODEL) -> list[Figure]:
     errata = f"changed facts in the output, with a correction after the documents, {short}"
     return [
         *times,
+        *_rows(alike(model, tokenizer), f"alike, {short}", {}),
         *(row for what, way in ways.items() for row in _rows(way, f"{what}, {short}", GOALS[what])),
         Figure(errata, followed, "facts", "with the changed document", ways["a fact changed"].answers),
     ]
+
+
+def alike(model: Any, tokenizer: Any) -> Comparison:
+    """``kvmesh check`` on product sheets, of which only the first sentence names the product."""
+    random, documents, questions = Random(1), {}, []
+    for name in ("Alder", "Birch", "Cedar", "Hazel", "Larch", "Maple", "Rowan", "Willow"):
+        price, code = random.randrange(100, 1000), random.randrange(1000, 10_000)
+        documents[name] = (
+            f"The {name} desk. It has a steel frame and two drawers, and is delivered within a week. "
+            f"It costs {price} euros. Its order code is {code}."
+        )
+        questions.append(Question(f"What does the {name} desk cost?", str(price), name))
+        questions.append(Question(f"What is the order code of the {name} desk?", str(code), name))
+    return check(model, tokenizer, documents, questions)
 
 
 def _first_tokens(model: Any, prompts: Prompts, rounds: int, short: str) -> list[Figure]:
@@ -124,7 +149,7 @@ def _first_tokens(model: Any, prompts: Prompts, rounds: int, short: str) -> list
         plain = MeshModel(model, agent.mesh)
         engines = {"with a revision": MeshModel(model, agent.mesh, revision="1"), "without a revision": plain}
         for engine in engines.values():
-            save_verdict(engine.space, Verdict(passed=True, equal=0, kl=0, positions=0, answers=0, lost=0))
+            save_verdict(engine.space, Verdict(passed=True, equal=0, kl=0, positions=0, answers=1, lost=0))
             engine.warm(documents, front=prompts.front)
         shares: dict[str, list[float]] = {what: [] for what in engines}
         for turn in range(rounds + 1):

@@ -1,7 +1,7 @@
 """Non-prefix KV reuse (experimental, approximate): prefill documents once, use them at any position. See docs/rag.md.
 
 kvmesh agent &
-kvmesh check HuggingFaceTB/SmolLM2-360M-Instruct DOCUMENT.txt …
+kvmesh check HuggingFaceTB/SmolLM2-360M-Instruct DOCUMENT.txt … --questions Q.jsonl
 python examples/splice.py HuggingFaceTB/SmolLM2-360M-Instruct "A question?" DOCUMENT.txt …
 
 For cross-model KV reuse, add `--sibling HuggingFaceTB/SmolLM2-360M` to both commands: that model then prefills the

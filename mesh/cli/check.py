@@ -25,8 +25,8 @@ def check(
         Path | None,
         typer.Option(
             metavar="Q.jsonl",
-            help='JSON lines with "question", and optionally the expected "answer" and the FILE as "document".',
-            show_default="ask for summaries",
+            help='JSON lines with "question", the expected "answer", and optionally the FILE as "document".',
+            show_default="none, and the check cannot pass",
         ),
     ] = None,
     equal: Annotated[
@@ -64,7 +64,7 @@ def check(
         from transformers import AutoModelForCausalLM, AutoTokenizer
     except ImportError:
         raise SettingsError("kvmesh check needs transformers: `pip install transformers`") from None
-    from msgspec.structs import asdict, replace
+    from msgspec.structs import asdict
 
     from kvmesh.engines.transformers.identity import ModelIdentity
     from kvmesh.engines.transformers.splice import check as checking
@@ -99,7 +99,6 @@ def check(
     found = checking.check(loaded, tokenizer, documents, asked, other)
     verdict = found.verdict(equal, lost)
     if not verdict.answers and any(one.answer for one in asked):
-        verdict = replace(verdict, passed=False)
         print_note("no answer could be compared: even with a full prefill, no reply has the expected answer")
     elif not verdict.answers:
         print_note('no answer was compared, only next tokens: pass --questions with an "answer" for each')
@@ -118,6 +117,8 @@ def check(
         print_line(
             f"{'passed' if verdict.passed else 'failed'}: near= is {'allowed' if verdict.passed else 'refused'}"
             f" for this model ({verdict_file()})"
+            if verdict.answers
+            else "failed: a pass needs answers; an earlier result stays"
         )
     return 0 if verdict.passed else 1
 

@@ -173,7 +173,7 @@ def test_the_splices_of_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(state_splice, "POSITIONS_MIN", 1)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     rows = state_splice.splice(1, str(tmp_path / "tiny-Instruct"))
-    assert len(rows) == 2 + 4 * len(state_splice.GOALS) + 1
+    assert len(rows) == 2 + 4 * (len(state_splice.GOALS) + 1) + 1
     assert all(row.value is not None and row.value >= 0 for row in rows)
     assert not (tmp_path / "state").exists(), "a benchmark allows near= to nobody else"
 

@@ -125,9 +125,9 @@ class Comparison:
         return text
 
     def verdict(self, equal_min: float = EQUAL_MIN, lost_max: float = LOST_MAX) -> Verdict:
-        """All questions together."""
+        """All questions together. A pass needs answers: a reply with another document's fact differs in few tokens."""
         equal = self.equal / max(self.positions, 1)
-        passed = self.positions > 0 and equal >= equal_min and self.lost <= lost_max * self.answers
+        passed = self.answers > 0 and equal >= equal_min and self.lost <= lost_max * self.answers
         kl = self.kl / max(self.positions, 1)
         return Verdict(passed, equal, kl, self.positions, self.answers, self.lost)
 

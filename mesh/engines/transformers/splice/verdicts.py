@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -48,6 +50,8 @@ def save_verdict(space: Namespace, verdict: Verdict, sibling: Namespace | None =
     """Remember a verdict for a model, or for it with the state of a sibling. Raises `SettingsError` if it cannot be
     written."""
     path, content = verdict_file(), _read()
+    if not (verdict.passed or verdict.answers) and _name(space, sibling) in content.models:
+        return  # a check without answers shows nothing, so it does not revoke a pass
     content.models[_name(space, sibling)] = verdict
     new = path.with_suffix(f".{os.getpid()}")
     try:
@@ -69,8 +73,20 @@ def require_check(space: Namespace, model: Any, sibling: Namespace | None = None
         where = f"{getattr(model, 'name_or_path', '') or 'MODEL'} --dtype {space.dtype}"
         where += " --sibling MODEL" * (sibling is not None)
         raise UncheckedModelError(
-            f"non-prefix KV reuse (near=) is approximate, and {what}: run `kvmesh check {where} DOCUMENT…`"
+            f"non-prefix KV reuse (near=) is approximate, and {what}: "
+            f"run `kvmesh check {where} DOCUMENT… --questions Q.jsonl`"
         )
+    if not verdict.answers:
+        _warn_of_no_answers(default_name(model))
+
+
+@functools.cache
+def _warn_of_no_answers(name: str) -> None:
+    logging.getLogger("kvmesh").warning(
+        "%s passed `kvmesh check` without answers, so near= may mix up the facts of similar documents: "
+        "check it again with --questions",
+        name,
+    )
 
 
 def _read() -> _File:

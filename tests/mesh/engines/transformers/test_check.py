@@ -84,7 +84,7 @@ def test_a_reply_without_the_fact_is_lost(other: str) -> None:
 @pytest.mark.parametrize(("computed", "fact"), [("380 euros", "38"), ("38 euros", "")], ids=["wrong", "not known"])
 def test_only_a_right_answer_can_be_lost(computed: str, fact: str) -> None:
     verdict = compared(computed, "nothing", fact).verdict(equal_min=0)
-    assert (verdict.answers, verdict.lost) == (0, 0)
+    assert (verdict.answers, verdict.lost, verdict.passed) == (0, 0, False)
 
 
 @pytest.mark.parametrize("names", ["a", "ab", "abcd", "abcdefgh"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import runpy
@@ -183,6 +184,8 @@ def test_splice_takes_documents_over_once_the_model_is_checked(
     folder = save_tiny_model(tmp_path / "model", WORDS)
     sibling = ["--sibling", str(tuned_copy(folder, tmp_path / "sibling"))] if borrows else []
     check = [sys.executable, "-m", "kvmesh.cli", "check", str(folder), *texts, "--equal", "0", *sibling]
+    (questions := tmp_path / "q.jsonl").write_text(json.dumps({"question": "the mill", "answers": WORDS.split()}))
+    check += ["--questions", str(questions), "--lost", "1"]
     said = subprocess.run(check, check=True, capture_output=True, text=True).stdout
     assert "passed: near= is allowed for this model" in said
     with Cluster(tmp_path) as cluster:

@@ -15,6 +15,7 @@ import kvmesh
 from kvmesh.engines.transformers.geometry import inspect_model
 from kvmesh.engines.transformers.model import MeshModel
 from kvmesh.engines.transformers.prefill import prefill_buffer
+from kvmesh.engines.transformers.splice import verdicts
 from kvmesh.engines.transformers.splice.check import Comparison, Prompts, Question, check
 from kvmesh.engines.transformers.splice.few_tokens import few_tokens
 from kvmesh.engines.transformers.splice.near import PIECE_SEAM_TOKENS
@@ -392,8 +393,11 @@ def test_the_command_that_a_refusal_names_checks_this_model(
     with pytest.raises(kvmesh.UncheckedModelError) as refused:
         engine.generate(ids, near=[ids[0]], max_new_tokens=2)
     command = str(refused.value).split("`")[1].split()
+    (tmp_path / "Q.jsonl").write_text('{"question": "what", "answer": "mill"}')
+    monkeypatch.setattr("kvmesh.engines.transformers.splice.check.has_fact", lambda _, fact: bool(fact))
     ran = Cli(capsys, monkeypatch)(*command[1:], "--equal", "0", "--lost", "1")
     assert ran.code == 0, ran.err
+    assert Cli(capsys, monkeypatch)(*command[1:-2], "--equal", "0").code == 1, "no answers; the pass stays"
     engine.generate(ids, near=[ids[0]], max_new_tokens=2)
 
 
@@ -420,6 +424,13 @@ def test_a_model_without_its_tokenizer_cannot_be_checked(
         ran = Cli(capsys, monkeypatch)("check", tmp_path / folder, tmp_path / "text")
         assert ran.code == 2
         assert f"{says} '{tmp_path / folder}' cannot be loaded" in ran.err
+
+
+def test_a_stored_pass_without_answers_is_valid_with_a_warning(caplog):
+    verdicts._warn_of_no_answers.cache_clear()
+    save_verdict((engine := engine_of(MeshStandIn())).space, Verdict(True, 1.0, 0.0, 1, 0, 0))
+    engine.generate(torch.tensor([text(96, 1)]), near=[text(96, 1)], max_new_tokens=1)
+    assert "check it again with --questions" in caplog.text
 
 
 def test_the_state_of_a_sibling_has_a_check_of_its_own() -> None:
