@@ -286,6 +286,8 @@ class Discovery:
     @property
     def join_refusal(self) -> str:
         """Why the cluster at its `peers` refuses this process, and what to do; empty if it does not."""
+        if self._gossip and self._gossip.swim.has_namesake:
+            return f"another node already has the name {self.identity.name}: change --name"
         static = max(self._static_refusals.values(), default="") if self.is_joining else ""
         reason = self._gossip.swim.join_refusal if self._gossip else static
         return reason and f"the cluster at --join refuses this node ({reason}): compare --key-file and --label"

@@ -66,7 +66,7 @@ def log_event(event: object) -> None:
     """Log an event of the membership for operators."""
     match event:
         case MemberJoined(member):
-            _log.info("%s %s joined at %s, epoch %d", member.role, member.name, member.address, member.epoch)
+            _log.info("%s %s joined at %s", member.role, member.name, member.address)
             theirs, ours = member.protocol_version, MESH_PROTOCOL_VERSION
             if theirs != ours:
                 versions = theirs, ours, min(theirs, ours)

@@ -104,6 +104,7 @@ class AsyncMesh:
     inspect = _as_coroutine(client.Mesh.inspect)
     models = _as_coroutine(client.Mesh.models)
     changes = _as_coroutine(client.Mesh.changes)
+    cluster_models = _as_coroutine(client.Mesh.cluster_models)
     engine_urls = _as_coroutine(client.Mesh.engine_urls)
     last_gets = _as_coroutine(client.Mesh.last_gets)
     top = _as_coroutine(client.Mesh.top)

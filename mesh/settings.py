@@ -364,10 +364,10 @@ def parse_size(text: str, *, flag: str = "--memory") -> int:
 
 def parse_duration(text: str, *, flag: str) -> float:
     """Seconds from a time such as ``90s``, ``10m``, ``24h``, ``7d`` or ``600``."""
-    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([smhd]?)\s*", text)
+    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*(ms|[smhd]?)\s*", text)
     if not match:
         raise SettingsError(f"{flag} {text!r} is not a duration: write for example 90s, 10m, 24h or 7d")
-    return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}[match[2]]
+    return float(match[1]) * {"": 1, "ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}[match[2]]
 
 
 def parse_port(text: str, *, flag: str = "--mesh-port", zero: str = "any free one") -> int:

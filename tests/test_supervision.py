@@ -28,6 +28,10 @@ UNSUPERVISED = {
     "mesh/disk/offloader.py _work": "the same",
     "mesh/store/inspector.py _run": "the same",
     "mesh/provenance/fact_log.py _save": "the same",
+    "discovery/gossip/network/network.py _write": "the same",
+    "mesh/fetch/driver.py _watch": "it ends with its fetch, which has a deadline",
+    "mesh/node/agent_process.py wait": "it only has the name of a method with a loop",
+    "transport/route_table.py close": "the same",
 }
 """Tasks and threads with a ``while`` loop that start without the supervisor."""
 TASKS = (

@@ -11,7 +11,7 @@ No clock, no I/O. One thread: the loop of discovery. Totals are updated with eac
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from random import Random
@@ -286,6 +286,23 @@ class ClusterMap:
     def chunks_by_node(self, base: bytes) -> Counter[str]:
         """How many chunks of a namespace each of its holders has, with any salt or none."""
         return +Counter({name: one.holdings.tally.with_salts(base)[0] for name, one in self._journals().items()})
+
+    def totals_by_base(self) -> Iterator[tuple[str, dict[bytes, Totals]]]:
+        """Each node, with its chunks by described namespace, salts included. The map may change between two nodes."""
+        for name, journal in self._journals().items():
+            tally = journal.holdings.tally
+            held = {base: tally.with_salts(base) for base, _ in journal.descriptions.items() if base not in tally.links}
+            yield name, {base: Totals.of([counts]) for base, counts in held.items() if counts[0]}
+
+    def copies_in(self, bucket: int) -> Iterator[tuple[bytes, int]]:
+        """For each chunk of a bucket: its base namespace and its number of holders. The map may change meanwhile."""
+        journals = self._journals()
+        own = {} if self._own is None else dict.fromkeys(self._own.holdings.keys_in(bucket), self._own.name)
+        for key in self.index.buckets[bucket].keys() | own.keys():
+            holders = self.index.holders(key) + ([own[key]] if key in own else [])
+            if holders and (journal := journals.get(holders[0])) and (record := journal.holdings.get(key)):
+                link = journal.holdings.tally.links.get(record.namespace_id, record.namespace_id)
+                yield link[:NAMESPACE_ID_BYTES], len(holders)
 
     def _journals(self) -> dict[str, Journal | JournalReplica]:
         return {**({} if self._own is None else {self._own.name: self._own}), **self._replicas}

@@ -1,1 +1,1 @@
-"""Finds out why the prefix of a conversation has changed, for ``kvmesh breaks`` and the router."""
+"""Finds out why the prefix of a conversation has changed."""

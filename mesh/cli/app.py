@@ -5,16 +5,18 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperArgument, TyperGroup, TyperOption
+from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from kvmesh.cli import bench, chunks, cluster, gossipkeys, machine, processes, replay
 from kvmesh.cli.breaks import breaks
+from kvmesh.cli.cache_map import map_
 from kvmesh.cli.check import check
 from kvmesh.cli.drain import drain
 from kvmesh.cli.explain import explain, inspect
 from kvmesh.cli.options import with_flag_groups
 from kvmesh.cli.purge import purge
 from kvmesh.cli.top import top
+from kvmesh.cli.units import accept_units
 from kvmesh.cli.warm import warm
 
 COMMAND_GROUPS = {
@@ -26,6 +28,28 @@ COMMAND_GROUPS = {
 }
 """The headings of ``kvmesh --help``, and the commands under each."""
 
+AGENT_FLAG_GROUPS = {
+    "Essential": "memory engine bind join key_file name config",
+    "Cache": "disk disk_write cache_node quota quota_by keep_share huge_pages shutdown_s",
+    "Engines": "socket socket_group engine_events engine_space",
+    "Network": "mesh_port gossip_port http_port http_loopback advertise advertise_mesh_port insecure",
+    "Transfers": "transports bulk nixl_plugin nixl_devices nixl_rails",
+    "Discovery": "membership profile label state_dir map_entries",
+}
+
+
+class AgentCommand(TyperCommand):
+    """Lists the flags under the headings of `AGENT_FLAG_GROUPS`."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Flags without a group come last."""
+        records = {flag.name: record for flag in self.get_params(ctx) if (record := flag.get_help_record(ctx))}
+        groups = {heading: [*map(records.pop, names.split())] for heading, names in AGENT_FLAG_GROUPS.items()}
+        with formatter.section("Options"):
+            for heading, rows in (groups | {"Other": [*records.values()]}).items():
+                formatter.write(f"\n {heading}:\n")
+                formatter.write_dl(rows)
+
 
 class GroupedCommands(TyperGroup):
     """Lists the commands under the headings of `COMMAND_GROUPS`."""
@@ -35,6 +59,8 @@ class GroupedCommands(TyperGroup):
         for parameter in (one for command in self.commands.values() for one in command.params):
             if isinstance(parameter, TyperArgument):  # typer has no setting to hide a type such as <list[Path]>
                 parameter.display_type_rich = lambda ctx: None  # type: ignore[method-assign]
+            elif isinstance(parameter, TyperOption):
+                accept_units(parameter)
         for parameter in self.commands["doctor"].params:  # it takes all of the agent's, whose help lists them
             if isinstance(parameter, TyperOption) and parameter.name not in machine.DOCTOR_FLAGS_SHOWN:
                 parameter.hidden = True
@@ -76,9 +102,11 @@ def kvmesh(
 
 for command in (
     processes.agent, processes.controller, processes.router, machine.demo,
-    cluster.nodes, top, cluster.map_, cluster.locate, cluster.route, explain, breaks, inspect,
+    cluster.nodes, top, map_, cluster.locate, cluster.route, explain, breaks, inspect,
     warm, chunks.put, chunks.get, chunks.pin, chunks.unpin, chunks.evict, purge, drain,
     gossipkeys.keygen, gossipkeys.keys, machine.doctor, replay.replay, check,
 ):  # fmt: skip
-    app.command(name=command.__name__.rstrip("_"))(with_flag_groups(command))
+    app.command(name=command.__name__.rstrip("_"), cls=AgentCommand if command is processes.agent else None)(
+        with_flag_groups(command)
+    )
 app.add_typer(bench.app, name="bench")

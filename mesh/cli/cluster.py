@@ -1,15 +1,16 @@
-"""``kvmesh nodes``, ``map``, ``locate`` and ``route``: questions about the cluster. They change nothing."""
+"""``kvmesh nodes``, ``locate`` and ``route``: questions about the cluster. They change nothing."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvmesh.cli.files import read_space, read_tokens
+from kvmesh.cli.files import parse_key
 from kvmesh.cli.live import follow
-from kvmesh.cli.options import MODEL_IGNORED, ClusterFlags, Keys, ModelName, SpaceFile, TokensFile, read_chunks, served
+from kvmesh.cli.options import ClusterFlags, Keys
 from kvmesh.cli.output import (
     NOTHING,
     Column,
@@ -26,13 +27,11 @@ from kvmesh.cli.output import (
     printable,
     table,
 )
+from kvmesh.cli.prompts import PromptFlags
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-
-NAMESPACE_DIGITS = 12
-"""The digits of a namespace's id in a table. The JSON document has all 32."""
 
 
 def nodes(
@@ -40,9 +39,9 @@ def nodes(
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")] = False,
     cluster: ClusterFlags,
 ) -> int:
-    """List the nodes with their state, address and cache usage.
+    """List the nodes with their state, engines and cache usage.
 
-    All values are as seen by the queried node. "sync" is the time since it learned of a change in a node's cache,
+    All values are as seen by the queried node. "changed" is the time since it learned of a change in a node's cache,
     "rtt" the round-trip time, and "transport" and "bandwidth" describe its latest reads from that node.
     """
     if watch and cluster.as_json:
@@ -69,32 +68,49 @@ def _nodes(cluster: ClusterFlags) -> Document:
 
 
 def _warnings(document: Document) -> list[str]:
-    """A sentence if the node cannot join, and one for each name that two processes use."""
+    """A sentence if the node cannot join, for each engine that is not up, and for each duplicate name."""
     refusal = document.get("join_refusal")
-    return ([printable(refusal)] if refusal else []) + [
-        printable(
-            f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
-            f"{conflict['other_address']}; change the --name of one"
-        )
-        for conflict in document.get("conflicts", ())
+    engines = [
+        printable(f"{node['name']}: engine {engine['url'] or engine['model']} {ENGINE_PROBLEMS[engine['state']]}")
+        for node in document["nodes"]
+        for engine in node.get("engines", ())
+        if engine["state"] in ENGINE_PROBLEMS
     ]
+    return (
+        ([printable(refusal)] if refusal else [])
+        + engines
+        + [
+            printable(
+                f"duplicate node name {conflict['name']}: at {conflict['address']} and at "
+                f"{conflict['other_address']}; change the --name of one"
+            )
+            for conflict in document.get("conflicts", ())
+        ]
+    )
 
 
+ENGINE_PROBLEMS = {"down": "is down", "stalled": "makes no progress", "absent": "has not connected to the agent"}
 NODE_COLUMNS = (
     Column("name", lambda node: node["name"], name=True),
     Column("role", lambda node: "cache" if node.get("cache_node") else node["role"]),
     Column("state", lambda node: node["state"]),
     Column("address", lambda node: node["address"]),
+    Column("engines", lambda node: _engines(node), name=True),
     Column("version", lambda node: (node.get("version") or NOTHING).partition("+")[0], name=True, spare=True),
     Column("up", lambda node: human_age(node.get("up_s")), number=True, wide=True),
     Column("chunks", lambda node: human_count(node["chunks"]), number=True),
     Column("bytes", lambda node: human_bytes(node["bytes"]), number=True),
-    Column("sync", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
+    Column("changed", lambda node: human_age(node.get("head_age_s")), number=True, spare=True),
     Column("rtt", lambda node: human_duration(node["rtt_s"]), number=True),
     Column("transport", lambda node: node.get("backend") or NOTHING, wide=True),
     Column("bandwidth", lambda node: _rate(node.get("bytes_per_s")), number=True, wide=True),
     Column("host", lambda node: _host(node.get("meta") or {}), name=True, wide=True),
 )
+
+
+def _engines(node: Document) -> str:
+    states = Counter(f"{engine['model']} {engine['state']}".strip() for engine in node.get("engines", ()))
+    return ", ".join(text if count == 1 else f"{count}x {text}" for text, count in states.items()) or NOTHING
 
 
 def _rate(bytes_per_s: float | None) -> str:
@@ -126,84 +142,16 @@ def _watch_nodes(cluster: ClusterFlags) -> int:
     return follow(draw, flag="--watch")
 
 
-def map_(cluster: ClusterFlags) -> int:
-    """Show the cluster index: cached chunks by namespace and node."""
-    with cluster.open() as client:
-        document = client.map()
-    if cluster.as_json:
-        print_json(document)
-    else:
-        _print_map(document)
-    return 0
-
-
-def _print_map(document: Document) -> None:
-    state = "complete" if document["complete"] else "not complete yet"
-    if missing := document.get("missing"):  # an agent of an earlier release does not have this field
-        state = f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
-    nodes, spaces = document["nodes"], document["namespaces"]
-    print_line(f"{counted(document['entries'], 'chunk')} on {counted(len(nodes), 'node')}; the index is {state}")
-    if spaces:
-        print_line("")
-        print_table(SPACE_COLUMNS, spaces)
-    if (rest := document.get("unlisted")) and rest["namespaces"]:
-        print_line(f"and {counted(rest['namespaces'], 'smaller namespace')} with {human_bytes(rest['bytes'])}")
-    if nodes:
-        tiers = sorted({tier for node in nodes for tier in node["tiers"]})
-        name = Column("node", lambda node: node["name"], name=True)
-        print_line("")
-        print_table((name, *SIZE_COLUMNS, *map(_tier_column, tiers)), nodes)
-    if labels := document.get("labels"):
-        print_line("")
-        print_table(LABEL_COLUMNS, labels)
-
-
-SIZE_COLUMNS = (
-    Column("chunks", lambda one: human_count(one["chunks"]), number=True),
-    Column("bytes", lambda one: human_bytes(one["bytes"]), number=True),
-)
-SPACE_COLUMNS = (
-    Column("namespace", lambda space: space["id"][:NAMESPACE_DIGITS]),
-    Column("model", lambda space: space.get("model") or NOTHING, name=True),
-    Column("dtype", lambda space: str(space.get("dtype") or NOTHING), wide=True),
-    Column("layout", lambda space: str(space.get("layout") or NOTHING), wide=True),
-    Column("shard", lambda space: "/".join(map(str, space.get("shard") or ())) or NOTHING, wide=True),
-    *SIZE_COLUMNS,
-)
-
-
-LABEL_COLUMNS = (
-    Column("label", lambda one: one["label"], name=True),
-    Column("chunks", lambda one: human_count(one["chunks"]), number=True),
-    Column("in local memory", lambda one: human_count(one["held"]), number=True),
-)
-
-
-def _tier_column(tier: str) -> Column:
-    """The size of the chunks in a tier, or their count if the document has only that."""
-
-    def cell(node: Document) -> str:
-        held = node["tiers"].get(tier)
-        return human_bytes(held["bytes"]) if isinstance(held, Mapping) else human_count(held)
-
-    return Column(tier, cell, number=True)
-
-
-def locate(
-    *,
-    tokens: TokensFile = None,
-    space: SpaceFile = None,
-    model: ModelName = None,
-    key: Keys = None,
-    cluster: ClusterFlags,
-) -> int:
+def locate(*, prompt: PromptFlags, key: Keys = None, cluster: ClusterFlags) -> int:
     """Show which nodes cache a prompt's prefix, longest match first.
 
     vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
     """
-    named = read_chunks(tokens, space, key, model)
+    if key and (prompt.given or prompt.space):
+        raise SettingsError(f"--key excludes {[*prompt.given, '--space'][0]}: select the chunks in one way only")
+    chain, resolve = [*map(parse_key, key or ())], None if key else prompt.read(", or chunks with --key HEX")
     with cluster.open() as client:
-        chain = named(client)
+        chain = resolve(client).chain() if resolve else chain
         document = client.locate(chain)
     holders = document["holders"]
     if cluster.as_json:
@@ -221,13 +169,7 @@ def locate(
     return 0 if holders else 1
 
 
-def route(
-    *,
-    tokens: TokensFile = None,
-    space: SpaceFile = None,
-    model: ModelName = None,
-    cluster: ClusterFlags,
-) -> int:
+def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
     """Show which node has the lowest expected TTFT for a prompt.
 
     The estimate is the queue time at the node's engines, plus fetching the cached prefix, plus prefill of the rest.
@@ -237,17 +179,12 @@ def route(
     """
     from kvmesh.keys.prompts import prompt_chain
 
-    if tokens is None:
-        raise SettingsError("no prompt given: pass --tokens T.json")
-    namespace, token_ids = None if space is None else read_space(space), read_tokens(tokens)
-    if not token_ids:
-        raise SettingsError(f"--tokens {tokens} has no tokens")
+    resolve = prompt.read()
     with cluster.open() as client:
-        if namespace is None:
-            _, namespace = served(client.models(), model)
-        elif model is not None:
-            print_note(MODEL_IGNORED)
-        _, chain = prompt_chain(namespace, token_ids)
+        namespace, token_ids, source, salt = resolve(client)
+        if not token_ids:
+            raise SettingsError(f"{source} has no tokens")
+        namespace, chain = prompt_chain(namespace, token_ids, salt)
         document = client.route(namespace, chain, tokens=len(token_ids), will_send=False)
     if cluster.as_json:
         print_json(document)

@@ -35,9 +35,9 @@ SPECIAL_TYPES: Types = {
     "memory": (str, int),
     "socket_group": (str, int),
     "engine_events": (str, list),
-    "keep_share": (float, int),
-    "shutdown_s": (float, int),
-    "max_wait": (float, int),
+    "keep_share": (float, int, str),
+    "shutdown_s": (float, int, str),
+    "max_wait": (float, int, str),
 }
 """The types that do not follow from the flag."""
 WORDS = {str: "a string", bool: "true or false", int: "an integer", float: "a number", list: "a list of strings"}

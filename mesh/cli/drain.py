@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -23,6 +24,9 @@ COLUMNS = (
 def drain(
     *,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Leave after this time, even if not done.")] = 600,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only compare the node's cache with its peers' free memory.")
+    ] = False,
     agent: AgentSocket = None,
     as_json: AsJson = False,
 ) -> int:
@@ -37,6 +41,8 @@ def drain(
 
     if not 0 < timeout <= TIMEOUT_S_MAX:
         raise SettingsError(f"--timeout {timeout:g}: use a number of seconds above 0, up to {TIMEOUT_S_MAX}")
+    if dry_run:
+        return _preview(agent, as_json=as_json)
     console = Console(stderr=True)
     columns = (TextColumn("draining"), BarColumn(), DownloadColumn(binary_units=True), TimeRemainingColumn())
     bar = Progress(*columns, console=console, transient=True, disable=as_json or not console.is_terminal)
@@ -60,3 +66,18 @@ def drain(
     elif any(lost.values()):
         print_note("all chunks were moved, but peers had no room for more pins or retention: see --keep-share")
     return int(bool(lost["pinned"] or lost["kept"]))
+
+
+def _preview(agent: Path | None, *, as_json: bool) -> int:
+    with open_mesh(agent) as mesh:
+        own, nodes = mesh.nodes()["nodes"][0], mesh.top()["nodes"]
+    peers = [node for node in nodes if node["answers"] and node["name"] != own["name"]]
+    free_bytes = sum(node["memory_bytes"] - node["held_bytes"] for node in peers)
+    if as_json:
+        print_json({"node": own["name"], "bytes": own["bytes"], "peers": len(peers), "free_bytes": free_bytes})
+    else:
+        print_line(f"{own['name']} would move up to {counted(own['chunks'], 'chunk')} ({human_bytes(own['bytes'])})")
+        print_line(f"free memory on {counted(len(peers), 'peer')}: {human_bytes(free_bytes)}")
+        if peers and free_bytes < own["bytes"]:
+            print_line("beyond that, a chunk moves only if it replaces a colder one")
+    return 0 if peers else 1

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import functools
 from itertools import groupby
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from kvmesh.cli import prompts
-from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_text, read_tokens
 from kvmesh.cli.options import (
-    MODEL_IGNORED,
     AgentSocket,
     AsJson,
     ClusterFlags,
@@ -22,7 +18,6 @@ from kvmesh.cli.options import (
     TokensFile,
     open_mesh,
     read_chunks,
-    served,
 )
 from kvmesh.cli.output import (
     NOTHING,
@@ -39,6 +34,7 @@ from kvmesh.cli.output import (
     print_table,
     printable,
 )
+from kvmesh.cli.prompts import PromptFlags
 from kvmesh.limits import GET_DEADLINE_DEFAULT_S
 from kvmesh.protocol.reasons import SOURCES
 from kvmesh.transport.errors import SettingsError
@@ -46,29 +42,7 @@ from kvmesh.transport.errors import SettingsError
 
 def explain(
     *,
-    tokens: TokensFile = None,
-    text: Annotated[
-        str | None,
-        typer.Option(metavar="TEXT", help="The prompt as text, instead of --tokens. '-' reads it from stdin."),
-    ] = None,
-    request: Annotated[
-        Path | None,
-        typer.Option(metavar="R.json", help="The prompt as a request for inference. '-' reads it from stdin."),
-    ] = None,
-    engine: Annotated[
-        str | None,
-        typer.Option(metavar="URL", help="The engine that tokenizes the prompt.", show_default="one of the node's"),
-    ] = None,
-    tokenizer: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MODEL",
-            help="Tokenize --text here, with this model directory or name.",
-            show_default="an engine, or else --model",
-        ),
-    ] = None,
-    model: ModelName = None,
-    space: SpaceFile = None,
+    prompt: PromptFlags,
     last: Annotated[
         int | None, typer.Option(metavar="N", min=1, help="Show the node's last N requests instead of a prompt.")
     ] = None,
@@ -103,37 +77,16 @@ def explain(
     from kvmesh.keys.prompts import with_salt
 
     if last is not None:
-        if tokens or space or model or request or text is not None:
+        if prompt.given or prompt.space or prompt.model:
             raise SettingsError("--last shows past requests: it takes no prompt")
         with cluster.open() as client:
             return _show_gets(client.last_gets(last), as_json=cluster.as_json)
-    given = [
-        name for name, value in (("--tokens", tokens), ("--text", text), ("--request", request)) if value is not None
-    ]
-    if len(given) > 1:
-        raise SettingsError(f"{given[0]} and {given[1]} exclude each other: pass only one")
-    if not given:
-        raise SettingsError(
-            "pass a prompt with --request R.json, --text TEXT or --tokens T.json, or see recent requests with --last 20"
-        )
+    resolve = prompt.read(", or see recent requests with --last 20")
     if prefill_rate is not None and not 0 < prefill_rate < float("inf"):
         raise SettingsError(f"--prefill-rate {prefill_rate:g}: use a number of tokens/s above 0")
-    token_ids = read_tokens(tokens) if tokens is not None else []
-    namespace = read_space(space) if space is not None else None
-    body = prompts.read_request(request) if request is not None else {}
-    if text is not None:
-        body = {"prompt": read_text(STDIN, "--text") if text == str(STDIN) else text}
-    model, salt = model or body.get("model"), str(body.get("cache_salt") or "")
     with cluster.open() as client:
-        if namespace is None:
-            model, namespace = served(client.models(), model)
-        elif model is not None and tokens is not None:
-            print_note(MODEL_IGNORED)
-        if tokens is None:
-            urls = [engine] if engine else [] if tokenizer else client.engine_urls()
-            token_ids = prompts.tokens_of(body | {"model": model}, urls, tokenizer)
-        source = "the text" if text is not None else f"{given[0]} {tokens or request}"
-        namespace, chain = with_salt(namespace, salt), chain_of_tokens(namespace, token_ids, source, salt)
+        found = resolve(client)
+        namespace, chain = with_salt(found.space, found.salt), found.chain()
         document = client.explain(namespace, chain, deadline_s=deadline, prefill_tokens_per_s=prefill_rate)
     if cluster.as_json:
         print_json(document)
@@ -178,7 +131,7 @@ def _state(chunk: Document) -> str:
 
 
 INSPECT_COLUMNS = (
-    Column("chunk", lambda row: str(row[0]), number=True),
+    Column("chunk", lambda row: "tail" if row[1].get("tail") else str(row[0]), number=True),
     Column("label", lambda row: row[1]["label"] or NOTHING, name=True, wide=True),
     Column("bytes", lambda row: human_bytes(row[1].get("bytes")), number=True),
     Column("age", lambda row: human_age(row[1].get("age_s")), number=True),

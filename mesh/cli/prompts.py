@@ -1,17 +1,110 @@
-"""The tokens of a text or of a request, for ``kvmesh explain``: from an engine, or else from a local tokenizer."""
+"""The prompt of ``kvmesh locate``, ``route`` and ``explain``. An engine tokenizes it, or else a local tokenizer."""
 
 from __future__ import annotations
 
+import functools
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
-from kvmesh.cli.files import read_text
+import typer
+
+from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_text, read_tokens
+from kvmesh.cli.options import MODEL_IGNORED, ModelName, SpaceFile, TokensFile, served
 from kvmesh.cli.output import print_note
 from kvmesh.cli.request_files import requests_in
 from kvmesh.cli.warm import API_KEY
 from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
+
+if TYPE_CHECKING:
+    from kvmesh.client.cluster import ClusterClient
+    from kvmesh.keys.namespace import Namespace
+
+
+class TokenizedPrompt(NamedTuple):
+    """A prompt, and the namespace of its model. `source` names it in errors."""
+
+    space: Namespace
+    token_ids: list[int]
+    source: str
+    salt: str
+
+    def chain(self) -> list[bytes]:
+        """The keys of its chunks. Raises `SettingsError` if it has none."""
+        return chain_of_tokens(*self)
+
+
+@dataclass(frozen=True)
+class PromptFlags:
+    """One prompt, in any of three forms."""
+
+    request: Annotated[
+        Path | None,
+        typer.Option(metavar="R.json", help="The prompt as a request for inference. '-' reads it from stdin."),
+    ] = None
+    text: Annotated[str | None, typer.Option(metavar="TEXT", help="The prompt as text. '-' reads it from stdin.")] = (
+        None
+    )
+    tokens: TokensFile = None
+    model: ModelName = None
+    space: SpaceFile = None
+    engine: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="The engine that tokenizes the prompt.", show_default="one of the cluster's"),
+    ] = None
+    tokenizer: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODEL",
+            help="Tokenize --text here, with this model directory or name.",
+            show_default="an engine, or else --model",
+        ),
+    ] = None
+
+    @property
+    def given(self) -> list[str]:
+        """The flags that name a prompt."""
+        return [f"--{name}" for name in ("tokens", "text", "request") if getattr(self, name) is not None]
+
+    def read(self, alternative: str = "") -> Callable[[ClusterClient], TokenizedPrompt]:
+        """Read the files, and return a function that asks the cluster for the rest. `alternative`: what else the
+        command takes."""
+        if len(self.given) > 1:
+            raise SettingsError(f"{self.given[0]} and {self.given[1]} exclude each other: pass only one")
+        if not self.given:
+            raise SettingsError(f"pass a prompt with --request R.json, --text TEXT or --tokens T.json{alternative}")
+        token_ids = None if self.tokens is None else read_tokens(self.tokens)
+        given_space = None if self.space is None else read_space(self.space)
+        body = {} if self.request is None else read_request(self.request)
+        source = f"{self.given[0]} {self.tokens or self.request}"
+        if self.text is not None:
+            source, body = "the text", {"prompt": read_text(STDIN, "--text") if self.text == str(STDIN) else self.text}
+        if self.model is not None and self.space and self.tokens:
+            print_note(MODEL_IGNORED)
+
+        def resolve(client: ClusterClient) -> TokenizedPrompt:
+            model, space, everywhere = (
+                self.model or body.get("model"),
+                given_space,
+                functools.cache(client.cluster_models),
+            )
+            if space is None:
+                if not (models := client.models()) or model not in (None, *models):
+                    models = {one.name: one.space for one in reversed(everywhere())}
+                model, space = served(models, model)
+            if token_ids is not None:
+                return TokenizedPrompt(space, token_ids, source, "")
+            urls = [self.engine] if self.engine else []
+            if not (urls or self.tokenizer):
+                urls = [
+                    url for one in everywhere() if one.name == model for url in one.engine_urls
+                ] or client.engine_urls()
+            found = tokens_of(body | {"model": model}, urls, self.tokenizer)
+            return TokenizedPrompt(space, found, source, str(body.get("cache_salt") or ""))
+
+        return resolve
 
 
 def read_request(path: Path) -> dict[str, Any]:
@@ -38,8 +131,8 @@ def tokens_of(request: dict[str, Any], engines: Sequence[str], tokenizer: str | 
     if isinstance(question.prompt, list):
         return question.prompt
     if has_media:
-        print_note("only the messages before the first image are explained")
-    why = "no engine is known on this node"
+        print_note("only the messages before the first image are looked up")
+    why = "no engine's URL is known"
     for url in engines:
         try:
             answer = Engine(url, os.environ.get(API_KEY, "")).ask("/tokenize", question)

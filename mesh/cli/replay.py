@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -21,7 +22,7 @@ from kvmesh.cli.output import (
     print_table,
     printable,
 )
-from kvmesh.settings import DISK_WRITES
+from kvmesh.settings import DISK_WRITES, parse_size
 from kvmesh.transport.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -50,12 +51,16 @@ def replay(
         ),
     ],
     nodes: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="Number of nodes.")] = 4,
+    memory: Annotated[
+        str | None,
+        typer.Option(metavar="SIZE", help="Memory cache per node, such as 512GiB.", show_default="--capacity-chunks"),
+    ] = None,
     capacity_chunks: Annotated[int, typer.Option(min=1, metavar="C", help="Memory cache per node, in chunks.")] = 8_000,
     policy: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="Routing: kvmesh, round-robin, least-loaded, longest-prefix, or the formula of dynamo or sglang.",
+            help="Routing: kvmesh, round-robin, least-loaded, longest-prefix, or as in dynamo, sglang or lmetric.",
         ),
     ] = "kvmesh",
     load: Annotated[
@@ -82,7 +87,7 @@ def replay(
         float, typer.Option(min=0, metavar="MS", help="Time per output token (TPOT).")
     ] = OUTPUT_TOKEN_MS,
     link: Annotated[float, typer.Option(metavar="GBIT", help="Network bandwidth per node, in Gbit/s.")] = LINK_GBIT,
-    disk: Annotated[int, typer.Option(min=0, metavar="CHUNKS", help="Disk cache per node, in chunks.")] = 0,
+    disk: Annotated[str, typer.Option(metavar="SIZE|CHUNKS", help="Disk cache per node, such as 4TB.")] = "0",
     disk_rate: Annotated[float, typer.Option(metavar="GB/S", help="Disk read bandwidth per node.")] = DISK_GB_PER_S,
     disk_write: Annotated[
         str, typer.Option(metavar="asked|all", help="Which chunks to write to disk: asked (requested twice), or all.")
@@ -93,6 +98,9 @@ def replay(
     cache_chunks: Annotated[
         int | None,
         typer.Option(min=1, metavar="C", help="Memory per cache node, in chunks.", show_default="--capacity-chunks"),
+    ] = None,
+    cache_memory: Annotated[
+        str | None, typer.Option(metavar="SIZE", help="Memory per cache node.", show_default="--cache-chunks")
     ] = None,
     quota: Annotated[
         list[str] | None,
@@ -144,21 +152,27 @@ def replay(
     ):
         if not 0 < value < float("inf"):
             raise SettingsError(f"{flag} {value}: give a number above 0")
-    if cache_chunks is not None and not cache_nodes:
-        raise SettingsError("--cache-chunks is the size of cache nodes: give --cache-nodes, too")
+    if (cache_chunks or cache_memory) and not cache_nodes:
+        flag = "--cache-chunks" if cache_chunks else "--cache-memory"
+        raise SettingsError(f"{flag} is the size of cache nodes: give --cache-nodes, too")
+    if (memory and _is_given(context, "capacity_chunks")) or (cache_memory and cache_chunks):
+        raise SettingsError("give a memory size either in bytes or in chunks, not both")
     quotas = parse_quotas(quota or ())
     given = {name for name in ("chunk_tokens", "time_unit") if _is_given(context, name)}
     requests, chunk_tokens = _understand(trace, chunk_tokens, time_unit, given)
     if quotas and (absent := set(quotas.names.values()) - {request.tenant for request in requests}):
         print_note(f"no request of the trace has the tenant {', '.join(map(repr, sorted(absent)))}")
     chunk_bytes = chunk_tokens * token_bytes
+    capacity_chunks = _chunks(memory, "--memory", chunk_bytes) if memory else capacity_chunks
+    cache_chunks = _chunks(cache_memory, "--cache-memory", chunk_bytes) if cache_memory else cache_chunks
+    disk_chunks = int(disk) if re.fullmatch(r"\d+(_\d+)*", disk.strip()) else _chunks(disk, "--disk", chunk_bytes)
     machine = Machine(
         prefill,
         output_token_ms / 1000,
         link * GBIT_BYTES,
         chunk_tokens,
         chunk_bytes,
-        disk,
+        disk_chunks,
         disk_rate * 1e9,
         disk_write == "all",
         cache_nodes=cache_nodes,
@@ -176,7 +190,7 @@ def replay(
         "policy": policy,
         "nodes": nodes,
         "capacity_bytes": capacity_chunks * chunk_bytes,
-        "disk_bytes": disk * chunk_bytes,
+        "disk_bytes": disk_chunks * chunk_bytes,
         "cache_nodes": cache_nodes,
         "cache_node_bytes": machine.cache_chunks * chunk_bytes if cache_nodes else 0,
         "trace": {"duration_s": span_s, "chunk_tokens": chunk_tokens},
@@ -190,6 +204,12 @@ def replay(
     else:
         print_table((Column("metric"), Column("value", number=True)), _rows(document))
     return 0
+
+
+def _chunks(size: str, flag: str, chunk_bytes: int) -> int:
+    if not (chunks := parse_size(size, flag=flag) // chunk_bytes):
+        raise SettingsError(f"{flag} {size} is less than one chunk of {human_bytes(chunk_bytes)}: use a larger size")
+    return chunks
 
 
 def _token_bytes(model: str, kv_dtype: str) -> int:

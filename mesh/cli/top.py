@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvmesh.cli.files import STDIN, read_text
 from kvmesh.cli.live import follow
 from kvmesh.cli.options import ClusterFlags
 from kvmesh.cli.output import (
@@ -59,6 +60,10 @@ def top(
             "time), disk (offloading), kept (retention by label), or tenant (usage and quotas)."
         ),
     ] = By.NODE,
+    tenant: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Show this tenant or salt, with its tag. '-' reads it from stdin."),
+    ] = None,
     once: Annotated[bool, typer.Option("--once", help="Print the table once and exit.")] = False,
     cluster: ClusterFlags,
 ) -> int:
@@ -69,10 +74,16 @@ def top(
     view. "saved" is the prefill time that loads saved. With --by disk, "pending" counts chunks not yet written, and
     "writes/day" is full drive writes per day (DWPD).
     """
+    from kvmesh.keys.descriptions import tag_of
+
+    if tag := tag_of(read_text(STDIN, "--tenant").rstrip("\r\n") if tenant == "-" else tenant or ""):
+        by = By.TENANT
+        print_note(f"its tag is {tag}")
 
     def read() -> Document:
         with cluster.open() as client:
-            return client.top()
+            found = client.top()
+        return found | {"tenants": [row for row in found.get("tenants", ()) if row["tag"] == tag]} if tag else found
 
     if not cluster.as_json and not once and console().is_terminal:
         return _follow(by, read)
@@ -85,7 +96,7 @@ def top(
     elif not document["nodes"]:
         print_note("no agents found")
     else:
-        print_note(NO_ROWS[by])
+        print_note("it is not among the largest tenants" if tag else NO_ROWS[by])
     return 0 if rows else 1
 
 
@@ -110,8 +121,8 @@ NODE_COLUMNS = (
     Column("hit rate", number=True),
     Column("loaded", number=True),
     Column("misses", name=True),
-    Column("in", number=True),
-    Column("out", number=True),
+    Column("in", number=True, spare=True),
+    Column("out", number=True, spare=True),
     Column("memory", number=True),
     Column("saved", number=True),
 )
@@ -137,7 +148,7 @@ SOURCE_COLUMNS = (
 )
 DISK_COLUMNS = (
     Column("node", lambda node: node["name"], name=True),
-    Column("state", lambda node: ", ".join(sorted({disk["state"] for disk in node["disk"]["disks"]})), name=True),
+    Column("state", lambda node: _disk_states(node), name=True),
     Column("used", lambda node: _share(node["disk"]["chunk_bytes"], node["disk"]["size_bytes"]), number=True),
     Column("pinned", lambda node: human_bytes(node["disk"].get("pinned_bytes")), number=True),
     Column("written", lambda node: human_count(node["disk"]["written"]), number=True),
@@ -219,15 +230,19 @@ def _node_row(node: Document, before: Mapping[str, Document] | None, seconds: fl
         return NOTHING if earlier is None else f"{human_bytes(max(0, round((node[name] - earlier) / seconds)))}/s"
 
     return [
-        node["name"],
+        node["name"] + (" (cache)" if node.get("cache_node") else ""),
         _cached(node),
         human_count(node["local_chunks"] + node["fetched_chunks"]),
-        "cache node" if node.get("cache_node") else misses or "0",
+        NOTHING if node.get("cache_node") else misses or "0",
         moved("bytes_in"),
         moved("bytes_out"),
         _share(node["held_bytes"], node["memory_bytes"]),
         human_age(node["saved_prefill_s"]),
     ]
+
+
+def _disk_states(node: Document) -> str:
+    return ", ".join(sorted({"ok" if disk["state"] == "used" else disk["state"] for disk in node["disk"]["disks"]}))
 
 
 def _cached(node: Document) -> str:

@@ -107,6 +107,8 @@ def warm(
 
 def _documents(files: list[Path], form: str) -> Iterator[tuple[str, Document]]:
     for path in files:
+        if path.is_dir():
+            raise SettingsError(f"{path} is a directory: pass its files, as in {path / '*'}")
         text = read_text(path, "FILE")
         if not text.strip():
             raise SettingsError(f"FILE {path} is empty")

@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
@@ -21,6 +21,14 @@ from kvmesh.transport.errors import CallerError
 
 if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
+
+
+class ServedModel(NamedTuple):
+    """A model's name in requests, its namespace, and some engines that serve it."""
+
+    name: str
+    space: Namespace
+    engine_urls: list[str]
 
 
 class ClusterClient(ABC):
@@ -116,6 +124,14 @@ class ClusterClient(ABC):
         served: dict[str, str] = load.get("serves", {}) | load.get("serves_with_lookahead", {})
         return {name: namespace_from_json(space.encode()) for name, space in served.items()}
 
+    def cluster_models(self) -> list[ServedModel]:
+        """The models of all nodes, those of this node's running engines first: `(name, space, engine_urls)`."""
+        if "engines" not in self.nodes()["nodes"][0]:  # an older node
+            urls = self.engine_urls()
+            return [ServedModel(name, space, urls) for name, space in self.models().items()]
+        found = self._ask(queries.ModelsQuery())["models"]
+        return [ServedModel(name, namespace_from_json(space.encode()), urls) for name, space, urls in found]
+
     def engine_urls(self) -> list[str]:
         """The URLs of the engines on this node, from the agent's `--engine` and their own `engine_url`."""
         return list(self._ask(queries.LoadQuery()).get("engines", ()))
@@ -137,7 +153,7 @@ class ClusterClient(ABC):
         return self._ask(queries.NodesQuery())
 
     def map(self) -> dict[str, Any]:
-        """The cluster index by namespace and node: `{"complete", "entries", "missing", "namespaces", "nodes"}`."""
+        """The cluster index in totals: `{"complete", "entries", "missing", "models", "namespaces", "nodes"}`."""
         return self._ask(queries.MapQuery())
 
     def stats(self) -> dict[str, Any]:

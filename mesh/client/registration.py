@@ -42,7 +42,7 @@ READ_ONLY: Final = 8
 EXIT_WAIT_S: Final = 5.0
 GPU_BYTES_MAX = 448 * MIB
 """For page tables and staging buffers together. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is
-not torch's (``v1/worker/extensible_kv_cache.py``)."""
+not torch's (``vllm/v1/worker/extensible_kv_cache.py``)."""
 ENGINE_SHARE: Final = 0.1
 """Free memory beyond this share of the GPU may be used, too."""
 FREE_BYTES_MIN: Final = 256 * MIB

@@ -51,6 +51,7 @@ from kvmesh.protocol.queries import (
     LoadQuery,
     LocateQuery,
     MapQuery,
+    ModelsQuery,
     NodesQuery,
     RouteQuery,
     StatsQuery,
@@ -124,7 +125,15 @@ class MeshProcess:
             return await self.handle(CALL_PREFIX + encode(msgspec.structs.replace(query, will_send=False)))
         if isinstance(
             query,
-            NodesQuery | MapQuery | LocateQuery | ExplainQuery | LastGetsQuery | LoadQuery | TopQuery | StatsQuery,
+            NodesQuery
+            | MapQuery
+            | ModelsQuery
+            | LocateQuery
+            | ExplainQuery
+            | LastGetsQuery
+            | LoadQuery
+            | TopQuery
+            | StatsQuery,
         ):
             return await self.handle(request)
         raise ProtocolError(

@@ -62,6 +62,10 @@ class NodesQuery(_Query, frozen=True, tag="nodes"):
     """The members of the mesh."""
 
 
+class ModelsQuery(_Query, frozen=True, tag="models"):
+    """The models of all agents. Only for a node whose *nodes* document has ``engines``."""
+
+
 class MapQuery(_Query, frozen=True, tag="map"):
     """The totals of all chunks, by namespace and by node."""
 
@@ -411,6 +415,7 @@ class Signals(msgspec.Struct):
 ClusterQuery = (
     NodesQuery
     | MapQuery
+    | ModelsQuery
     | LocateQuery
     | RouteQuery
     | ExplainQuery

@@ -1,1 +1,1 @@
-"""Whose chunks these are: their labels, tenants and served models, as purges and the CLI need them."""
+"""Records the labels, tenants and served models of chunks."""

@@ -1,1 +1,1 @@
-"""An agent's part of ``kvmesh purge``: deleting the matches, and knowing which other agents must be reached."""
+"""Deletes a purge's matches, and knows which agents it must reach."""

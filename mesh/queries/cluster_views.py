@@ -23,15 +23,17 @@ from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.queries.agent_reports import AgentReports
+from kvmesh.queries.cache_map import by_model, served_names
 from kvmesh.queries.explain import Explainer
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.top import Top
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.loads import NO_LOAD, NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.route import RouteQueryHandler
 from kvmesh.transport.errors import CallerError
 
 RATE_PEERS_MAX: Final = 5
+ENGINES_LISTED_MAX: Final = 4
 LARGEST_LISTED: Final = 128
 KINDS_LISTED_MAX: Final = 1024
 """*map* lists the largest namespaces, and one of each kind that these lack. Both together fit a frame."""
@@ -114,6 +116,29 @@ class ClusterViews:
             "join_refusal": self._discovery.join_refusal,
             "joining": self._discovery.is_joining,
         }
+
+    async def nodes_and_engines(self) -> dict[str, Any]:
+        """`nodes`, with the engines of each agent that responds."""
+        loads, document = await self.route.loads(), self.nodes()
+        for node in document["nodes"]:
+            node["engines"] = loads.get(node["name"], NO_LOAD).statuses
+        return document
+
+    async def map_and_models(self) -> dict[str, Any]:
+        """`map`, with the totals by model."""
+        models = await by_model(self._discovery.map, served_names((await self.route.loads()).values()))
+        return self.map() | models
+
+    async def models(self) -> dict[str, Any]:
+        """Each served name and namespace, with the URLs of its engines. Running engines come first, and among them
+        those of this node."""
+        own = self._discovery.identity.name
+        loads, found = await self.route.loads(), dict[tuple[str, str], list[str]]()
+        for node in sorted(loads, key=lambda node: (loads[node].is_down, node != own)):
+            for name, space in loads[node].serves.items():
+                urls = [url for url in loads[node].engines if name in loads[node].of(url).serves]
+                found.setdefault((name, space), []).extend(urls)
+        return {"models": [[*served, urls[:ENGINES_LISTED_MAX]] for served, urls in found.items()]}
 
     def map(self) -> dict[str, Any]:
         """Totals by namespace and by node."""

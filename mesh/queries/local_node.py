@@ -64,6 +64,7 @@ class LocalNode(NamedTuple):
                 tokens = fields.get("chunk_tokens") or 0
                 row |= {
                     "tier": tier,
+                    "tail": str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT),
                     "bytes": chunk.size_bytes,
                     "age_s": round(now - chunk.made_s, 1) if chunk.made_s else None,
                     "maker": chunk.maker or None,
@@ -76,4 +77,4 @@ class LocalNode(NamedTuple):
                     "unwritten": self.held.is_unwritten(key),
                 }
             rows.append(row)
-        return rows
+        return rows if chain else sorted(rows, key=lambda row: row.get("tail", False))

@@ -70,9 +70,11 @@ class QueryHandler:
             case queries.LoadQuery():
                 return views.all_models if self._reports is None else self._reports.load().encode()
             case queries.NodesQuery():
-                document = views.nodes()
+                return _later(views.nodes_and_engines)
+            case queries.ModelsQuery():
+                return _later(views.models)
             case queries.MapQuery():
-                document = views.map()
+                return _later(views.map_and_models)
             case queries.ModelSpacesQuery():
                 document = views.model_spaces(query.model, query.revision)
             case queries.LocateQuery():

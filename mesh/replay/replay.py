@@ -61,7 +61,7 @@ KEEP_S: Final = 600.0
 class TracedRequest(msgspec.Struct):
     """One row of a trace. If two requests begin with the same ids, they have the same prefix."""
 
-    timestamp: Annotated[float, msgspec.Meta(ge=0)]
+    timestamp: Annotated[float, msgspec.Meta(ge=0, le=1e20)]
     """Milliseconds."""
     input_length: Annotated[int, msgspec.Meta(ge=1)]
     output_length: Annotated[int, msgspec.Meta(ge=0)]

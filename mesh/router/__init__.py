@@ -1,1 +1,4 @@
-"""The process ``kvmesh router``: HTTP proxy, endpoint picker and engine health. `kvmesh.routing` has its cost model."""
+"""Runs `kvmesh router`, the KV-aware proxy and endpoint picker.
+
+It follows the health of engines. `kvmesh.routing` has its cost model.
+"""

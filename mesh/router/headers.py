@@ -15,7 +15,7 @@ LINE_BYTES_MAX: Final = 64 << 10
 VIA: Final = f"1.1 kvmesh-{secrets.token_hex(4)}"
 """This process, in the header ``Via``."""
 RANK: Final = "x-data-parallel-rank"
-"""Selects a data-parallel rank of vLLM (``entrypoints/generate/base/serving.py``)."""
+"""Selects a data-parallel rank of vLLM (``vllm/entrypoints/generate/base/serving.py``)."""
 PREFILLER: Final = "x-prefiller-host-port"
 SIDECAR_TARGETS: Final = (PREFILLER, "x-encoder-hosts-ports", "x-kv-cache-source-host-port")
 """llm-d's sidecar connects to the addresses in these, so no client may set them (llm-d-router at ebab68792,

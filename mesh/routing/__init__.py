@@ -1,1 +1,4 @@
-"""The cost model that selects a node for a prompt. `kvmesh.router`, ``kvmesh route`` and ``replay`` all use it."""
+"""Selects the node with the lowest expected TTFT for a prompt.
+
+`kvmesh.router`, ``kvmesh route`` and ``replay`` all use this cost model.
+"""

@@ -31,6 +31,9 @@ RATE_KEPT_S: Final = 600.0
 """A rate changes with the model and the machine, not with the load."""
 SERVED_KEPT_S: Final = 86_400.0
 """An idle engine reports nothing, but its chunks are still there."""
+REPLACED_S: Final = 600.0
+"""How long an engine is listed as down while another one serves its model on the node, unless ``--engine`` names it."""
+STALLED_S: Final = 30.0
 LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
 SILENT_S: Final = 5.0
@@ -66,6 +69,16 @@ class RelayedReport(msgspec.Struct):
     report: msgspec.Raw
 
 
+class EngineStatus(msgspec.Struct, frozen=True):
+    """An engine as its agent sees it."""
+
+    url: str
+    model: str
+    state: str
+    """``up``; ``leaving``; ``stalled``: no step or report for `STALLED_S`; ``down``: it has disconnected; ``absent``:
+    ``--engine`` names it, but it has never reported."""
+
+
 NO_REPORT: Final = EngineReport()
 
 
@@ -97,6 +110,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """The namespaces of each engine configuration. Older nodes neither send nor read it."""
     reports: tuple[RelayedReport, ...] = ()
     """One for each running process. Older nodes neither send nor read it."""
+    statuses: tuple[EngineStatus, ...] = ()
+    """Older nodes neither send nor read it."""
     ranks: Annotated[int, msgspec.Meta(ge=1)] = 1
     """The processes of which this is the mean."""
     report: EngineReport = NO_REPORT
@@ -138,6 +153,11 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     def role_of(self, url: str) -> str | None:
         """The role of the engine at `url`. None: no engine has reported lately."""
         return None if self.queue_tokens is None else self.roles.get(url, self.roles.get("", "both"))
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the node had engines, and all have disconnected."""
+        return {engine.state for engine in self.statuses} - {"absent"} == {"down"}
 
     @property
     def only_prefills(self) -> bool:
@@ -261,8 +281,26 @@ class EngineLoads:
             by_engine=self._by_engine(now),
             is_draining=is_draining,
             reports=reports,
+            statuses=self._statuses(now, default),
             sets=tuple({one: None for engine, (one, _) in reversed(self._sets.items()) if engine not in self._ended}),
         )
+
+    def _statuses(self, now: float, default_url: str) -> tuple[EngineStatus, ...]:
+        """One for each URL. A running process replaces one that has ended."""
+        fresh, found = self._fresh(now), dict[str, EngineStatus]()
+        running = {model for engine in fresh.keys() - self._ended for model in fresh[engine]}
+        for engine in sorted(fresh, key=lambda engine: engine not in self._ended):
+            url, model = self._told_urls.get(engine, (default_url,))[0], next(iter(fresh[engine]))
+            text, reported_at = self._reports.get(engine, (b"", self._serves[engine][1]))
+            report, age_s = read_report(text) or NO_REPORT, now - reported_at
+            if engine not in self._ended:
+                is_stalled = report.since_step_s is not None and report.since_step_s + age_s > STALLED_S
+                state = "stalled" if is_stalled else "leaving" if report.is_leaving else "up"
+                found[url or model] = EngineStatus(url, model, state)
+            elif age_s < REPLACED_S or model not in running or url in self.urls:
+                found[url or model] = EngineStatus(url, model, "down")
+        named = self.urls if all(engine.url for engine in found.values()) else ()
+        return (*found.values(), *(EngineStatus(url, "", "absent") for url in named if url not in found))
 
     def _by_engine(self, now: float) -> dict[str, NodeLoad]:
         """The ranks of a data-parallel server are processes with one URL."""

@@ -199,7 +199,12 @@ class RouteQueryHandler:
         """The document of *route*: the selected node first, then the others by their cost."""
         keys = unpack_keys(query.keys)
         prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
-        loads = await self.loads(query.nodes)
+        reported = await self.loads(query.nodes)
+        loads = {name: load for name, load in reported.items() if not load.is_down}
+        # A client without a URL may be a script that calls `tell_load` for its engine, and then disconnects.
+        loads = loads or {name: load for name, load in reported.items() if not any(one.url for one in load.statuses)}
+        if reported and not loads:
+            return NOBODY | {"reason": "all engines are down: see `kvmesh nodes`"}
         loads = {name: loads[name] for name in _decoding(loads, loads)}
         if keys and (held := next(iter(self._discovery.map.holders(keys[0]).values()), None)):
             base = self._discovery.map.base_of(held.namespace_id)

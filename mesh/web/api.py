@@ -6,7 +6,7 @@ The documents under ``/api/v1`` are the answers to the queries of `kvmesh.protoc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -49,22 +49,20 @@ class Api:
 
     def routes(self) -> list[web.RouteDef]:
         """All paths."""
-        documents = {"nodes": self._queries.views.nodes, "map": self._queries.views.map, "stats": self._queries.stats}
+        views = self._queries.views
+        collected = {"top": views.top.document, "nodes": views.nodes_and_engines, "map": views.map_and_models}
         return [
             *(web.get(path, partial(_file, PAGE / name)) for path, name in PAGE_PATHS.items()),
             web.get("/metrics", self._metrics),
             web.get("/api/v1/openapi.json", partial(_document, partial(openapi.describe, Prompt))),
             web.get("/api/v1/overview", self._overview_document),
             web.get("/api/v1/models", self._models),
-            web.get("/api/v1/top", self._top),
-            *(web.get(f"/api/v1/{name}", partial(_document, make)) for name, make in documents.items()),
+            *(web.get(f"/api/v1/{name}", partial(_collected, collect)) for name, collect in collected.items()),
+            web.get("/api/v1/stats", partial(_document, self._queries.stats)),
             web.post("/api/v1/locate", self._locate),
             web.post("/api/v1/explain", self._explain),
             web.post("/api/v1/inspect", self._inspect),
         ]
-
-    async def _top(self, _: web.Request) -> web.Response:
-        return json_response(await self._queries.views.top.document())
 
     async def _overview_document(self, _: web.Request) -> web.Response:
         return web.Response(body=await self.overview.document(), content_type="application/json")
@@ -102,6 +100,10 @@ class Api:
 
 async def _document(make: Callable[[], object], _: web.Request) -> web.Response:
     return json_response(make())
+
+
+async def _collected(collect: Callable[[], Awaitable[object]], _: web.Request) -> web.Response:
+    return json_response(await collect())
 
 
 async def _file(path: Path, _: web.Request) -> web.FileResponse:

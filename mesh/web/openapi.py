@@ -39,6 +39,9 @@ _MEMBERS: Final = _list(
 _MAP: Final = _object(
     numbers="entries missing",
     complete=_FLAG,
+    models=_list(
+        texts="model revision", numbers="tokens bytes distinct_bytes memory_bytes disk_bytes nodes", served_as=_TEXT
+    ),
     namespaces=_list(texts="id model", numbers="nodes chunks bytes"),
     nodes=_list(texts="name fingerprint", numbers="epoch seq chunks bytes", complete=_FLAG, tiers=_ANY),
 )

@@ -25,6 +25,7 @@ from kvmesh.breaks.detector import ADVICE
 from kvmesh.discovery import ClusterMap, Discovery, NamespaceSummary
 from kvmesh.keys import descriptions
 from kvmesh.protocol.reasons import SOURCES
+from kvmesh.queries.cache_map import served_names
 from kvmesh.queries.cluster_views import ClusterViews
 from kvmesh.queries.top import RouterUsage
 from kvmesh.routing.loads import NodeLoad
@@ -141,7 +142,7 @@ def overview(
     ]
     states = {engine.url: engine.state[:TEXT_MAX] for router in routers.values() for engine in router.engines}
     others = [node for node in nodes["nodes"] if node["role"] != "agent" and node["state"] != "left"]
-    served = _served_names(loads)
+    served = served_names(loads.values())
     return {
         "node": nodes["nodes"][0]["name"],
         "join_refusal": nodes.get("join_refusal", ""),
@@ -179,12 +180,6 @@ def _load(load: NodeLoad | None, states: Mapping[str, str]) -> dict[str, Any]:
     }
 
 
-def _served_names(loads: Mapping[str, NodeLoad]) -> dict[tuple[str, str], str]:
-    """The names of models in requests, by the model and the revision of their namespaces."""
-    served = {description: name for load in loads.values() for name, description in reversed(load.serves.items())}
-    return {_model_of(descriptions.description_fields(text.encode())): name for text, name in served.items()}
-
-
 def _model_of(fields: Document) -> tuple[str, str]:
     return str(fields.get("model")), str(fields.get("revision"))
 
@@ -206,9 +201,8 @@ def _space(space: NamespaceSummary, names: Sequence[str], served: Mapping[tuple[
     """`variant` tells it from other namespaces of its model."""
     fields = descriptions.description_fields(space.description, space.tag)
     shard = fields.get("shard")
-    variant = ["tails"] * str(fields.get("layout")).startswith("tail of ") + ["tenant or salt"] * bool(
-        fields.get("tenant")
-    )
+    variant = ["tails"] * str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT)
+    variant += [f"{'salt' if space.tag else 'tenant'} {str(tag)[:8]}"] if (tag := fields.get("tenant")) else []
     variant += [f"rank {shard[0]}"] if isinstance(shard, list) and len(shard) == 2 and shard[1] != 1 else []
     return {
         "id": space.namespace_id.hex(),

@@ -1,4 +1,4 @@
-"""``python -m benchmarks``: which benchmarks there are, and the table of docs/performance.md."""
+"""``python -m benchmarks``: which benchmarks there are, and the table of benchmarks/README.md."""
 
 from __future__ import annotations
 

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 import kvmesh
+from kvmesh.transport.limits import QUIET_HEARTBEAT_TIMEOUT_S
 from tests.support.content import KIB, MIB, chain_of, space_of
 from tests.support.plane import Node, Plane
 from tests.support.waiting import wait_until
@@ -160,7 +161,7 @@ def test_a_connection_that_died_while_idle_is_found_out_and_replaced(plane: Plan
     for node in (a, c):
         node.wait_quiet(2 * D)
     chain = a.put(space, chain_of(space, 99, count))
-    plane.wait_known(chain, {"a": count})  # and follows its journal
+    wait_until(lambda: c.holders(chain) == {"a": count}, QUIET_HEARTBEAT_TIMEOUT_S + 15, "c follows the journal")
 
 
 def test_many_reads_from_several_peers_use_few_connections(plane: Plane) -> None:

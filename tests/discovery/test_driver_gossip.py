@@ -256,10 +256,17 @@ def test_two_processes_with_one_name_are_reported_with_both_addresses(caplog: py
         a = await here.start("a")
         first = await here.start("b", a, host="b1")
         await a.until_sees(b="alive")
-        second = await here.start("b", a, host="b2")
+        second = await here.start("b", a, host="b2", epoch=2000)
+        await asyncio.sleep(0.5)
+        assert second.discovery.conflicts(), "the newcomer learns it from its seed"
         await a.until(lambda: bool(a.discovery.conflicts()))
         conflict = a.discovery.conflicts()[0]
         assert {conflict.address, conflict.other_address} == {first.network.address, second.network.address}
+        assert "change --name" in second.discovery.join_refusal
+        assert not first.discovery.join_refusal
+        await first.kill()
+        await asyncio.sleep(30)
+        assert not second.discovery.join_refusal
 
     play(scene)
     said = [record.getMessage() for record in caplog.records if "duplicate node name b" in record.getMessage()]

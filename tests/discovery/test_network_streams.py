@@ -377,3 +377,8 @@ def test_a_refusal_of_any_length_is_bounded() -> None:
     assert len(sealed) < 1024
     with pytest.raises(WireError):
         CODEC.reader(answer=True).feed(b"\x0d\x81\xa5Error\xdb" + (100_000).to_bytes(4, "big") + b"x" * 100_000)
+
+
+def test_a_mesh_ports_greeting_is_not_blamed_on_the_key():
+    with pytest.raises(WireError, match="ZeroMQ"):
+        StreamCodec(Keyring([bytes(32)])).reader(answer=True).feed(b"\xff" + bytes(8) + b"\x7f")

@@ -177,7 +177,7 @@ def _call(func: Any, args: Any, kwargs: Any) -> Any:
     named = [one for one in (*args[1:], kwargs.get("device")) if isinstance(one, (str, torch.device))]
     where = moves.get(func) or (named[0] if named and (func in moves or "device" in kwargs) else None)
     with torch._C.DisableTorchFunctionSubclass():
-        if where is None:
+        if where is None or str(where) == "meta":
             return func(*args, **kwargs)
         to_gpu = torch.device(where).type == "cuda"
         if func in moves:

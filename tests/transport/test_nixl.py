@@ -171,6 +171,7 @@ def test_pieces_outside_of_either_arena_are_refused_at_once() -> None:
     async def main() -> None:
         async with side() as here:
             mover = nixl.NixlRemoteArena(here.end, nixl.NixlPeer(1, GOOD), ADDRESS)
+            await here.end._up.wait()
             for pieces in (
                 [CopyRun(0, memoryview(bytearray(10)))],
                 here.pieces((0, 0, 10), (SIZE - 9, 0, 10)),

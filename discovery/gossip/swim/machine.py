@@ -105,6 +105,11 @@ class Swim:
         return self._push_pull.is_joining
 
     @property
+    def has_namesake(self) -> bool:
+        """Whether a process that started earlier still uses this node's name."""
+        return self._prober.namesake is not None
+
+    @property
     def join_refusal(self) -> str:
         """See `PushPullSync.join_refusal`."""
         return self._push_pull.join_refusal

@@ -85,6 +85,8 @@ class Prober:
             beliefs.on_suspicion = self._on_suspicion
         self._namesakes: dict[int, Endpoint] = {}
         """Pings to where an earlier start of this node was, or another process that has its name."""
+        self.namesake: Endpoint | None = None
+        """An earlier process with this node's name, for as long as it answers."""
         beliefs.on_earlier_start = self._look_for_namesake
         self._relays: dict[int, _Relay] = {}
         self._next_at = 0.0
@@ -206,6 +208,9 @@ class Prober:
         elif (place := self._namesakes.pop(ack.seq, None)) is not None:
             self._context.counters.conflicts += 1
             self._context.app.on_conflict(self._context.own, place)
+            if self.namesake is None:
+                self.namesake = place
+                self._watch_namesake(now)
 
     def on_nack(self, nack: Nack) -> None:
         """One of those that were asked got no answer either. So it is not this node that hears badly."""
@@ -231,6 +236,13 @@ class Prober:
 
     def _stop_looking(self, number: int, _now: float) -> None:
         self._namesakes.pop(number, None)
+
+    def _watch_namesake(self, now: float) -> None:
+        if self.namesake is None or self.namesake in self._namesakes.values():  # the last ping has no answer
+            self.namesake = None
+        else:
+            self._look_for_namesake(self.namesake, now)
+            self._context.timers.call_at(now + self._context.profile.stream_timeout_s / 2, self._watch_namesake)
 
     # --- suspects -------------------------------------------------------------------------------------------------
 

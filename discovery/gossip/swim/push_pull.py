@@ -39,7 +39,7 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.swim.formulas import push_pull_interval_s
 from kvmesh.discovery.gossip.swim.nodes import ALIVE, DEAD, LEFT, SwimNode
 from kvmesh.discovery.gossip.swim.state_merger import StateMerger
-from kvmesh.discovery.gossip.wire.messages import Endpoint, Ping, PushPull
+from kvmesh.discovery.gossip.wire.messages import Endpoint, Ping, PushedNode, PushPull
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
 
 JOIN_DIALS_MAX: Final = 8
@@ -322,8 +322,22 @@ class PushPullSync:
             self._context.actions.append(RefusePushPull(event.token, problem))
             return
         self._context.counters.exchanges += 1
+        displaced = self._displaced_by(event.state)
         self._merger.merge(event.state, now)
-        self._context.actions.append(AnswerPushPull(event.token, self._merger.state(join=event.state.join)))
+        state = self._merger.state(join=event.state.join)
+        nodes = tuple(displaced.get(node.name, node) for node in state.nodes)
+        self._context.actions.append(AnswerPushPull(event.token, msgspec.structs.replace(state, nodes=nodes)))
+
+    def _displaced_by(self, state: PushPull) -> dict[str, PushedNode]:
+        """The live node whose name a newcomer takes. The newcomer is told of it, and checks whether it still runs."""
+        known = self._context.table.get(state.nodes[0].name) if state.join and len(state.nodes) == 1 else None
+        if (
+            known is None
+            or known.state is not ALIVE
+            or known.endpoint == Endpoint(state.nodes[0].ip, state.nodes[0].port)
+        ):
+            return {}
+        return {known.name: known.pushed()}
 
     # --- the next start -------------------------------------------------------------------------------------------
 

@@ -51,7 +51,7 @@ def open_sealed(keyring: Keyring, sealed: bytes, authenticated: bytes) -> bytes:
         except InvalidTag:
             continue
         return plain if sealed[0] == VERSION else _unpadded(plain)
-    raise WireError(Cause.UNDECRYPTABLE, "none of our keys opens it")
+    raise WireError(Cause.UNDECRYPTABLE, "it is encrypted with an unknown cluster key")
 
 
 def _unpadded(plain: bytes) -> bytes:

@@ -96,6 +96,10 @@ class StreamReader:
 def _read(
     came: bytearray, keyring: Keyring | None, label_header: bytes, authenticated: bytes, left_out: Counter[Cause]
 ) -> Reading[Message]:
+    while not came:
+        yield
+    if came[0] == _ZMTP:
+        raise WireError(Cause.UNKNOWN_KIND, "a ZeroMQ greeting")
     while (begins := label.header_bytes(came, label_header)) is None:
         yield
     del came[:begins]
@@ -199,5 +203,7 @@ def _encode(message: Message) -> bytes:
 
 _PUSH_PULL: Final = bytes([Kind.PUSH_PULL])
 _USER: Final = bytes([Kind.USER])
+_ZMTP: Final = 0xFF
+"""The first byte that a mesh port sends."""
 _COMPRESS: Final = bytes([Kind.COMPRESS])
 _label_header: Final = label.header

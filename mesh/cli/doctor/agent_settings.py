@@ -11,11 +11,12 @@ from typing import Final
 
 from kvmesh.cli.doctor import probe
 from kvmesh.cli.doctor.checks import Finding, check_file_system, why_taken
+from kvmesh.client.warm import Engine
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
 from kvmesh.disk.volume import FOLDER
 from kvmesh.node.addresses import bind_address
 from kvmesh.settings import GOSSIP_PORT_DEFAULT, AgentSettings, parse_address, parse_disk
-from kvmesh.transport.errors import SettingsError
+from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
 from kvmesh.transport.limits import GIB
 
 SEEDS_PROBED_MAX: Final = 3
@@ -32,6 +33,7 @@ def check_settings(settings: AgentSettings, *, agent_runs: bool) -> Iterator[Fin
     except SettingsError as error:
         yield Finding("cluster key", "problem", str(error))
         return
+    yield from map(_check_engine, settings.engines)
     if agent_runs:
         return
     if isinstance(port := settings.http_port, int) and (why := why_taken(host, port, socket.SOCK_STREAM)):
@@ -55,3 +57,13 @@ def _check_disk(path: Path, size_bytes: int) -> Finding:
     if room_bytes < size_bytes:
         return Finding("disk", "problem", f"{what}, not {size_bytes / GIB:.1f}", "use a smaller size")
     return Finding("disk", "ok", what)
+
+
+def _check_engine(url: str) -> Finding:
+    try:
+        Engine(url).ask("/health", timeout_s=probe.TIMEOUT_S)
+    except UnreachableError as error:
+        return Finding("--engine", "warning", str(error), "start the engine, or correct the URL")
+    except CallerError as error:
+        return Finding("--engine", "problem", f"{url}/health: {error}", "check the URL and the engine's log")
+    return Finding("--engine", "ok", f"{url} responds")

@@ -253,6 +253,7 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
     return [
         *_refusals(stats),
         *_other_quotas(members),
+        *(_check_engine(**engine) for own in members[:1] for engine in own.get("engines", ())),
         *map(_check_disk, disks),
         *notes,
         *map(_check_fallback, fallbacks),
@@ -268,6 +269,15 @@ def _other_quotas(members: Sequence[dict[str, Any]]) -> Iterator[Finding]:
     if others := [name for name, digest in shown.items() if digest != next(iter(shown.values()))]:
         what = f"--quota or --quota-by differs on {', '.join(others[:5])}{' and others' * (len(others) > 5)}"
         yield Finding("quotas", "warning", what, "give all agents the same; each logs its quotas at startup")
+
+
+def _check_engine(url: str, model: str, state: str, **_: object) -> Finding:
+    name = " at ".join(filter(None, (model, url)))
+    if state == "absent":
+        return Finding("engine", "warning", f"{name} has not connected", "start it with the connector and this socket")
+    if state in ("down", "stalled"):
+        return Finding("engine", "problem", f"{name} is {state}", "see the engine's log, and restart it")
+    return Finding("engine", "ok", f"{name} is {state}")
 
 
 def _refusals(stats: dict[str, Any]) -> Iterator[Finding]:

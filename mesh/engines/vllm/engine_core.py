@@ -29,8 +29,8 @@ def idle_blocks_watch(config: Any, cache_config: Any) -> Callable[[], bool]:
     """Returns whether no step in flight can write to a block that the calling engine allocates.
 
     With ``defer_block_free``, a request's blocks are freed only after the output of its last step, which follows all of
-    that step's writes (``v1/core/sched/scheduler.py``). A drafter writes after that output, and zeroing and HiSparse
-    touch blocks outside a request's steps.
+    that step's writes (``vllm/v1/core/sched/scheduler.py``). A drafter writes after that output, and zeroing and
+    HiSparse touch blocks outside a request's steps.
     """
     is_special = getattr(cache_config, "needs_kv_cache_zeroing", True) or config.speculative_config is not None
     if is_special or getattr(cache_config, "hisparse_host_num_blocks", None) or (engine := calling_engine()) is None:
@@ -54,8 +54,8 @@ def watch_arrivals(on_arrival: Callable[[Any], None]) -> None:
 def endpoint_of(parallel: Any, url: str, ports: int) -> tuple[str, int]:
     """The URL of this data-parallel rank, and its number among the ranks there. `ports`: the setting `engine_ports`.
 
-    An API server numbers the ranks that it serves from 0 (``v1/engine/input_processor.py``). With a port for each, a
-    host's ranks take consecutive ports (``entrypoints/launchers/dp_supervisor.py``).
+    An API server numbers the ranks that it serves from 0 (``vllm/v1/engine/input_processor.py``). With a port for each,
+    a host's ranks take consecutive ports (``vllm/entrypoints/launchers/dp_supervisor.py``).
     """
     index = int(getattr(parallel, "data_parallel_index", 0))
     if ports > 1 and (parts := urlsplit(url)).port:

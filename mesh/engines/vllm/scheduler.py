@@ -37,8 +37,8 @@ from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media
 from kvmesh.engines.vllm.handover.params import handover_of, is_for_decoder
-from kvmesh.engines.vllm.handover.sender import HandoverSender
 from kvmesh.engines.vllm.handover.wait import HandoverWait
+from kvmesh.engines.vllm.handover_sender import HandoverSender
 from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait

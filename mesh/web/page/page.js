@@ -85,12 +85,13 @@ function drawFigures({ nodes, nodes_total, moves, prompt_tokens, history }) {
   const silent = nodes.filter(isSilent).length;
   const [held, memory, asked] = [sum((node) => node.held_bytes), sum((node) => node.memory_bytes), sum(wanted)];
   const rate = history.at(-1)?.bytes_per_s ?? moves.reduce((total, move) => total + move.bytes_per_s, 0);
+  const byKvmesh = tokens && percent(cached({ prompt_tokens }) - (prompt_tokens.engine ?? 0), tokens);
   const figures = [
     ["Nodes", count(nodes_total), silent ? `${count(silent)} not responding` : "all responding"],
     ["Chunks cached", count(sum((node) => node.chunks)), bytes(sum((node) => node.bytes))],
     ["Memory in use", `${percent(held, memory)} %`, `of ${bytes(memory)}`],
     tokens
-      ? ["Hit rate", `${percent(cached({ prompt_tokens }), tokens)} %`, `of ${count(tokens)} prompt tokens`]
+      ? ["Hit rate", `${percent(cached({ prompt_tokens }), tokens)} %`, `${byKvmesh} % from kvmesh`]
       : ["Chunk hit rate", asked ? `${percent(sum(found), asked)} %` : "–", `of ${chunks(asked)}`],
     ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "across all engines"],
     ["Transfer rate", `${bytes(rate)}/s`, "between nodes"],

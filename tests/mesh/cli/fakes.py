@@ -12,6 +12,7 @@ import pytest
 import typer
 
 from kvmesh.cli import main, options
+from kvmesh.client.cluster import ServedModel
 from kvmesh.keys.namespace import Namespace
 
 SPACE = {
@@ -95,6 +96,9 @@ class FakeClusterClient:
     def locate(self, chain: Sequence[bytes]) -> Any:
         self.asked.append(list(chain))
         return self._document("locate")
+
+    def cluster_models(self) -> Any:
+        return [ServedModel(name, space, []) for name, space in self.documents.get("models", {}).items()]
 
     def models(self) -> Any:
         return self._document("models")

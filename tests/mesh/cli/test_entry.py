@@ -16,7 +16,7 @@ from tests.mesh.cli.fakes import Cli, FakeClusterClient
 COMMANDS = [
     "agent", "controller", "router", "nodes", "map", "locate", "route", "explain", "inspect", "top", "replay", "keys",
     "put", "get", "pin", "unpin", "evict", "purge", "drain", "warm", "check", "keygen", "doctor",
-    "demo", "bench",
+    "demo", "bench", "breaks",
 ]  # fmt: skip
 
 

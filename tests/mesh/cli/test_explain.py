@@ -42,14 +42,14 @@ def test_explain_shows_action_and_reason_per_chunk(cli: Cli, agents: LocalAgents
     prompt = ("explain", "--tokens", files / "t.json", "--space", files / "s.json")
     ran = cli(*prompt, *at(agents, "b"))
     assert ran.code == 1
-    assert ran.out.endswith("a get at b would return none of 5 chunks now\n")
+    assert "a get at b would return none of 5 chunks now\nif it was sent before, `kvmesh breaks`" in ran.out
     put(agents.mesh("a"), OURS, CHAIN[:4])
     agents.mesh("b").put(OURS, {key: tensor(OURS, 0) for key in CHAIN[:1]})
     agents.mesh("a").delete(CHAIN[3:4])
     agents.wait(b, lambda: b.node.discovery.map.departure(CHAIN[3]) is not None)
     for columns in ("80", "120"):
         ran = cli(*prompt, *at(agents, "b"), env={"COLUMNS": columns})
-        _, local, fetched, evicted, absent, _, last = ran.out.splitlines()
+        _, local, fetched, evicted, absent, _, last, _ = ran.out.splitlines()
         assert (ran.code, ran.err) == (0, "")
         assert [line.split()[:2] for line in (local, fetched, evicted, absent)] == [
             ["0", "use"], ["1-2", "fetch"], ["3", "compute"], ["4", "compute"]

@@ -30,7 +30,7 @@ def test_doctor_prints_findings_as_text_and_json(cli: Cli, monkeypatch: pytest.M
     ran = cli("doctor", "--json")
     document = json.loads(ran.out)
     assert (document["problems"], document["warnings"]) == (0, 1)
-    assert document["findings"][0] == {"name": "python", "status": "ok", "what": "3.11.7", "advice": ""}
+    assert document["findings"][0] == {"name": "python", "status": "ok", "what": "3.11.7", "advice": "", "figures": {}}
 
 
 def test_a_problem_is_exit_code_1(cli: Cli, monkeypatch: pytest.MonkeyPatch):

@@ -224,7 +224,8 @@ def test_numbers_in_the_file_are_numbers(cli: Cli, given: Given, tmp_path: Path)
         ("[proxy]\nname = 'r'", "proxy is not a setting"),
         (
             "[proxy]\nname = 'r'",
-            "body-memory, control-all, access-log, gateway-port, gateway-tls, and the tables [agent] and "
+            "body-memory, control-all, access-log, sort-tools, no-breaks, no-second-copies, "
+            "gateway-port, gateway-tls, and the tables [agent] and "
             "[controller] and [router]",
         ),
         ("mesh-port = '80'", "mesh-port must be an integer, not '80'"),

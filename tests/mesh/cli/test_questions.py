@@ -72,14 +72,14 @@ def test_nodes_at_80_columns(cli: Cli):
     assert max(map(len, out.splitlines())) <= 80
     for text in ("controller", "suspect", "127.0.0.1:41235", "12,345", "123.0 GiB", "0.31 ms"):
         assert text in out
-    assert not {"host", "up", "sync"} & set(out.splitlines()[0].split())
+    assert not {"host", "up", "changed"} & set(out.splitlines()[0].split())
 
 
 def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli):
     serf = {**PLAIN, "name": "s1", "role": "serf", "epoch": 0, "meta": {"dc": "x"}}
     cli.answer(FakeClusterClient({"nodes": {"nodes": [{**NODE, "name": "n1"}, serf]}}))
     header, first, second = cli("nodes", env={"COLUMNS": "80"}).out.splitlines()
-    assert header.split() == ["name", "role", "state", "address", "up", "chunks", "bytes", "sync", "rtt"]
+    assert header.split() == ["name", "role", "state", "address", "chunks", "bytes", "changed", "rtt"]
     assert first.split()[-3:] == ["0.4s", "0.31", "ms"]
     assert second.split()[:2] == ["s1", "serf"]
     assert second.split()[-2:] == ["-", "-"]
@@ -88,7 +88,7 @@ def test_nodes_with_short_names_have_the_age_of_the_head_at_80_columns(cli: Cli)
 def test_a_pipe_gets_every_column_in_one_line(cli: Cli):
     cli.answer(FakeClusterClient({"nodes": NODES}))
     header, first, second = cli("nodes").out.splitlines()
-    titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "sync", "rtt", "host"]
+    titles = ["name", "role", "state", "address", "up", "chunks", "bytes", "changed", "rtt", "host"]
     assert header.split() == titles
     assert first.startswith("inference-node-eu-17.example")
     assert first.endswith("8xH100, 96 cpus, 2.0 TiB")
@@ -188,7 +188,7 @@ def test_a_route_to_nobody_is_nothing_found(cli: Cli, tmp_path: Path):
     (tmp_path / "t.json").write_text("[1]")
     ran = cli("route", "--tokens", tmp_path / "t.json", "--space", tmp_path / "s.json")
     assert (ran.code, ran.out, ran.err) == (1, "", "kvmesh: no agent answers\n")
-    assert "no prompt given" in cli("route").err
+    assert "pass a prompt" in cli("route").err
     (tmp_path / "t.json").write_text("[]")
     assert "has no tokens" in cli("route", "--tokens", tmp_path / "t.json", "--space", tmp_path / "s.json").err
 

@@ -52,6 +52,9 @@ def test_a_controller_answers_every_question(tmp_path: Path) -> None:
         assert seen.map() == {
             "complete": True,
             "entries": 0,
+            "models": [],
+            "models_total": 0,
+            "sampled": False,
             "missing": 0,
             "unlisted": {"namespaces": 0, "chunks": 0, "bytes": 0},
             **nothing,

@@ -53,7 +53,7 @@ def test_a_metric_shows_a_dead_disk(agents):
         return [line for line in lines if line.startswith("kvmesh_disks{") and line.endswith(" 1.0")]
 
     assert states() == ['kvmesh_disks{state="used"} 1.0']
-    shutil.rmtree(node.folders[0] / "kvmesh")
+    shutil.rmtree(node.folders[0] / "kvmesh", ignore_errors=True)  # the agent may write its provenance meanwhile
     agents.wait_for(lambda: node.agent.disk.disks[0].sweep() or node.agent.disk.disks[0].is_out)
     assert (states(), node.disk()["errors"]) == (['kvmesh_disks{state="out_of_use"} 1.0'], 1)
 

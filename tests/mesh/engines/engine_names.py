@@ -50,7 +50,10 @@ READ = {
         Read("Request", "kv_transfer_params shared_prefix_boundary"),
         Read("SchedulerOutput", "kv_connector_block_state"),
         Read("ProcessorInputs", "mm_uuid_items"),
-        Read("EngineCore", "set_weight_version"),
+        Read("EngineCore", "set_weight_version scheduler preprocess_add_request"),
+        Read("Scheduler", "defer_block_free"),
+        Read("KVCacheConfig", "needs_kv_cache_zeroing hisparse_host_num_blocks"),
+        Read("KVTransferConfig", "enable_kv_checksum", since=(0, 36)),
     ],
     "sglang": [
         # SGLang makes `ServerArgs` from groups of fields.

@@ -137,7 +137,7 @@ def test_the_front_of_a_fetched_chain_is_evicted_last(agents: LocalAgents, ahead
         with mesh.get(SPACE, chain, deadline_s=5) as hit:
             assert (hit.count, hit.fetched) == (6, 4)
     agents.wait_for(lambda: r.store.stats().chunks == 6 and r.store.stats().leases == 0)
-    evicted = agents.do(lambda: list(r.store._chunks))
+    evicted = agents.do(lambda: [chunk.key for chunk in r.store.hottest()[::-1]])
     if ahead:  # what was here before is used by the get that follows
         assert [key for key in evicted if key in chain[2:]] == chain[:1:-1]
     else:

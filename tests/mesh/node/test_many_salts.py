@@ -54,6 +54,7 @@ def engine(agents):
 def test_requests_and_views_cost_no_more_calls_with_more_salts(agents, monkeypatch):
     monkeypatch.setattr("kvmesh.queries.misses.SPACES_FRESH_S", 0.0)
     monkeypatch.setattr("kvmesh.node.agent.EXPIRY_SWEEP_S", 3600)
+    monkeypatch.setattr("kvmesh.queries.cache_map.SAMPLE_CHUNKS", 200)
     agent, mesh, calls = agents.start("a", memory=64 << 20, quota_by="salt"), agents.mesh("a"), []
     for first, end in ((0, 200), (200, 4000)):
         for number in range(first, end):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,7 +22,6 @@ from kvmesh.transport.errors import CallerError
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, pair, put
 from tests.support.engine import StubEngine
-from tests.support.waiting import wait_until_async
 
 TEXT = "The keeper wrote down the weather, the ships, and what the sea had brought."[:64]
 """Four chunks: computing them takes long, and fetching them does not."""
@@ -91,22 +89,3 @@ def test_an_agent_fetches_what_it_is_told_of(agents: LocalAgents) -> None:
     controller = agents.start_controller("c", join=("a",))
     with pytest.raises(CallerError, match="only an agent"):
         agents.do(lambda: controller.queries.answer(queries.encode(question)))
-
-
-def test_a_router_follows_engines_again_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "LOAD_FRESH_S", 0.01)
-    begun: list[int] = []
-
-    async def work() -> None:
-        begun.append(len(begun))
-        if len(begun) == 1:
-            raise RuntimeError("an error of its own")
-        await asyncio.Event().wait()
-
-    async def run() -> None:
-        task = asyncio.create_task(process._run_forever(work))
-        await wait_until_async(lambda: len(begun) == 2, 5, "it begins again")
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-
-    asyncio.run(run())

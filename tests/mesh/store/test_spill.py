@@ -57,7 +57,7 @@ def test_retained_finished_and_expiring_chunks_are_not_offered():
     holder.store.retention.keep([b"kept"], Keep(1e9))
     holder.store.retention.finished.add(b"finished")
     holder.fill()
-    assert holder.offers() == []
+    assert holder.offers() == [[b"filler 0"], [b"filler 1"]]
 
 
 def test_the_window_grows_with_a_burst_of_puts():

@@ -23,6 +23,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 import kvmesh
 from kvmesh.keys.namespace import salted
 from kvmesh.node.agent import Agent
+from kvmesh.node.spill import Spiller
 from tests.mesh.tiers.support import SPACE, Node, purge_through
 from tests.support import content
 from tests.support.agents import LocalAgents
@@ -222,7 +223,11 @@ class Cluster(RuleBasedStateMachine):
     # --- the life of nodes -----------------------------------------------------------------------------------------
     @rule(at=number)
     def drain(self, at):
-        node = self._node(at)
+        with mock.patch.object(Spiller, "_willing", return_value={}):  # a spill could evict what a peer confirmed
+            self.settled()
+            self._drain(self._node(at))
+
+    def _drain(self, node):
         if len(self.live) <= 2 or self._is_broken(node):
             return
         held = self._held(node, everything=True)
@@ -267,7 +272,7 @@ class Cluster(RuleBasedStateMachine):
     @rule(at=number)
     def fail_disk(self, at):
         if (node := self._node(at)).sizes and not self._is_broken(node):
-            shutil.rmtree(node.folders[0] / "kvmesh")
+            shutil.rmtree(node.folders[0] / "kvmesh", ignore_errors=True)  # the agent may write a file meanwhile
             self.agents.do(lambda: node.agent.disk.disks[0]._put_out("its files were removed"))
             self.retained[node], self.pinned[node] = set(), set()
 

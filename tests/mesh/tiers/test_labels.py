@@ -182,7 +182,7 @@ def test_a_label_cannot_forge_a_line(agents, cli, tmp_path):
     node.mesh.tell_load(0, serves={"m": SPACE})
     (tmp_path / "t.json").write_text(str(tokens))
     prompt = ("--tokens", tmp_path / "t.json")
-    for words in (("explain", *prompt), ("inspect", *prompt), ("map",), ("top", "--by", "kept")):
+    for words in (("explain", *prompt), ("inspect", *prompt), ("map", "--by", "namespace"), ("top", "--by", "kept")):
         out = cli(*words, "--agent", node.mesh.socket, env={"COLUMNS": "200"}).out
         assert ("forged" in out, "\nforged" in out, "\x1b" in out) == (True, False, False), words
 

@@ -1,1 +1,1 @@
-"""Hands the KV cache of a prompt from a prefill engine to a decode engine. `params` describes the steps."""
+"""Hands the KV cache of a prompt from a prefill engine to a decode engine."""

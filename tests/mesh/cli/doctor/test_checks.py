@@ -78,7 +78,15 @@ def refuse(error: Exception) -> Callable[[Path], FakeMesh]:
 )
 def test_a_disk_of_the_agent(changes: dict[str, Any], status: str, says: str) -> None:
     disk = {"path": "/mnt", "chunks": 7, "writes_a_day": 0.25, "state": "used"} | changes
-    mesh = type("Mesh", (), {"stats": lambda _: {"disk": {"disks": [disk]}}, "close": lambda _: None})
+    mesh = type(
+        "Mesh",
+        (),
+        {
+            "stats": lambda _: {"disk": {"disks": [disk]}},
+            "nodes": lambda _: {"nodes": [{"meta": {}}]},
+            "close": lambda _: None,
+        },
+    )
     [finding] = checks.check_running(Path(), lambda _: mesh())
     assert finding.status == status
     assert says in finding.what

@@ -224,7 +224,7 @@ def test_pages_are_copied_whole_with_kernel_blocks_that_are_smaller(rng: random.
     assert chunk[3, 1, 2].view(torch.float32).tolist() == second[14:16, 3].flatten().tolist()
     other.write([chunk[1:3]], (1, 3), 1, [[2, 9]])()
     again = torch.zeros_like(chunk)
-    other.read([[0, 2, 9]], again)
+    other.read([[0, 2, 9]], [again])
     assert torch.equal(again[1:3, :, 1:], chunk[1:3, :, 1:])
     assert not again[0].any()
     assert not again[:, :, 0].any()

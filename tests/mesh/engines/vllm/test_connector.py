@@ -385,6 +385,6 @@ def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) ->
     engine = start()
     engine.worker.unregister_kv_caches()
     with pytest.raises(KVMeshError, match="sleep mode"):
-        engine.worker._connector_worker._caches[0].read([[0]], torch.zeros(4, 2, 1, 1024, dtype=torch.uint8))
+        engine.worker._connector_worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
     engine.worker.restore_kv_caches()
-    engine.worker._connector_worker._caches[0].read([[0]], torch.zeros(4, 2, 1, 1024, dtype=torch.uint8))
+    engine.worker._connector_worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])

@@ -109,12 +109,14 @@ def test_after_many_changes_the_agent_is_asked_again(
     told.wait(0, 2)
 
 
-def test_after_an_error_of_ours_nothing_piles_up(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BlockEvents, "_ask", lambda _: 1 / 0)
-    told.name(0)
-    wait_until(lambda: not told.events._thread.is_alive(), 10, "the thread has ended")
-    told.name(1, 2)
-    assert told.events._new.empty()
+def test_events_resume_after_an_error(agents, told, monkeypatch, caplog):
+    put(agents.mesh("a"), SPACE, CHAIN)
+    with monkeypatch.context() as patch:
+        patch.setattr(BlockEvents, "_ask", lambda _: 1 / 0)
+        told.name(0)
+        wait_until(lambda: "ZeroDivisionError" in caplog.text, 10, "it is logged")
+    told.name(0, 1)
+    told.wait(0, 1)
 
 
 def test_a_chunk_that_never_comes_is_forgotten(

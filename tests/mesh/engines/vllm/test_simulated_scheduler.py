@@ -57,7 +57,7 @@ def test_a_wrong_hint_costs_nothing_but_a_line(
     a.run()
     assert request.state == "over"
     assert "kvmesh ignores" in caplog.text
-    assert not shelf.kept
+    assert bool(shelf.kept) == ("label" in wrong), "a purge by label must still find the chunks"
 
 
 def test_the_last_token_is_computed_whatever_is_stored(start: Start) -> None:

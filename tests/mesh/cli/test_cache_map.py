@@ -1,0 +1,134 @@
+"""What a user asks about a cluster: what is cached where, who has a request, and which engine is down."""
+
+import asyncio
+import json
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvmesh.cli import options
+from kvmesh.cli.doctor.agent_settings import check_settings
+from kvmesh.cli.doctor.checks import check_running
+from kvmesh.discovery import ClusterMap
+from kvmesh.keys.descriptions import describe, tag_of
+from kvmesh.keys.namespace import Namespace
+from kvmesh.keys.prompts import with_salt
+from kvmesh.queries import cache_map
+from kvmesh.routing.loads import EngineLoads, ProcessId
+from tests.mesh.cli.fakes import SPACE, FakeClusterClient
+from tests.mesh.cli.test_explain import at, put
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+
+CHAT = Namespace(**SPACE, tenant="chat", shard=(0, 2))
+TOKENS = list(range(32))
+
+
+@pytest.fixture(autouse=True)
+def _fresh_loads(monkeypatch):
+    monkeypatch.setattr("kvmesh.routing.loads.LOAD_FRESH_S", 0.0)
+
+
+def store(mesh, space, tokens=TOKENS):
+    for rank in range(2):
+        put(mesh, shard := replace(space, shard=(rank, 2)), shard.chain(tokens))
+
+
+def test_shards_tails_salts_and_copies_are_one_row(cli, agents):
+    agents.start("a")
+    b = agents.start("b", join=("a",))
+    (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT})
+    store(mesh, CHAT)
+    store(agents.mesh("b"), CHAT)
+    store(mesh, with_salt(CHAT, "s"))
+    store(mesh, replace(CHAT, layout="tail of torch", chunk_tokens=4), TOKENS[:4])
+    agents.wait(b, lambda: b.node.discovery.map.entries == 18)
+    text = cli("map", "--json", *at(agents, "b")).out
+    [model] = json.loads(text)["models"]
+    assert (model["served_as"], model["tokens"]) == ("tiny", 32 + 32 + 4)
+    assert model["bytes"] - model["distinct_bytes"] == 8 * CHAT.chunk_bytes
+    assert [(row["node"], row["tokens"]) for row in model["by_node"]] == [("a", 68), ("b", 32)]
+    assert "chat" not in text, "the HTTP API has this document too"
+    rows = [line.split()[:3] for line in cli("map", *at(agents, "b")).out.splitlines()]
+    assert all(row in rows for row in (["a", "tiny", "68"], ["chat", "tiny", "68"]))
+    assert CHAT.id[:12] in cli("map", "--by", "namespace", *at(agents, "b")).out
+
+
+@pytest.mark.slow  # 20,000 copies
+def test_64_nodes_and_10000_salts_fit_one_screen(cli, monkeypatch):
+    monkeypatch.setattr(cache_map, "SAMPLE_CHUNKS", 2000)
+    cluster = ClusterMap(random=(random := Random(1)))
+    replicas = [cluster.open(f"node-{number}") for number in range(64)]
+    bases = [replace(CHAT, model=f"m{number % 10}", tenant=str(number)) for number in range(20)]
+    for replica in replicas:
+        replica.descriptions = {bytes.fromhex(base.id): json.dumps(describe(base)).encode() for base in bases}
+    for salt in range(10_000):
+        key, space_id = random.randbytes(32), random.randbytes(16)
+        for replica in random.sample(replicas, 2):
+            replica.admit([key], space_id, 1 << 30, 2)
+            replica.holdings.tally.link(space_id, bytes.fromhex(bases[salt % 20].id) + bytes(8))
+    document = asyncio.run(cache_map.by_model(cluster, {})) | {"complete": True, "entries": 20_000, "nodes": []}
+    assert [model["tokens"] for model in document["models"]] == [8000] * 10
+    monkeypatch.setattr(options, "open_cluster_client", FakeClusterClient({"map": document}).open)
+    lines = cli("map", env={"COLUMNS": "80"}).out.splitlines()
+    assert (len(lines) <= 24, max(map(len, lines)) <= 80, "estimated" in lines[-1]) == (True, True, True)
+    assert cli("map", "--by", "node").out.count("node-") == 640
+
+
+@pytest.mark.parametrize("command", ["locate", "route", "explain"])
+def test_a_cache_node_answers_for_a_request_with_a_salt(cli, agents, tmp_path, monkeypatch, command):
+    agents.start("a")
+    cache = agents.start("c", join=("a",), is_cache_node=True)
+    (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT}, url="http://127.0.0.1:1")
+    store(mesh, with_salt(CHAT, "s"))
+    agents.wait(cache, lambda: cache.node.discovery.map.entries == 8)
+    monkeypatch.setattr("kvmesh.client.warm.Engine.ask", lambda *_: json.dumps({"tokens": TOKENS}))
+    (request := tmp_path / "r.json").write_text('{"messages": [{"role": "user", "content": "hi"}], "cache_salt": "s"}')
+    ran = cli(command, "--request", request, *at(agents, "c"))
+    expected = {"locate": "a 4 4 ram", "route": "a: 4 of 4 chunks cached", "explain": "4 of 4 chunks"}[command]
+    assert (ran.code, expected in " ".join(ran.out.split())) == (0, True)
+    assert expected not in " ".join(cli(command, "--text", "no salt", *at(agents, "c")).out.split())
+
+
+def test_a_node_whose_engine_is_down_says_so_and_gets_no_route(cli, agents):
+    agents.start("a")
+    agents.wait_alive(agents.start("b", join=("a",)), "a")
+    asker = agents.mesh("b")
+    with agents.mesh("a") as mesh:
+        mesh.tell_load(0, serves={"tiny": CHAT}, url="http://127.0.0.1:1")
+        assert "tiny up" in cli("nodes", *at(agents, "b")).out
+    wait_until(lambda: "a: engine http://127.0.0.1:1 is down" in cli("nodes", *at(agents, "b")).err, 5, "it is down")
+    assert [one["node"] for one in asker.route(CHAT, [])["candidates"]] == ["b"]
+    assert "engines are down" in asker.route(CHAT, [], nodes=["a"])["reason"]
+    [finding] = check_running(at(agents, "a")[1], options.open_mesh)
+    assert (finding.name, finding.status) == ("engine", "problem")
+
+
+def test_an_engines_states():
+    def states(now):
+        return [engine.state for engine in loads.load(now, {}).statuses]
+
+    loads, report = EngineLoads(("u",)), {"queue_tokens": 0, "serves": {"m": "{}"}, "report": b'{"since_step_s": 0}'}
+    assert (states(0), loads.load(0, {}).is_down) == (["absent"], False)
+    loads.tell(ProcessId(1, "x"), 0, **report)
+    assert (states(1), states(60)) == (["up"], ["stalled"])
+    loads.ended(ProcessId(1, "x"))
+    assert states(61) == ["down"]
+    loads.tell(ProcessId(2, "y"), 62, **report)
+    assert states(62) == ["up"]
+
+
+def test_doctor_asks_the_engine(agents):
+    settings = replace(agents.start("a").settings, engines=(f"http://127.0.0.1:{free_port()}",))
+    [finding] = check_settings(settings, agent_runs=True)
+    assert (finding.status, "does not respond" in finding.what) == ("warning", True)
+
+
+def test_a_dry_drain_moves_nothing_and_top_gives_a_tenants_tag(cli, agents):
+    agents.start("a")
+    agents.wait_alive(agents.start("b", join=("a",)), "a")
+    store(mesh := agents.mesh("b"), CHAT)
+    assert "b would move up to 8 chunks" in cli("drain", "--dry-run", *at(agents, "b")).out
+    assert [node["chunks"] for node in mesh.nodes()["nodes"]] == [8, 0]
+    assert tag_of("chat") in cli("top", "--tenant", "chat", *at(agents, "b")).out
