@@ -1,6 +1,6 @@
 """How fast chunks come from other nodes: ``python -m benchmarks.wire [--json] [--rounds N] [--only SECTION]…``.
 
-Every figure of the data plane, each beside its baseline in the same run; docs/performance.md says what they mean. All
+Every figure of the data plane, each beside its baseline in the same run; benchmarks/README.md says what they mean. All
 of it is on one machine: agents are processes, and the network is loopback.
 """
 

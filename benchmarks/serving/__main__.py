@@ -71,7 +71,7 @@ def _parser() -> argparse.ArgumentParser:
     )  # fmt: skip
     engines.add_argument("--model", type=Path, metavar="FOLDER", help="serve this model, on one GPU for each engine")
     add("--engines", type=int, metavar="N", help="default 4 with --pace, else 2")
-    add("--long-prefill", type=int, default=0, metavar="TOKENS", help="with --pace: long_prefill_token_threshold")
+    add("--long-prefill", type=int, default=2048, metavar="TOKENS", help="with --pace: long_prefill_token_threshold")
     add("--trace", type=Path, metavar="FILE", help="for agents: what benchmarks.agent_trace writes")
     folders = parser.add_mutually_exclusive_group()
     folders.add_argument("--out", type=Path, metavar="DIR", help="for results and logs (default: a new one)")
