@@ -171,21 +171,18 @@ def test_pieces_outside_of_either_arena_are_refused_at_once() -> None:
     async def main() -> None:
         async with side() as here:
             mover = nixl.NixlRemoteArena(here.end, nixl.NixlPeer(1, GOOD), ADDRESS)
-            await here.end._up.wait()
             for pieces in (
                 [CopyRun(0, memoryview(bytearray(10)))],
                 here.pieces((0, 0, 10), (SIZE - 9, 0, 10)),
                 here.pieces((-1, 0, 10)),
                 here.pieces((1 << 63, 0, 10)),
             ):
-                with pytest.raises(UnreachableError):
+                with pytest.raises(UnreachableError) as refused:
                     mover.start_transfer(pieces)
+                assert "restarting" not in str(refused.value)
+            with pytest.raises(UnreachableError, match="restarting"):  # it is inside, but no process runs
+                mover.start_transfer(here.pieces((SIZE - 10, SIZE - 10, 10)))
             assert here.end.transfers_of(mover) == []
-            await mover.start_transfer([CopyRun(0, here.bytes[:0])]).wait()
-            move = mover.start_transfer(here.pieces((SIZE - 10, SIZE - 10, 10)))
-            await move.stop()  # no process has it
-            with pytest.raises(UnreachableError, match="cancelled"):
-                await move.wait()
             await mover.close()
 
     asyncio.run(main())
