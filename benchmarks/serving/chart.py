@@ -16,7 +16,7 @@ from benchmarks.serving.results import SYSTEMS
 from benchmarks.serving.workloads import AGENT_SCALE
 
 MEASURES = {"ttft_p50_ms": "median", "ttft_mean_ms": "mean", "ttft_p90_ms": "p90"}
-TITLE = "TTFT of coding agents, in seconds at full scale"
+TITLE = "TTFT of coding agents, in seconds at full scale; lower is better"
 TEXT, OUR_BAR, OTHER_BAR = "#747d87", "#2f81f7", "#8b949e"
 LABELS_WIDTH, VALUE_WIDTH, BAR_WIDTH, PANEL_WIDTH = 180, 38, 150, 200
 TOP, ROW_HEIGHT, CAPTION_CHARS = 46, 23, 120

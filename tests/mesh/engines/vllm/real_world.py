@@ -89,7 +89,7 @@ class Engine:
         config.cache_config.kv_cache_layout = family.layout
         clock = itertools.count(0.0, 60.0)  # a lost agent is tried again at once
 
-        def link(_):
+        def link(_, **_log):
             return AgentLink(lambda: shelf, clock=lambda: next(clock))
 
         with (
