@@ -21,10 +21,15 @@ from kvmesh.router.engine import Attempt
 from tests.support.ports import free_port
 
 
+def _text_of(content: Any) -> str:
+    """Like vLLM, it gives a template the same text for a string and for a list with that one text."""
+    return "\n".join(part.get("text", "") for part in content) if isinstance(content, list) else str(content)
+
+
 def tokens_of(document: dict[str, Any]) -> list[int]:
     """How the engine counts a request."""
     if "messages" in document:
-        text = "".join(f"<{message['role']}>{message.get('content', '')}" for message in document["messages"])
+        text = "".join(f"<{one['role']}>{_text_of(one.get('content', ''))}" for one in document["messages"])
         text += "<assistant>" * document.get("add_generation_prompt", True)
     else:
         text = document["prompt"]

@@ -13,6 +13,7 @@ import pytest
 
 from kvmesh.breaks import detector
 from kvmesh.breaks.parts import parts_of
+from kvmesh.router import prompt_reader
 from kvmesh.router.breaks import with_sorted_tools
 from kvmesh.router.process import open_router
 from kvmesh.routing.body import Body
@@ -75,6 +76,7 @@ def test_a_log_gives_every_cause_and_no_other(breaks, seed, path):
 
 @pytest.mark.parametrize("path", PATHS)
 def test_a_router_counts_and_logs_the_same(agents, capsys, monkeypatch, caplog, path):
+    monkeypatch.setattr(prompt_reader, "TEXT_BYTES_MIN", 1 << 30)  # every turn's tokens are compared, at any speed
     with router(agents) as (node, post):
         for body, _ in log(1):
             post(path, in_api(path, body))
