@@ -33,6 +33,8 @@ from kvmesh.transport.errors import SettingsError
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
+    from kvmesh.client.cluster import ClusterClient
+
 
 def nodes(
     *,
@@ -184,8 +186,9 @@ def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
         namespace, token_ids, source, salt = resolve(client)
         if not token_ids:
             raise SettingsError(f"{source} has no tokens")
+        candidates = _nodes_for(namespace.model, client)
         namespace, chain = prompt_chain(namespace, token_ids, salt)
-        document = client.route(namespace, chain, tokens=len(token_ids), will_send=False)
+        document = client.route(namespace, chain, tokens=len(token_ids), nodes=candidates, will_send=False)
     if cluster.as_json:
         print_json(document)
     elif document["node"] is None:
@@ -199,6 +202,16 @@ def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
 
 
 ROUTE_PARTS = ("queue", "fetch", "prefill")
+
+
+def _nodes_for(model: str, client: ClusterClient) -> list[str]:
+    """The nodes except those whose engines all serve other models. Empty: all nodes."""
+    served = client.cluster_models()
+    own = {one.name for one in served if one.space.model == model}
+    if not own or not (others := {one.name for one in served} - own):
+        return []
+    models = {node["name"]: {one["model"] for one in node.get("engines", ())} for node in client.nodes()["nodes"]}
+    return [node for node, names in models.items() if not names or names - others]
 
 
 def _route_row(candidate: Document) -> list[str]:

@@ -105,6 +105,20 @@ def test_a_node_whose_engine_is_down_says_so_and_gets_no_route(cli, agents):
     assert (finding.name, finding.status) == ("engine", "problem")
 
 
+def test_a_node_that_serves_another_model_gets_no_route(cli, agents, tmp_path):
+    agents.start("a")
+    agents.start("b", join=("a",))
+    agents.wait_alive(c := agents.start("c", join=("a", "b")), "a")
+    agents.wait_alive(c, "b")
+    agents.mesh("a").tell_load(10_000, serves={"tiny": CHAT, "alias": CHAT})
+    agents.mesh("b").tell_load(0, serves={"large": replace(CHAT, model="large")})
+    wait_until(lambda: len(agents.mesh("c").cluster_models()) == 3, 5, "both engines have reported")
+    (tokens := tmp_path / "t.json").write_text(json.dumps(TOKENS))
+    for model, nodes in {"tiny": "ac", "alias": "ac", "large": "bc"}.items():
+        found = json.loads(cli("route", "--tokens", tokens, "--model", model, "--json", *at(agents, "c")).out)
+        assert {one["node"] for one in found["candidates"]} == set(nodes)
+
+
 def test_an_engines_states():
     def states(now):
         return [engine.state for engine in loads.load(now, {}).statuses]

@@ -160,7 +160,7 @@ def test_route_prints_costs_and_chosen_node(cli: Cli, tmp_path: Path):
         assert "~0.00 ms" in lines[1]
         assert lines[-1] == "b: it begins soonest"
     assert len(client.asked[1][1]) == 6
-    assert client.asked[1][2] == {"tokens": 50, "will_send": False}
+    assert client.asked[1][2] == {"tokens": 50, "nodes": [], "will_send": False}
     assert json.loads(cli("route", *prompt, "--json").out)["node"] == "b"
     assert "--model is ignored" in cli("route", *prompt, "--model", "x").err
 
