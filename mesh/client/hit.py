@@ -26,7 +26,7 @@ from kvmesh.keys.namespace import Namespace, part_key
 from kvmesh.keys.parts import Part
 from kvmesh.limits import CLIENT_REPLY_GRACE_S
 from kvmesh.protocol import messages as protocol
-from kvmesh.protocol.blobs import checksum_at
+from kvmesh.protocol.blobs import unpack_checksums
 from kvmesh.protocol.reasons import older
 from kvmesh.store.arena import Arena
 from kvmesh.transport.checksum import checksum
@@ -65,7 +65,7 @@ class Hit:
         self._on_settled = on_settled
         self._chain = chain
         self._offsets: list[int] = []
-        self._checksums = bytearray()
+        self._checksums: list[int] = []
         self._wholes: set[int] = set()
         self._verify_all = verify
         self._watched = False
@@ -237,7 +237,7 @@ class Hit:
             raise
         self._leases.begun = True
         self._offsets.extend(report.offsets)
-        self._checksums += report.checksums
+        self._checksums += unpack_checksums(report.checksums, len(report.offsets))
         if report.wholes:
             self._wholes.update(report.wholes)
         if report.final:
@@ -269,7 +269,7 @@ class Hit:
         if not self._verify_all or offset in self._verified:
             return
         value = self._started[offset]() if offset in self._started else checksum(self._stored(offset))
-        if value != checksum_at(self._checksums, index):
+        if value != self._checksums[index]:
             self._leases.check()  # if the leases are over, these are the bytes of another chunk
             part = self.part if offset not in self._wholes else None  # None: the whole chunk is stored here
             key = self._chain[index] if part is None else part_key(self._chain[index], part.slice)

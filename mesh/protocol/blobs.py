@@ -34,11 +34,6 @@ def pack_checksums(values: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(values)}Q", *values)
 
 
-def checksum_at(blob: bytes | bytearray, index: int) -> int:
-    """One of the checksums of a blob."""
-    return int.from_bytes(blob[8 * index : 8 * index + 8], "little")
-
-
 def unpack_checksums(blob: bytes, count: int) -> list[int]:
     """The `count` checksums of one blob. Raises `ProtocolError`."""
     if len(blob) != 8 * count:
