@@ -28,6 +28,8 @@ from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_o
 
 PREFILL_TOKENS_PER_S_ASSUMED: Final = 12_000.0
 """If no engine has reported a rate: that of Llama 3.3 70B on two H100, as in `kvmesh replay`."""
+RATE_NOISE_SHARE: Final = 0.25
+"""Equal engines measure rates this far apart, since their prompts and batches differ."""
 MAP_DELAY_S: Final = 1.0
 """From the end of a prefill until its chunks are in the map: a step of a busy engine, the save and the journal."""
 
@@ -130,15 +132,15 @@ class PromptRouter:
 
 def _prefill_rates(loads: Mapping[str, NodeLoad]) -> dict[str, float]:
     """The prefill throughput to expect of each. One that is poorly measured or old moves towards the best one. So an
-    engine that looked slow, and was thus avoided, gets a prompt again, which measures it."""
+    engine that looked slow, and was thus avoided, gets a prompt again, which measures it. One that is close to the best
+    counts as equal, so that no session moves for noise."""
     known = {
         name: (rate, load.report.rate_weight) for name, load in loads.items() if (rate := load.prefill_tokens_per_s)
     }
     mean = fmean([rate for rate, _ in known.values()] or [PREFILL_TOKENS_PER_S_ASSUMED])
     best = max((rate for rate, _ in known.values()), default=mean)
-    return dict.fromkeys(loads, mean) | {
-        name: weight * rate + (1 - weight) * best for name, (rate, weight) in known.items()
-    }
+    rates = {name: weight * rate + (1 - weight) * best for name, (rate, weight) in known.items()}
+    return {name: best if (rate := rates.get(name, mean)) >= (1 - RATE_NOISE_SHARE) * best else rate for name in loads}
 
 
 def loads_of(nodes: Collection[str], reported: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:

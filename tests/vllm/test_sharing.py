@@ -94,7 +94,7 @@ def test_a_salt_keeps_tenants_apart(engines: Engines, prompts: Prompts) -> None:
 
 
 def test_a_router_learns_over_http_which_engine_has_a_prompt(engines: Engines, prompts: Prompts, model: str) -> None:
-    prompt = prompts(600)
+    prompt = prompts(513)  # with more to prefill, an engine that happened to get more CPU time could win
     engines.b.ask(prompt, max_tokens=1, cache_salt="green")
     settle(engines, engines.b)
     cluster, join = engines.plane.cluster, engines.plane.nodes["a"].process.gossip_address

@@ -85,6 +85,17 @@ def test_the_holder_gets_the_prompt_until_it_is_busy(agents: LocalAgents) -> Non
     assert mesh_b.route(SPACE, chain)["node"] == "b"
 
 
+@pytest.mark.parametrize(("rate", "chosen"), [(1200.0, "a"), (2000.0, "b")])
+def test_a_prompt_leaves_its_holder_only_for_a_clearly_faster_engine(agents, rate, chosen):
+    a, b = pair(agents)
+    put(agents.mesh("a"), SPACE, chain := chain_of(SPACE, 5))
+    agents.wait(b, lambda: b.node.discovery.map.has("a", chain[-1]))
+    agents.mesh("a").tell_load(0, 1000.0)
+    agents.mesh("b").tell_load(0, rate)
+    agents.wait_for(lambda: all(agent.node.queries.reports.load().prefill_tokens_per_s for agent in (a, b)))
+    assert agents.mesh("b").route(SPACE, chain, tokens=150)["node"] == chosen
+
+
 def test_an_engine_that_only_decodes_loses_a_short_prefix_to_an_idle_one(agents: LocalAgents) -> None:
     a, b = pair(agents)
     chain = chain_of(SPACE, 5)
