@@ -14,7 +14,7 @@ node is then a holder, too.
 Nodes are compared by a weighted sum. A prefill also delays later prompts, so it counts `WORK_WEIGHT` times. The copy to
 the GPU is added, unless the engine still has the prefix. The queue of a node that would have to fetch counts
 `MOVE_WEIGHT` times: a session moves to an idle node, but gains nothing in the long run by changing one queue for
-another.
+another. While the cluster's memory is short, a fetch counts like a prefill, because its copy evicts what is needed.
 
 An open request takes one token of each batch until its response is complete. That hardly changes TTFT, but it slows all
 requests of the engine. So when nodes are compared, each counts as `DECODE_TOKENS` more tokens in the queue.
@@ -45,6 +45,10 @@ from kvmesh.routing.prompt import ChunkedPrompt
 
 WORK_WEIGHT: Final = 3.0
 MOVE_WEIGHT: Final = 3.0
+REPEATED_SHARE_MAX: Final = 0.25
+"""Memory is short if more than this share of the prefilled chunks was in earlier prompts."""
+PREFILL_DECAY: Final = 0.998
+"""That share is taken over about the last 500 prompts."""
 DECODE_TOKENS: Final = 256
 """The tokens that an open request is expected to generate yet: about a response in a chat."""
 NEAR_SHARE: Final = 0.01
@@ -133,6 +137,7 @@ class NodeSelector:
         self._sent: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         """Chunk → the node to which it was sent last, and when to forget that. With several nodes for a chunk, a burst
         would spread to more nodes, and compute more."""
+        self._prefilled_chunks = self._new_chunks = 0.0
 
     def costs(
         self,
@@ -154,6 +159,7 @@ class NodeSelector:
         is_pending = 2 * (sent_chunks - longest) > len(keys)  # most of the prompt is being prefilled on `sent_to`
         costs = []
         copy_s = prompt.chunk_bytes / BUS_BYTES_PER_S / (prompt.space.shard[1] if prompt.space else 1)
+        fetch_weight = WORK_WEIGHT if self._new_chunks < (1 - REPEATED_SHARE_MAX) * self._prefilled_chunks else 1.0
         for one in candidates:
             rate = one.prefill_tokens_per_s
             have, disk_end = held.get(one.node, (0, 0))
@@ -168,7 +174,8 @@ class NodeSelector:
             have += read
             queue_s = one.queue_tokens / rate
             computing_s = prefill_s(max(tokens - (have + missing) * chunk_tokens, 1), rate)
-            weight_s = (MOVE_WEIGHT if missing else 1) * queue_s + reading_s + fetching_s + WORK_WEIGHT * computing_s
+            weight_s = (MOVE_WEIGHT if missing else 1) * queue_s + reading_s + fetch_weight * fetching_s
+            weight_s += WORK_WEIGHT * computing_s
             if one.gpu_chunks is not None:
                 weight_s += max(have + missing - one.gpu_chunks, 0) * copy_s
             # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
@@ -232,9 +239,12 @@ class NodeSelector:
     def sent(self, keys: Sequence[bytes], cost: Cost, now: float) -> None:
         """Remember that the prompt with these keys goes to the node of `cost`: later prompts will find its chunks."""
         sent, entry = self._sent, (cost.node, now + SENT_TIMES * cost.total_s)
+        known, prefilled = len(sent), cost.chunks - cost.held_chunks - cost.fetch_chunks
         for key in keys:
             sent[key] = entry
             sent.move_to_end(key)
+        self._prefilled_chunks = PREFILL_DECAY * self._prefilled_chunks + prefilled
+        self._new_chunks = PREFILL_DECAY * self._new_chunks + min(len(sent) - known, prefilled)
         while len(sent) > SENT_KEYS_MAX:
             sent.popitem(last=False)
 

@@ -180,3 +180,18 @@ def test_queued_requests_stay_with_the_node_that_prefills_their_prefix(seed: int
         prefills.add((prefix, cost.node))
     assert len(prefills) == 16
     assert min(running.values()) >= 20
+
+
+def test_sessions_move_less_while_evicted_prompts_are_prefilled_again():
+    selector = NodeSelector(Random(1))
+
+    def choice_after(sessions):
+        for number, session in enumerate(sessions):
+            keys = [f"{session} {chunk}".encode() for chunk in range(10)]
+            (cost,) = selector.costs(PROMPT._replace(keys=keys), [node("a")], [], 10.0 * number)
+            selector.sent(keys, cost, 10.0 * number)
+        return chosen(selector, [node("a", 200), node("b", a=1e8)], [run("a", 10)])  # wait 0.2 s, or fetch for 0.1 s
+
+    assert choice_after(range(100)) == "b"
+    assert choice_after([*range(100, 200)] * 3) == "a"
+    assert choice_after(range(200, 700)) == "b"
