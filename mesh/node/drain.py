@@ -137,7 +137,8 @@ class Drain:
             return progress | {"settled_bytes": self._settled_bytes}
         totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for key, chunk in self._chunks.items():
-            if key in self._placed or self._held.get(key) is not None:  # others were deleted meanwhile
+            # A chunk that was deleted meanwhile is not lost. One that made room for a read from disk is.
+            if key in self._placed or not chunk.doomed or self._held.get(key) is not None:
                 name = self._placed.get(key, "")
                 name = "" if name in self._failed else name
                 totals[name].update(chunks=1, bytes=chunk.size_bytes)

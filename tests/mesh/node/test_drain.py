@@ -259,3 +259,20 @@ def test_nodes_that_drain_together_lose_nothing_while_the_rest_has_room(agents, 
         node.stop()
     assert all(d.agent.store.get(key) or e.agent.store.get(key) for keys in chains for key in keys)
     assert d.agent.store.retention.pinned | e.agent.store.retention.pinned == {key for one in chains[:3] for key in one}
+
+
+@pytest.mark.parametrize(("is_deleted", "lost"), [(False, 1), (True, 0)])
+def test_a_chunk_that_is_evicted_before_its_turn_is_reported_as_lost(agents, monkeypatch, is_deleted, lost):
+    a, _ = nodes(agents, a=4, b=32)
+    keys, store = put(a, chain(1)), a.agent.store
+
+    async def meanwhile(_drain):
+        if is_deleted:
+            a.agent.held.delete(keys[-1:])
+        store.add_owner("a read from disk")
+        assert store.reserve("a read from disk", b"k" * 32, SPACE.id_bytes, SPACE.chunk_bytes, speculative=True) >= 0
+        store.drop_owner("a read from disk")
+
+    monkeypatch.setattr(drain.Drain, "_hand_over_late_labels", meanwhile)
+    document = a.mesh.drain()
+    assert (document["nodes"][0]["chunks"], document["lost"]["chunks"]) == (3, lost)

@@ -237,7 +237,7 @@ class Cluster(RuleBasedStateMachine):
             peer = peers[row["name"]]
             assert row["chunks"] <= len(held & self._held(peer, everything=True)), "it reports more than the peer has"
             assert row["kept"] <= sum(map(peer.agent.held.is_kept, kept)), "it reports more than the peer retains"
-        assert sum(row["chunks"] for row in [*report["nodes"], report["lost"]]) == len(held)
+        assert sum(row["chunks"] for row in [*report["nodes"], report["lost"]]) == len(held), f"{len(held)}: {report}"
         self._stop(node, is_killed=False)
 
     @rule(at=number)

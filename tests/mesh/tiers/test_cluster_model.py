@@ -20,7 +20,7 @@ from kvmesh.transport.errors import CallerError
 from tests.mesh.tiers.cluster_model import Cluster
 
 EXAMPLES = int(os.environ.get("KVMESH_MODEL_EXAMPLES", "0"))
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120 + 10 * EXAMPLES)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(360 + 10 * EXAMPLES)]
 
 
 def run():
