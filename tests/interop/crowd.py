@@ -6,6 +6,7 @@ Their journals are followed as in an agent, by calls that go from one to the oth
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from kvmesh.discovery import CALL_PREFIX, Discovery, Identity, Journal
 from kvmesh.discovery.driver import Gossip
@@ -63,7 +64,9 @@ class Crowd:
     async def wait_states(self, wanted: dict[str, str], timeout_s: float) -> None:
         """Wait until all of them see these states."""
         for name in self.nodes:
-            await wait_until_async(lambda name=name: self.states(name) == wanted, timeout_s, f"{name} sees {wanted}")
+            with suppress(AssertionError):
+                await wait_until_async(lambda name=name: self.states(name) == wanted, timeout_s, "")
+            assert not (differ := self.states(name).items() ^ wanted.items()), f"{name} after {timeout_s} s: {differ}"
 
     async def _call(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         node = self._by_address.get(address)

@@ -60,8 +60,8 @@ async def scene(serfs: list[SerfAgent], secret: bytes) -> None:
             join = serfs[number % 3].address if number % 4 == 0 else crowd.networks[OURS[number // 2]].address
             await crowd.start(name, [join])
         everyone = dict.fromkeys([*OURS, *(agent.name for agent in serfs)], "alive")
-        await crowd.wait_states(everyone, 20)
-        await wait_serf_states(serfs, everyone, 20)
+        await crowd.wait_states(everyone, 65)  # a missed broadcast is repaired by a push/pull: Serf's are 30 s apart
+        await wait_serf_states(serfs, everyone, 65)
 
         for number, name in enumerate(OURS):
             crowd.admit(name, number)
