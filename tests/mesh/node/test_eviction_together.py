@@ -3,11 +3,13 @@
 import time
 from contextlib import closing
 from dataclasses import replace
+from functools import cache
 
 import pytest
 
 import kvmesh
 from kvmesh.cli.doctor.checks import check_running
+from kvmesh.engines.vllm import worker
 from kvmesh.store.quotas import IDLE_S
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
@@ -40,7 +42,9 @@ def test_a_drain_displaces_hotter_chunks_only_of_a_tenant_over_its_quota(agents,
 
 
 @pytest.mark.parametrize(("quotas", "memory", "chunks_min"), [(QUOTAS, 256, 12), ((), 40, 16)])
-def test_the_shards_of_a_prompt_that_does_not_fit_keep_one_prefix(agents, quotas, memory, chunks_min):
+def test_the_shards_of_a_prompt_that_does_not_fit_keep_one_prefix(agents, monkeypatch, quotas, memory, chunks_min):
+    # The shards save in turn. If one is several steps ahead of the others, their common prefix can be shorter.
+    monkeypatch.setattr(worker, "_threads", cache(lambda _count, *args, real=worker._threads: real(1, *args)))
     node = Node(agents, "a", (), memory=memory, quotas=quotas)
     node.put(chain(0, memory, CHAT), CHAT)
     with closing(Engine(agents.mesh("a"), tp=4, shares=False, budget=64, deadline_s=10.0)) as engine:
