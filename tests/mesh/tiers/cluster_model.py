@@ -46,6 +46,7 @@ QUOTAS = [
     {"quotas": ("u1=90%", "0%"), "quota_by": "salt"},
 ]
 PROTECTED = replace(SPACE, tenant="protected")
+UNSALTED = [SPACES[1], PROTECTED, *(replace(one, tenant=tenant) for one in SHARDS for tenant in ("", "acme"))]
 PROTECTING = {"quotas": ("protected=75%", "10%"), "quota_by": "tenant"}
 
 number, prompt, label = st.integers(0, 11), st.sampled_from(range(len(PROMPTS))), st.sampled_from(["x", "y"])
@@ -310,7 +311,8 @@ class Cluster(RuleBasedStateMachine):
     def _check_namespaces(self, agent):
         agent.catalog.sweep(agent.fetcher.flights.namespaces(), has_old_peers=False)
         assert all(agent.catalog.description(one) for one in agent.store.space_bytes), "a namespace is not described"
-        assert len(agent.journal.descriptions) <= 5, "a salt is described"
+        described = agent.journal.descriptions
+        assert len(described) == sum(bool(described.get(one.id_bytes)) for one in UNSALTED), "a salt is described"
         counted = sum(row.held_bytes for row in agent.tenants.largest())
         assert counted == agent.store.stats().chunk_bytes, "the tenants' bytes do not add up"
 
