@@ -137,7 +137,7 @@ def test_a_preempted_request_is_counted_once(start, shelf):
     requests = [engine.ask(text(40, seed), 30) for seed in range(2)]
     engine.run()
     assert any(request.num_preemptions for request in requests)
-    wait_until(lambda: shelf.loads and shelf.loads[-1] == 0, 10, "all is reported")
+    wait_until(lambda: len(shelf.requests) > 1 and shelf.loads[-1] == 0, 10, "all is reported")
     assert [report["prompt_tokens"] for report in shelf.requests] == [40, 40]
 
 

@@ -465,8 +465,8 @@ def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, 
 def test_the_agent_is_told_how_busy_the_engine_is(start: Start, shelf: Shelf) -> None:
     engine = start()
     engine.answer(text(50))
-    wait_until(lambda: len(shelf.loads) > 1 and shelf.loads[-1] == 0, 10, "the queue is told, and empty again")
-    assert shelf.loads[0] > 0
+    wait_until(lambda: any(shelf.loads) and shelf.loads[-1] == 0, 10, "the queue is reported, and empty again")
+    assert max(shelf.loads) == 50
 
 
 def test_the_report_leaves_out_cached_tokens_and_shows_a_stall(start, monkeypatch):
