@@ -205,7 +205,7 @@ def test_an_agent_that_hangs_or_dies_fails_no_request_and_its_prefixes_return(la
             check(lab, lab.a, text(400), 0)
     check(lab, lab.a, away, 0)
     log = lab.a.log[logged:]
-    assert (log.count("kvmesh could not"), log.count("pages failed")) == (1, 0)
+    assert (log.count("kvmesh shares nothing"), log.count("pages failed")) == (1, 0)
 
     lab.plane.start("a", memory="256MiB")
     wait_until(lambda: lab.plane.nodes["a"].mesh.models(), 20, "the engine has reconnected")
