@@ -162,13 +162,16 @@ def test_stale_map_entry_misses_without_waiting_for_deadline(plane: Plane) -> No
     for node in stale:
         assert node.mesh.delete(chain) == count
     assert set(c.holders(chain)) == {"a", "b", "c", "d"}, "e does not know"
+    sent = {node.name: node.proxy.down.bytes for node in stale}
     before = c.stats("transport")["not_held"]
     got = c.get(SPACE, chain, FAR_S)
     assert (got.count, got.reason) == (0, "miss")
     said = c.stats("transport")["not_held"] - before
-    assert 0 < said <= 2 * count, f"{said} chunks were asked for in vain: more than two holders were tried"
+    tried = 2 + c.stats("fetch")["hedges"]  # one more if an answer was late
+    assert 0 < said <= tried * count, f"{said} chunks were asked for in vain: more than {tried} holders were tried"
     left = c.holders(chain)
-    assert len(left) >= 2, "nobody but those who were asked is disbelieved"
+    silent = {node.name for node in stale if node.proxy.down.bytes == sent[node.name]}
+    assert all(left.get(name) == count for name in silent), "nobody but those who were asked is disbelieved"
     assert len(left) < 4, "who said that it does not hold a chunk is not believed to"
     for node in stale:
         node.proxy.resume()
