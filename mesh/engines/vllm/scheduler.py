@@ -148,6 +148,8 @@ class MeshConnectorScheduler:
         """The last step computed nothing."""
         self._lookup_wait = LookupWait(clock)
         self._report_load_at = 0.0
+        self._unreported: set[str] = set()
+        """The requests whose tokens the last report left out: their lookups had yet to show what needs prefill."""
         is_pipelined = any(cache.stage[1] > 1 for cache in caches)
         has_one_chain_per_shard = is_full_attention and not is_pipelined and not any(cache.kind for cache in caches)
         self._serving, self._pool, self._stepped_at = serving or Serving(), pool, clock()
@@ -396,6 +398,8 @@ class MeshConnectorScheduler:
         tracker.saved_chunks = 0  # the mesh may have evicted the chunks while the request waited
         self._saves.drop_pending_saves(tracker)
         self._waiting.pop(tracker.request.request_id, None)
+        if tracker.request.request_id in self._unreported:
+            self._report_load_at = 0.0  # no report is made during a step, and this one may be a long prefill
         if is_first:
             self._reporter.send(scheduled_report(tracker, self._lookups, handovers=self._settings.handovers))
 
@@ -423,9 +427,11 @@ class MeshConnectorScheduler:
     def _report_load(self) -> None:
         """Report the engine's queue to the agent, for routers."""
         now, queued = self._clock(), [one for one in self._requests.values() if not one.awaits_handover]
+        tokens = {one.request.request_id: self._tokens_to_prefill(one) for one in queued}
+        self._unreported = {request_id for request_id, count in tokens.items() if count is None}
         report = msgspec.structs.replace(
             self._serving.limits,
-            queue_tokens=sum(map(self._tokens_to_prefill, queued)),
+            queue_tokens=sum(filter(None, tokens.values())),
             open_requests=len(self._requests),
             free_blocks=self._pool.free,
             oldest_wait_s=now - next((one.arrived_at for one in queued if one.preemptions_at_start < 0), now),
@@ -433,11 +439,12 @@ class MeshConnectorScheduler:
         self._reporter.send(report)
         self._report_load_at = now + ENGINE_LOAD_INTERVAL_S
 
-    def _tokens_to_prefill(self, tracker: RequestTracker) -> int:
+    def _tokens_to_prefill(self, tracker: RequestTracker) -> int | None:
+        """None while the request waits for its lookup."""
         request, lookup, cached = tracker.request, tracker.lookup, 0
-        if not request.num_computed_tokens and lookup is not None and not tracker.bypass:
+        if not request.num_computed_tokens and lookup is not None and self.may_load(request):
             if not lookup.done.is_set():
-                return 0  # the next report knows whether it is work
+                return None
             cached = lookup.loadable_chunks * self._chunk_tokens + lookup.tail_chunks * lookup.tail_tokens
         return max(int(request.num_tokens - request.num_computed_tokens) - cached, 0)
 

@@ -3,6 +3,7 @@ held for ever. Most tests are a mistake that another connector has made."""
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import logging
 import time
@@ -57,6 +58,8 @@ def test_a_wrong_hint_costs_nothing_but_a_line(
     a.run()
     assert request.state == "over"
     assert "kvmesh ignores" in caplog.text
+    a.answer(text(50, seed=1))
+    wait_until(lambda: len(shelf.requests) == 2, 10, "the next request is reported, which follows any hint")
     assert bool(shelf.kept) == ("label" in wrong), "a purge by label must still find the chunks"
 
 
@@ -462,11 +465,28 @@ def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, 
     assert engines[1].answer(prompt).loaded_tokens == 40, "they still share"
 
 
-def test_the_agent_is_told_how_busy_the_engine_is(start: Start, shelf: Shelf) -> None:
+@pytest.mark.parametrize("is_lookup_late", [False, True])
+def test_the_agent_is_told_how_busy_the_engine_is(start, shelf, is_lookup_late):
     engine = start()
-    engine.answer(text(50))
+    shelf.answers.clear()
+    engine.ask(text(50))
+    if is_lookup_late:
+        engine.step()
+    shelf.answers.set()
+    engine.wait_lookups()
+    engine.run()
     wait_until(lambda: any(shelf.loads) and shelf.loads[-1] == 0, 10, "the queue is reported, and empty again")
     assert max(shelf.loads) == 50
+
+
+def test_an_engine_that_only_saves_reports_cached_tokens_as_work(start, monkeypatch):
+    start().answer(text(50))
+    engine, reports = start(), []
+    engine.planner._settings = dataclasses.replace(engine.planner._settings, loads=False)
+    monkeypatch.setattr(engine.planner._reporter, "send", reports.append)
+    engine.ask(text(50))
+    engine.planner._report_load()
+    assert reports[0].queue_tokens == 50
 
 
 def test_the_report_leaves_out_cached_tokens_and_shows_a_stall(start, monkeypatch):

@@ -84,7 +84,8 @@ def test_a_tail_that_fails_is_computed_and_the_chunks_count(start, shelf):
     shelf.troubles = ["", "gone"]
     start().answer(PROMPT)
     assert [len(keys) for keys in shelf.gets] == [3, 1]
-    assert shelf.requests[-1]["loaded_tokens"] == 3 * CHUNK
+    wait_until(lambda: len(shelf.requests) == 2, 10, "both are reported")
+    assert sorted(report["loaded_tokens"] for report in shelf.requests) == [0, 3 * CHUNK]
 
 
 def test_no_tail_is_loaded_after_a_partial_load(start, shelf):
