@@ -362,7 +362,8 @@ def _threads(count: int, name: str, device: torch.device) -> ThreadPoolExecutor:
                 os.sched_setaffinity(0, range(os.cpu_count() or 1))
 
     threads = ThreadPoolExecutor(count, thread_name_prefix=name, initializer=begin)
-    all_run = threading.Barrier(count)
+    all_started = threading.Event()
     for _ in range(count):
-        threads.submit(all_run.wait, ENGINE_THREADS_START_S)
+        threads.submit(all_started.wait, ENGINE_THREADS_START_S)  # the pool adds a thread only if none is idle
+    all_started.set()
     return threads
