@@ -39,6 +39,7 @@ def runtime(monkeypatch):
     made = late_gpu.install(monkeypatch, gpus=4)
     torch.cuda.set_device(3)
     yield made
+    late_gpu.wait_until_unregistered()
     assert not made.violations
     assert not made.threads_on_gpu_0
 

@@ -7,7 +7,7 @@ import errno
 import mmap
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -65,21 +65,23 @@ def test_a_disk_that_fails_takes_nothing_for_a_while_and_is_still_read(
 
 
 @pytest.fixture
-def hanging(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Path, str], None]]:
+def hanging(agents, monkeypatch):
     """Call it with a folder and `read` or `write`, and no such call on this disk returns before the test ends."""
     monkeypatch.setattr("kvmesh.disk.disk.DISK_HANG_S", 0.2)
     monkeypatch.setattr("kvmesh.disk.disk.DISK_END_S", 0.2)
     answers = threading.Event()
 
-    def hang(folder: Path, name: str) -> None:
-        do = getattr(Volume, name)
+    def hang(folder: Path, name: str) -> threading.Event:
+        do, begun = getattr(Volume, name), threading.Event()
 
         def wait(volume: Volume, *arguments: Any) -> Any:
             if volume.path == folder:
+                begun.set()
                 assert answers.wait(60)
             return do(volume, *arguments)
 
         monkeypatch.setattr(Volume, name, wait)
+        return begun
 
     yield hang
     answers.set()
@@ -126,11 +128,10 @@ def test_hung_disk_is_skipped_until_it_recovers(
     assert read(node.mesh, chains[0], tensors) == PROMPT
 
 
-def test_an_agent_starts_without_a_disk_that_does_not_answer(
-    agents: LocalAgents, folder: Path, hanging: Callable[[Path, str], None], caplog: pytest.LogCaptureFixture
-) -> None:
-    hanging(folder, "_open")
+def test_an_agent_starts_without_a_disk_that_does_not_answer(agents, folder, hanging, caplog):
+    begun = hanging(folder, "_open")
     node = Node(agents, folder)
+    assert begun.wait(10)
     put(node.mesh, SPACE, chain_of(SPACE, 2))
     assert node.stats()["disks"][0]["state"] == "loading"
     node.stop()

@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster]  # it starts an agent
 def cli(capsys, monkeypatch):
     monkeypatch.setattr(gpus, "SHAPE", Shape("small", 4, 1, 512))
     monkeypatch.setattr(gpus, "MEMORY", "64MiB")
-    return Cli(capsys, monkeypatch)
+    yield Cli(capsys, monkeypatch)
+    late_gpu.wait_until_unregistered()
 
 
 def findings(cli, code):

@@ -30,12 +30,15 @@ from tests.support.agents import LocalAgents
 from tests.support.cuda_runtime import FAULTS, kernels_of
 
 LAYERS, BLOCKS, HEADS, TOKENS, SIZE = 4, 16, 2, 4, 8
+_open_workers = []
 
 
 @pytest.fixture(autouse=True)
 def late_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     gpu.install(monkeypatch)
     yield
+    while _open_workers:
+        _open_workers.pop().close()
     gpu.wait_until_unregistered()
 
 
@@ -52,6 +55,7 @@ class Worker:
             chunk_tokens=8, tensors={"pages": pages},
         )  # fmt: skip
         self.worker = MeshConnectorWorker(AgentLink(lambda: shelf), {0: cache}, 0)
+        _open_workers.append(self.worker)
         self.slice = HeadSlice(self.space, self.space.chain(range(8)), None, (0, HEADS))
 
     def write(self, blocks: list[int], value: int, layers: slice = slice(None)) -> None:
