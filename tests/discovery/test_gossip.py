@@ -11,6 +11,7 @@ from kvmesh.discovery.events import (
     MemberSeen,
     Refuse,
     RequestReceived,
+    Stopping,
 )
 from kvmesh.discovery.gossip.head_table import pack_heads, unpack_heads
 from kvmesh.discovery.gossip.membership import HEAD_INTERVAL_S, HEAD_PREFIX
@@ -157,6 +158,14 @@ def test_a_member_that_moved_is_reached_at_its_new_address():
     assert side.membership.reach("b") == ("10.0.0.3:7000", None)
     assert side.hear(alive()) == [], "that was said before"
     assert side.membership.reach("b") == ("10.0.0.3:7000", None)
+
+
+def test_a_node_that_moves_while_it_leaves_stays_gone():
+    side = Side()
+    side.hear(alive())
+    side.feed(Stopping())
+    done = side.feed(AddressChanged(ELSEWHERE.ip)) + side.run(1.0)
+    assert side.membership.swim.own.name not in {word.node for _, word in sent(done, Alive)}
 
 
 def test_a_node_that_moved_tells_everybody_and_asks_what_it_missed():

@@ -135,6 +135,8 @@ class Swim:
     def restate(self, ip: bytes, meta: bytes, now: float) -> None:
         """Tell everyone another address and another meta of this node. What was sent to the old address is lost, so an
         exchange follows."""
+        if self._context.leaving:
+            return  # a higher incarnation would cancel the leave
         own = self._context.own
         own.endpoint, own.meta = own.endpoint._replace(ip=ip), meta
         self._merger.raise_incarnation(own.incarnation, now)
