@@ -197,6 +197,8 @@ class Prober:
         probe = self._probe
         if probe is not None and ack.seq == probe.number:
             probe.node.seen_at = now
+            if probe.others_asked:
+                probe.node.namesake = None  # they may know a newer address, so this does not show that the old one runs
             if probe.is_first:
                 probe.node.measured(max(now - probe.sent_at, 0.0))
             self._context.awareness.add(-1)

@@ -319,6 +319,19 @@ def test_a_name_at_two_addresses_is_a_conflict_once_both_are_seen_to_run():
     assert len(lone.app.conflicts) == 1
 
 
+def test_an_ack_relayed_from_a_new_address_is_no_conflict():
+    lone = Lone(others=3)
+    restarted = Ping(9, "n1", *at(50), "n3")
+    lone.hear(restarted, source=at(50))
+    began_at = lone.now
+    while lone.now <= began_at + NAMESAKE_S:
+        ping = lone.next_ping("n3")
+        assert sent(lone.run(0.6), IndirectPing)
+        lone.hear(Ack(ping.seq), source=at(2))
+    lone.hear(restarted, source=at(50))
+    assert (lone.view("n3"), lone.app.conflicts) == ((1, "ALIVE"), [])
+
+
 def test_late_pings_of_an_earlier_start_are_no_conflict():
     """n3 has started again at another address, and packets of its earlier start are still on their way."""
     lone = Lone(others=2)
