@@ -62,6 +62,8 @@ test-long: $(MADE)/dev $(MADE)/package ## real processes and models, benchmarks,
 	@echo "==> test-long: what make test leaves out" >&2
 	@$(BIN)/python -m pytest $(PARALLEL) -m "not ($(FAST))" --durations=10 $(ARGS)
 
+# One worker a core: traced processes need more CPU time, and starved agents miss their deadlines.
+coverage: WORKERS = $(shell nproc)
 coverage: $(MADE)/dev $(MADE)/package ## all tests in a random order with more examples, then the coverage of the source
 	@echo "==> coverage: every test, then the coverage of mesh/ transport/ discovery/" >&2
 	@rm -f .coverage .coverage.*

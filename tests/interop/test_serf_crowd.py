@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -46,7 +47,12 @@ def test_twenty_of_ours_and_three_serf_agents_converge(
         serfs = [stack.enter_context(SerfAgent(name, tmp_path, key=secret)) for name in ("s1", "s2", "s3")]
         for agent in serfs[1:]:
             agent.join(serfs[0].address)
-        asyncio.run(scene(serfs, base64.b64decode(secret)))
+        tracer = sys.gettrace()
+        sys.settrace(None)  # traced for coverage on a busy machine, one loop is too slow for twenty nodes
+        try:
+            asyncio.run(scene(serfs, base64.b64decode(secret)))
+        finally:
+            sys.settrace(tracer)
         assert decompressed, "Serf compresses its push/pulls, and none was decompressed"
         late = (STOPPED, LATE, SUSPECTED)
         assert {agent.name: agent.complaints(*late) for agent in serfs} == {agent.name: [] for agent in serfs}
