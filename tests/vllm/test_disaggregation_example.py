@@ -10,6 +10,7 @@ import sys
 import urllib.request
 from pathlib import Path
 
+import pytest
 import torch
 
 import kvmesh
@@ -57,6 +58,9 @@ def test_the_example_disaggregates(tmp_path):
             wait_until(is_disaggregated, START_TIMEOUT_S, "a prompt is handed over")
             script.terminate()
             script.wait(60)
+        except subprocess.TimeoutExpired:
+            running = subprocess.getoutput(f"ps -ww -o pid,ppid,stat,args --sid {script.pid}")
+            pytest.fail(f"still running 60 s after SIGTERM:\n{running}\n{(tmp_path / 'log').read_text()[-8000:]}")
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(script.pid, signal.SIGKILL)
