@@ -79,7 +79,9 @@ class Body:
         data, content = bytearray(), request.content
         while not content.at_eof():
             try:
-                piece = content.read_nowait() or await asyncio.wait_for(content.readany(), SILENCE_S_MAX)
+                if not (piece := content.read_nowait()):
+                    async with asyncio.timeout(SILENCE_S_MAX):
+                        piece = await content.readany()
             except TimeoutError:
                 return _closing(refusal(408, f"the rest of the request body did not come in {SILENCE_S_MAX:g} s"))
             if (refused := self.grow(len(piece))) is not None:

@@ -199,7 +199,8 @@ class EnginePool:
             await asyncio.gather(*map(self._check, self.servers()))
             await asyncio.sleep(CHECK_INTERVAL_MIN_S)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._must_check.wait(), CHECK_INTERVAL_S)
+                async with asyncio.timeout(CHECK_INTERVAL_S):  # Python 3.11's wait_for can swallow a cancellation
+                    await self._must_check.wait()
 
     async def watch_sleep(self) -> None:
         """Poll whether engines are asleep. Never returns."""
@@ -266,5 +267,6 @@ async def _address(url: URL) -> str:
     with suppress(ValueError):
         return join_host_port(str(ip_address(url.host or "")), url.port or 0)
     resolving = asyncio.get_running_loop().getaddrinfo(url.host, url.port, type=socket.SOCK_STREAM)
-    first = min(await asyncio.wait_for(resolving, CONNECT_TIMEOUT_S))  # IPv4 if there are both
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        first = min(await resolving)  # IPv4 if there are both
     return join_host_port(*first[4][:2])
