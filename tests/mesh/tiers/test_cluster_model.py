@@ -2,11 +2,13 @@
 it for long."""
 
 import os
+import sys
 from unittest import mock
 
 import pytest
 from hypothesis import Phase, settings
-from hypothesis.stateful import run_state_machine_as_test
+from hypothesis.errors import Flaky, HypothesisException
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from kvmesh.disk import terms
 from kvmesh.node.adoption import Adopter
@@ -23,12 +25,41 @@ EXAMPLES = int(os.environ.get("KVMESH_MODEL_EXAMPLES", "0"))
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(360 + 10 * EXAMPLES)]
 
 
-def run():
-    # Threads make a run differ from its replay, so a failure is shown as it was found.
+def run(machine=Cluster):
+    """Raise the first failure. Threads make its replay differ, and Hypothesis would then report only the difference."""
+    ends = []
+
+    class Recorded(machine):
+        def teardown(self):
+            try:
+                super().teardown()
+            finally:
+                ends.append(sys.exception())
+
     how = settings(
         max_examples=EXAMPLES or 12, stateful_step_count=30, phases=[Phase.generate], report_multiple_bugs=False
     )
-    run_state_machine_as_test(Cluster, settings=how)
+    try:
+        run_state_machine_as_test(Recorded, settings=how)
+    except Flaky as flaky:
+        failures = (end for end in ends if isinstance(end, Exception) and not isinstance(end, HypothesisException))
+        raise next(failures, flaky) from None
+
+
+@pytest.mark.parametrize("replay_fails_at", [1, 3, 5, None])
+def test_a_failure_is_reported_however_its_replay_ends(replay_fails_at):
+    class Racy(RuleBasedStateMachine):
+        steps, fails_at = 0, 3
+
+        @rule()
+        def step(self):
+            self.steps += 1
+            if self.steps == Racy.fails_at:
+                Racy.fails_at = replay_fails_at
+                raise AssertionError(f"step {self.steps}")
+
+    with pytest.raises(AssertionError, match="step 3"):
+        run(Racy)
 
 
 @pytest.mark.long  # hundreds of restarts, purges and drains
