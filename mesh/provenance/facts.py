@@ -104,6 +104,8 @@ class Provenance:
         """By base: how many of `origins` have it."""
         self.served: dict[Served, None] = {}
         self.agents: dict[str, KnownAgent] = {}
+        self.unannounced: set[KnownAgent] = set()
+        """Agents that are gone, which the peers may not know: this node's former names. The roster sends them."""
         self.logs: dict[FactLog, bool] = {}
         """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
@@ -224,7 +226,8 @@ class Provenance:
             case DiskUser():
                 self._earlier_users[fact] += 1
                 if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # it was renamed
-                    self.knows(KnownAgent(fact.name, fact.epoch, has_disks=False, is_gone=True))
+                    self.knows(former := KnownAgent(fact.name, fact.epoch, has_disks=False, is_gone=True))
+                    self.unannounced.add(former)
             case Origin():
                 self.add_origin(fact)
             case Named():

@@ -2,6 +2,7 @@
 
 Membership forgets a node after a day, and a new node never hears of one that left before its start. So each agent saves
 the agents it has seen with disks, and merges its peers' rosters at startup. An entry stays until known to be gone.
+Only a renamed agent can tell from its disks that its former name is gone, so it announces that to its peers.
 
 Runs on the agent's loop.
 """
@@ -27,6 +28,8 @@ class Roster:
 
     def __init__(self, discovery: Discovery, call: Call, facts: Provenance) -> None:
         self._discovery, self._call, self._facts = discovery, call, facts
+        self._confirmed: dict[str, set[KnownAgent]] = {}
+        """By peer: what it has received of the current announcement."""
 
     def answer(self, query: RosterQuery) -> RosterAnswer:
         """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
@@ -44,6 +47,7 @@ class Roster:
             self._note_members()
             if has_learnt or self._peers():
                 has_learnt = has_learnt or await self._learn()
+                await self._announce()
                 await asyncio.sleep(NOTE_INTERVAL_S)
             else:
                 await self._discovery.wait_for(lambda: bool(self._peers()), timeout_s=NOTE_INTERVAL_S)
@@ -58,7 +62,24 @@ class Roster:
         answers = [answer for answer in await asyncio.gather(*asked) if answer is not None]
         for agent in (agent for answer in answers for agent in answer.agents):
             self._facts.knows(agent)
+            if (own := self._facts.agents.get(agent.name)) and own.is_gone and own.supersedes(agent):
+                self._facts.unannounced.add(own)  # this agent stopped before it could announce it
         return bool(answers)
+
+    async def _announce(self) -> None:
+        """Tell each live peer of the agents that are gone. Peers that start later read it from those."""
+        gone = set(self._facts.unannounced)
+
+        async def tell(name: str, address: str) -> bool:
+            if self._confirmed.get(name) != gone:
+                if await ask_peer(self._call, address, RosterQuery(name, list(gone)), RosterAnswer, ANSWER_S) is None:
+                    return False
+                self._confirmed[name] = gone
+            return True
+
+        if gone and (peers := self._peers()) and all(await asyncio.gather(*(tell(*peer) for peer in peers))):
+            self._facts.unannounced -= gone
+            self._confirmed.clear()
 
     def _note_members(self) -> list[KnownAgent]:
         found = []

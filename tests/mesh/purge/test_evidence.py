@@ -54,3 +54,21 @@ def test_a_typo_exits_with_0_and_gets_suggestions(agents, capsys, monkeypatch):
         ran = cli("purge", "--yes", selection, f"--agent={node.mesh.socket}")
         assert (ran.code, f"check the spelling: did you mean {note}" in ran.err) == (0, True)
         assert ("1 of them are prefixes" in ran.err) == ("label" in selection)
+
+
+@pytest.mark.parametrize("starts_alone", [False, True])
+def test_a_former_name_stays_gone_when_the_renamed_node_is_away(agents, starts_alone):
+    peer, node = Node(agents, "a"), Node(agents, "old", join=("a",))
+    known = peer.agent.held.provenance.agents
+    agents.wait_for(lambda: "old" in known)
+    for join in [()] * starts_alone + [("a",)]:
+        agents.run(node.agent.held.provenance.flush(5))
+        node.stop()
+        node.name, node.settings["join"] = "new", join
+        node.start()
+        agents.wait_for(lambda: len(node.agent.held.provenance.logs) == 2)
+    agents.wait_for(lambda: known["old"].is_gone)
+    node.stop()
+    agents.wait_for(lambda: peer.agent.node.discovery.agents().keys() == {"a"})
+    assert [one["name"] for one in peer.mesh.purge(all=True)["nodes"] if one["problem"]] == ["new"]
+    assert peer.mesh.purge(all=True, gone=["new"])["complete"]

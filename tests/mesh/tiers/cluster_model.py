@@ -288,6 +288,7 @@ class Cluster(RuleBasedStateMachine):
                 and (node.name in caches or node.agent.spiller._sizes.keys() == caches)
                 and not node.agent.store.stats().leases
                 and not (node.agent._unwritten or node.agent.held.peers._tasks)
+                and not (node.agent.held.provenance.unannounced and len(names) > 1)
                 and all(
                     (other.name in node.agent.node.discovery.map.holders(key)) == bool(other.agent.held.get(key))
                     for other in self.live
@@ -360,12 +361,13 @@ class Cluster(RuleBasedStateMachine):
     def _purge(self, at, purge=None, **selection):
         before = {node: self._held(node) for node in self.live}
         try:
-            is_complete = (purge or self._node(at).mesh.purge)(**selection)["complete"]
+            report = (purge or self._node(at).mesh.purge)(**selection)
         except kvmesh.CallerError:  # no node knows the model
             is_complete = not any(node.sizes for node in self.away)
         else:
             has_doubt = any(node.sizes for node in self.away) or any(map(self._is_broken, self.live))
-            assert is_complete or has_doubt, "a purge with all disks present has failed"
+            is_complete = report["complete"]
+            assert is_complete or has_doubt, f"a purge with all disks present has failed: {report}"
         for node in self.live:
             deleted = before[node] - self._held(node)
             self.retained[node] -= deleted
