@@ -215,6 +215,8 @@ class EnginePool:
         await asyncio.gather(self._check(engine, key or None), self._ask_sleep(engine))
 
     async def _ask_sleep(self, engine: Engine) -> None:
+        if any(rank.state.name == "leaving" for rank in self.ranks_of(engine)):
+            return  # vLLM never answers once its core has stopped, and the open call keeps its server from exiting
         await self._sleep.ask(self.session, engine.url)
         for rank in self.ranks_of(engine):
             rank.state.slept(time.monotonic(), is_asleep=self._sleep.is_asleep(engine.url))

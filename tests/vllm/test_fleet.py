@@ -2,9 +2,10 @@
 
 import itertools
 import random
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 
 import openai
 import pytest
@@ -36,6 +37,31 @@ def wait_for_two(router):
         )
 
 
+def terminate(server):
+    server._process.terminate()  # as the kubelet does: only the first process
+    with suppress(subprocess.TimeoutExpired):
+        server._process.wait(120)
+    assert server._process.poll() is not None, f"still running 120 s after SIGTERM:\n{server.log[-8000:]}"
+
+
+def test_an_idle_engine_exits_and_leaves_no_request_open(tmp_path, model):
+    with Cluster(tmp_path) as cluster, Servers(tmp_path, model) as servers:
+        agent = cluster.agent("a", memory="1GiB")
+        (server := start(servers, agent, "idle", 0, "--shutdown-timeout=300")).wait_ready()
+        _, client = router_of(cluster, agent)
+
+        def ask():
+            with suppress(openai.InternalServerError):  # any 5xx, but no timeout
+                return client.completions.create(model="m", prompt=[1, 2, 3], max_tokens=1, timeout=60)
+
+        with client, ThreadPoolExecutor(1) as threads:
+            wait_until(ask, 120, "it serves")
+            stopping = threads.submit(terminate, server)
+            wait_until(lambda: "EngineCore: start mode=drain" in server.log, 30, "it has had the signal")
+            wait_until(lambda: not ask() and stopping.done(), 150, "it has stopped", every_s=0.1)
+            stopping.result()
+
+
 def test_no_request_fails_in_a_rolling_update(tmp_path, model):
     is_over = threading.Event()
 
@@ -65,8 +91,7 @@ def test_no_request_fails_in_a_rolling_update(tmp_path, model):
             try:
                 for core, server in enumerate(old):
                     wait_until(lambda server=server: has_load(server), 120, "it has load", every_s=0.5)
-                    server._process.terminate()  # as the kubelet does: only the first process
-                    server._process.wait(120)
+                    terminate(server)
                     start(servers, agent, f"new-{core}", core, drains).wait_ready()
                     wait_for_two(router)
             finally:

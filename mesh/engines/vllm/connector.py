@@ -30,7 +30,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
-from kvmesh.engines.vllm.engine_core import endpoint_of, idle_blocks_watch, shutdown_watch, watch_arrivals
+from kvmesh.engines.vllm.engine_core import endpoint_of, idle_blocks_watch, linger_watch, shutdown_watch, watch_arrivals
 from kvmesh.engines.vllm.events import BlockEvents
 from kvmesh.engines.vllm.handover.params import log_unusable_handover
 from kvmesh.engines.vllm.lookups import LookupClient
@@ -113,6 +113,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         )
         self._steps_left = ENGINE_ASKS_MAX
         self._is_leaving = shutdown_watch()
+        self._lingers = linger_watch(vllm_config, self._is_leaving)
         self._are_blocks_idle: Callable[[], bool] = bool
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
@@ -480,8 +481,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: False)
     def has_pending_push_work(self) -> bool:
-        """Whether vLLM has to take steps without requests: to count saves, to publish events, and to start."""
-        if self._events is not None and self._events.busy:
+        """Whether vLLM has to take steps without requests: to count saves, to publish events, to start and to stop."""
+        if self._lingers() or (self._events is not None and self._events.busy):
             return True
         return (
             self._connector_scheduler.has_active_saves

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import math
+import time
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 from urllib.parse import urlsplit
+
+LINGER_S: Final = 5.0
+"""Longer than an idle engine's report interval and a router's poll interval together."""
 
 
 def calling_engine() -> Any:
@@ -23,6 +28,25 @@ def shutdown_watch() -> Callable[[], bool]:
         return bool
     alive = weakref.ref(engine)
     return lambda: (core := alive()) is None or not core.is_running()
+
+
+def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bool]:
+    """Returns whether an engine that has had SIGTERM must stay in its loop, because routers may not know yet.
+
+    In its loop the core refuses new requests, and routers retry them. A request or a call of ``/is_sleeping`` that
+    comes after the loop may never be answered, and the API server then waits for it for ever
+    (``vllm/v1/engine/core.py``). Half of ``--shutdown-timeout`` is left for the teardown.
+    """
+    linger_s, until = min(LINGER_S, getattr(config, "shutdown_timeout", 0) / 2), math.inf
+
+    def lingers() -> bool:
+        nonlocal until
+        if not is_leaving():
+            return False
+        until = min(until, (now := time.monotonic()) + linger_s)
+        return now < until
+
+    return lingers
 
 
 def idle_blocks_watch(config: Any, cache_config: Any) -> Callable[[], bool]:

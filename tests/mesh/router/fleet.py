@@ -67,6 +67,7 @@ class Stub:
         self.port, self.runner = free_port(), None
         self.url = f"http://127.0.0.1:{self.port}"
         self.asked, self.open, self._stepped_at = [], 0, 0.0
+        self.checked = []
         self._slots = asyncio.Semaphore(slots)
 
     async def start(self):
@@ -93,6 +94,7 @@ class Stub:
 
     async def _handle(self, request):
         if request.path not in APIS:
+            self.checked.append(request.path)
             response = web.json_response(
                 {"data": [{"id": self.model}]}, status=200 if "models" in request.path else 404
             )

@@ -19,6 +19,15 @@ def virtual(test):
     return functools.wraps(test)(lambda **arguments: run_in_virtual_time(test(**arguments)))
 
 
+@virtual
+async def test_an_engine_that_shuts_down_is_not_asked_whether_it_sleeps():
+    async with Fleet(leaving := Stub("a"), Stub("b")) as fleet:
+        leaving.mode = "drains"
+        fleet.spawn((await fleet.router()).engines.watch_sleep())
+        await asyncio.sleep(3)
+    assert ["/is_sleeping" in stub.checked for stub in fleet.stubs] == [False, True]
+
+
 @pytest.mark.parametrize("picks", [False, True], ids=["proxy", "picker"])
 @pytest.mark.parametrize(("mode", "path"), [*(("fails", path) for path in APIS), ("drains", CHAT)])
 @virtual
