@@ -35,7 +35,7 @@ def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bo
 
     In its loop the core refuses new requests, and routers retry them. A request or a call of ``/is_sleeping`` that
     comes after the loop may never be answered, and the API server then waits for it for ever
-    (``vllm/v1/engine/core.py``). Half of ``--shutdown-timeout`` is left for the teardown.
+    (``vllm/v1/engine/core.py``). The delay follows the last request, and is at most half of ``--shutdown-timeout``.
     """
     linger_s, until = min(LINGER_S, getattr(config, "shutdown_timeout", 0) / 2), math.inf
 
