@@ -132,7 +132,8 @@ class Directory:
         if not keys or not self.is_short or any(run.run_chunks == len(keys) for run in self._own.runs(keys)):
             return []
         found = [self._discovery.reach(one.name) for one in self._discovery.members() if one.role == "controller"]
-        return [reached[0] for reached in found if reached is not None]
+        own = self._discovery.identity.address  # a controller that this agent has replaced may still count as alive
+        return [reached[0] for reached in found if reached is not None and reached[0] != own]
 
     async def ask(self, keys: Sequence[bytes], controllers: Sequence[str], within_s: float) -> list[Run]:
         """The holders of the chain's front, as one of the controllers knows them; none if it does not answer."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from kvmesh.discovery import Discovery
+from kvmesh.discovery import Discovery, Member
 from kvmesh.discovery.gossip.keys import KeysResult
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
@@ -96,9 +96,14 @@ class NodeCommands:
         handovers.end(query.id, query.end)
         return queries.Signals("up")
 
+    def _forward_to(self, name: str) -> Member | None:
+        """The member to forward a query to. None if this node has taken over its address: the query would loop."""
+        member = self._discovery.member(name)
+        return None if member is None or member.address == self._discovery.identity.address else member
+
     async def _purge(self, query: queries.PurgeQuery) -> dict[str, Any]:
         """The response of the node that the query names; empty if there is none."""
-        member = next((one for one in self._discovery.members() if one.name == query.node), None)
+        member = self._forward_to(query.node)
         answer = None
         if query.node == self._discovery.identity.name:
             answer = await self._agent().purger.answer(query)
@@ -113,7 +118,7 @@ class NodeCommands:
         """The roster of the node that the query names; empty if there is none."""
         if query.node == self._discovery.identity.name:
             return self._agent().roster.answer(query)
-        member = self._discovery.member(query.node)
+        member = self._forward_to(query.node)
         if member is None or not member.has_feature(queries.LABELS_FEATURE):
             return {}
         return await queries.ask_peer(self._call, member.address, query, dict[str, Any], queries.PURGE_STEP_S) or {}

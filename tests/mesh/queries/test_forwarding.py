@@ -1,0 +1,33 @@
+"""A node that has taken over the address of a failed member does not forward that member's queries to itself."""
+
+from dataclasses import replace
+
+import pytest
+
+from kvmesh.fetch import directory
+from kvmesh.protocol.blobs import pack_keys
+from kvmesh.protocol.queries import LocateQuery, PurgeQuery, RosterQuery
+from kvmesh.transport.memory import MemoryTransport
+from tests.mesh.tiers.support import chain
+
+
+@pytest.mark.parametrize(
+    ("role", "query"),
+    [
+        ("agent", RosterQuery("former")),
+        ("agent", PurgeQuery("label", "x", node="former")),
+        ("controller", LocateQuery(pack_keys(chain(0)))),
+    ],
+)
+def test_no_query_is_forwarded_to_the_own_address(agents, monkeypatch, role, query):
+    discovery = agents.start("a").node.discovery
+    [own] = agents.do(discovery.members)
+    former, served, answer = replace(own, name="former", role=role, state="suspect"), [], MemoryTransport.answer
+    monkeypatch.setattr(discovery, "members", lambda: [own, former])
+    monkeypatch.setattr(discovery, "member", lambda _: former)
+    monkeypatch.setattr(discovery, "reach", lambda _: (former.address, None))
+    monkeypatch.setattr(directory.Directory, "is_short", True)
+    monkeypatch.setattr(MemoryTransport, "answer", lambda *call: served.append(call) or answer(*call))
+    document = agents.mesh("a")._ask(query)
+    assert len(served) == 0
+    assert document == {} if role == "agent" else document["holders"] == []
