@@ -10,17 +10,36 @@ Runs on the agent's loop.
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
+import time
+from dataclasses import dataclass, field
 from typing import Final
 
-from kvmesh.discovery import Discovery
+from kvmesh.discovery import Discovery, Member
 from kvmesh.protocol.queries import DISKS_META, LABELS_FEATURE, Call, KnownAgent, RosterAnswer, RosterQuery, ask_peer
 from kvmesh.provenance.facts import Provenance
+
+log = logging.getLogger(__name__)
 
 NOTE_INTERVAL_S: Final = 1.0
 ANSWER_S: Final = 2.0
 ASKED_PEERS: Final = 3
 """Peers whose rosters are read at startup. Several, since one may have just started, too."""
+QUICK_TRIES: Final = 10
+SLOW_RETRY_S: Final = 30.0
+"""After `QUICK_TRIES` failures in a row, a peer is logged, and retried at this interval while it is alive."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    """The exchanges with one start of a live agent."""
+
+    member: Member
+    told: set[KnownAgent] = field(default_factory=set)
+    """The last announcement that it has confirmed."""
+    failures: int = 0
+    retry_at: float = 0.0
 
 
 class Roster:
@@ -28,8 +47,8 @@ class Roster:
 
     def __init__(self, discovery: Discovery, call: Call, facts: Provenance) -> None:
         self._discovery, self._call, self._facts = discovery, call, facts
-        self._confirmed: dict[str, set[KnownAgent]] = {}
-        """By peer: what it has received of the current announcement."""
+        self._live: dict[tuple[str, int], _Peer] = {}
+        """By name and epoch."""
 
     def answer(self, query: RosterQuery) -> RosterAnswer:
         """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
@@ -52,13 +71,42 @@ class Roster:
             else:
                 await self._discovery.wait_for(lambda: bool(self._peers()), timeout_s=NOTE_INTERVAL_S)
 
-    def _peers(self) -> list[tuple[str, str]]:
-        others = [one for one in self._discovery.members()[1:] if one.role == "agent" and one.state == "alive"]
-        return [(one.name, one.address) for one in others if one.has_feature(LABELS_FEATURE)]
+    def _peers(self) -> list[_Peer]:
+        """The live agents that keep a roster. The state of all others is dropped."""
+        before, self._live = self._live, {}
+        for one in self._discovery.members()[1:]:
+            if one.role == "agent" and one.state == "alive" and one.has_feature(LABELS_FEATURE):
+                peer = self._live[one.name, one.epoch] = before.get((one.name, one.epoch)) or _Peer(one)
+                peer.member = one  # its address may have changed
+        return list(self._live.values())
+
+    async def _ask(self, peer: _Peer, gone: list[KnownAgent]) -> RosterAnswer | None:
+        """The peer's roster, once it has recorded `gone`. None if that fails, or its retry is not due."""
+        if time.monotonic() < peer.retry_at:
+            return None
+        name, address = peer.member.name, peer.member.address
+        answer = await ask_peer(self._call, address, RosterQuery(name, gone), RosterAnswer, ANSWER_S)
+        # An agent lists at least itself. An empty answer is from another node that has taken over the address.
+        if answer is not None and (answer.agents or answer.members):
+            peer.failures = 0
+            return answer
+        peer.failures += 1
+        if peer.failures >= QUICK_TRIES:
+            peer.retry_at = time.monotonic() + SLOW_RETRY_S
+        if peer.failures == QUICK_TRIES:
+            log.warning(
+                "cannot exchange the list of nodes that purges must reach with agent %r: "
+                "check that its mesh port %s is reachable; retrying every %g s",
+                name,
+                address,
+                SLOW_RETRY_S,
+            )
+        return None
 
     async def _learn(self) -> bool:
-        peers = random.sample(peers := self._peers(), min(len(peers), ASKED_PEERS))
-        asked = (ask_peer(self._call, address, RosterQuery(name), RosterAnswer, ANSWER_S) for name, address in peers)
+        random.shuffle(peers := self._peers())
+        peers.sort(key=lambda peer: (peer.retry_at, peer.failures))
+        asked = (self._ask(peer, []) for peer in peers[:ASKED_PEERS])
         answers = [answer for answer in await asyncio.gather(*asked) if answer is not None]
         for agent in (agent for answer in answers for agent in answer.agents):
             self._facts.knows(agent)
@@ -70,16 +118,13 @@ class Roster:
         """Tell each live peer of the agents that are gone. Peers that start later read it from those."""
         gone = set(self._facts.unannounced)
 
-        async def tell(name: str, address: str) -> bool:
-            if self._confirmed.get(name) != gone:
-                if await ask_peer(self._call, address, RosterQuery(name, list(gone)), RosterAnswer, ANSWER_S) is None:
-                    return False
-                self._confirmed[name] = gone
-            return True
+        async def tell(peer: _Peer) -> bool:
+            if peer.told != gone and await self._ask(peer, list(gone)) is not None:
+                peer.told = gone
+            return peer.told == gone
 
-        if gone and (peers := self._peers()) and all(await asyncio.gather(*(tell(*peer) for peer in peers))):
+        if gone and (peers := self._peers()) and all(await asyncio.gather(*map(tell, peers))):
             self._facts.unannounced -= gone
-            self._confirmed.clear()
 
     def _note_members(self) -> list[KnownAgent]:
         found = []

@@ -15,6 +15,7 @@ import pytest
 import kvmesh
 from kvmesh.client import engine_client
 from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.node.test_many_salts import loaded
@@ -120,6 +121,27 @@ def test_a_disk_survives_a_rollback_and_no_purge_claims_too_much(tmp_path, relea
     assert not run(released, lambda mesh: put(mesh, chain(2), label="y") and mesh.purge(label="x")["complete"])
     got, done = run({}, lambda mesh: (content.get(mesh, SPACE, chain(1), 10)[0], mesh.purge(label="y")))
     assert (got, done["chunks"], done["nodes"][0]["unattributed"]) == (4, 4, 4)
+
+
+def test_a_released_agent_learns_that_a_renamed_agents_former_name_is_gone(tmp_path):
+    released = old.environment(tmp_path / "released", "6e52cd7")
+    with Cluster(tmp_path, released) as earlier, Cluster(tmp_path) as today:
+        peer = earlier.agent("peer")
+        settings = {"join": [peer.gossip_address], "flags": ["--disk", f"{tmp_path}:1MiB"]}
+        with kvmesh.connect(peer.socket) as mesh:
+
+            def is_gone(name):
+                return {one["name"]: one["is_gone"] for one in mesh._ask(RosterQuery("peer"))["agents"]}.get(name)
+
+            former = today.agent("former", **settings)
+            wait_until(lambda: is_gone("former") is False and mesh.purge(all=True)["complete"], 20, "its disk is open")
+            former.stop()
+            renamed = today.agent("renamed", **settings)
+            wait_until(lambda: is_gone("former"), 20, "the former name is announced")
+            renamed.stop()
+            wait_until(lambda: all(one["state"] == "left" for one in mesh.nodes()["nodes"][1:]), 20, "both have left")
+            assert [one["name"] for one in mesh.purge(all=True)["nodes"] if one["problem"]] == ["renamed"]
+            assert mesh.purge(all=True, gone=["renamed"])["complete"]
 
 
 ENGINE = """

@@ -1,0 +1,97 @@
+"""The roster's exchanges with peers that do not answer."""
+
+import asyncio
+from collections import Counter
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from kvmesh.protocol.queries import KnownAgent, RosterAnswer, decode
+from kvmesh.purge.roster import Roster
+from kvmesh.transport.errors import UnreachableError
+from tests.support.virtual_time import run_in_virtual_time
+
+FORMER = KnownAgent("former", 1, has_disks=False, is_gone=True)
+
+
+class Peers:
+    """The membership and the transport of a roster. Peers in `broken` give that reply, or none."""
+
+    def __init__(self, own, facts):
+        self.all, self.facts = {own.name: own}, facts
+        self.broken, self.calls, self.told = {}, Counter(), set()
+
+    def join(self, name, epoch=1):
+        self.all[name] = replace(self.members()[0], name=name, address=name, epoch=epoch)
+
+    def members(self):
+        return list(self.all.values())
+
+    async def call(self, address, request, timeout_s):
+        self.calls[address] += 1
+        if address not in self.broken:
+            if FORMER in decode(request[1:]).gone:
+                self.told.add(address)
+            return msgspec.json.encode(RosterAnswer([KnownAgent("away", 1, has_disks=True)]))
+        if self.broken[address] is None:
+            raise UnreachableError(address)
+        return self.broken[address]
+
+    def run(self, scenario):
+        async def main():
+            async with asyncio.TaskGroup() as group:
+                roster = group.create_task(Roster(self, self.call, self.facts).run())
+                await scenario()
+                roster.cancel()
+
+        run_in_virtual_time(main())
+
+
+@pytest.fixture
+def peers(agents):
+    agent = agents.start("own")
+    [own] = agents.do(agent.node.discovery.members)
+    agents.stop("own")
+    return Peers(own, agent.held.provenance)
+
+
+@pytest.mark.parametrize("reply", [None, b"{}"], ids=["unreachable", "another node at its address"])
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_failing_peer_is_logged_once_and_retried_slowly_until_it_answers(peers, caplog, reply, is_renamed):
+    peers.join("b")
+    peers.broken["b"] = reply
+    if is_renamed:
+        peers.join("c")
+        peers.facts.unannounced.add(FORMER)
+
+    async def scenario():
+        await asyncio.sleep(3)
+        assert "mesh port" not in caplog.text
+        await asyncio.sleep(300)
+        assert caplog.text.count("mesh port") == 1
+        assert 10 < peers.calls["b"] <= 20
+        assert peers.calls["c"] <= 2
+        peers.broken.clear()
+        await asyncio.sleep(32)
+
+    peers.run(scenario)
+    assert "away" in peers.facts.agents
+    assert (peers.told, peers.facts.unannounced) == ({"b", "c"} if is_renamed else set(), set())
+
+
+@pytest.mark.parametrize("name", ["0", "new"], ids=["restarted", "joined"])
+def test_failing_peers_do_not_delay_one_that_has_just_started(peers, name):
+    for failing in map(str, range(20)):
+        peers.join(failing)
+        peers.broken[failing] = None
+    peers.facts.unannounced.add(FORMER)
+
+    async def scenario():
+        await asyncio.sleep(15)
+        peers.join(name, epoch=2)
+        peers.broken.pop(name, None)
+        await asyncio.sleep(1.5)
+
+    peers.run(scenario)
+    assert (peers.told, "away" in peers.facts.agents) == ({name}, True)
