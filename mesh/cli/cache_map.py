@@ -58,6 +58,8 @@ def map_(
         print_json(document)
         return 0
     state = "complete" if document["complete"] else "not complete yet"
+    if document.get("joining"):
+        state = "local only: no peer reached at --join"
     if missing := document.get("missing"):  # an agent of an earlier release has neither this field nor "models"
         state = f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
     nodes = counted(len(document["nodes"]), "node")

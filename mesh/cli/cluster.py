@@ -71,7 +71,7 @@ def _nodes(cluster: ClusterFlags) -> Document:
 
 def _warnings(document: Document) -> list[str]:
     """A sentence if the node cannot join, for each engine that is not up, and for each duplicate name."""
-    refusal = document.get("join_refusal")
+    refusal = document.get("join_refusal") or (NOT_JOINED if document.get("joining") else "")
     engines = [
         printable(f"{node['name']}: engine {engine['url'] or engine['model']} {ENGINE_PROBLEMS[engine['state']]}")
         for node in document["nodes"]
@@ -91,6 +91,7 @@ def _warnings(document: Document) -> list[str]:
     )
 
 
+NOT_JOINED = "this node has not reached a peer at --join: its log says why"
 ENGINE_PROBLEMS = {"down": "is down", "stalled": "makes no progress", "absent": "has not connected to the agent"}
 NODE_COLUMNS = (
     Column("name", lambda node: node["name"], name=True),

@@ -146,6 +146,7 @@ def overview(
     return {
         "node": nodes["nodes"][0]["name"],
         "join_refusal": nodes.get("join_refusal", ""),
+        "joining": nodes.get("joining", False),
         "map_complete": summary.complete,
         "nodes_total": len(agents),
         "nodes": [_node(node, used.get(node["name"])) | _load(loads.get(node["name"]), states) for node in shown],

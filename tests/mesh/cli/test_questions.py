@@ -118,6 +118,22 @@ def test_map_summary_fits_terminal_width(cli: Cli):
     assert "0/2" in out
 
 
+@pytest.mark.parametrize("command", ["nodes", "map"])
+@pytest.mark.parametrize("join", [(), ("a",), ("b",)], ids=["alone", "the seed", "its seed is down"])
+def test_a_node_says_that_it_has_not_joined_until_it_has(agents, cli: Cli, command, join):
+    agent = agents.start("a", join=join)
+
+    def printed():
+        ran = cli(command, f"--agent={agent.settings.socket}")
+        assert ran.code == 0
+        return ran.out + ran.err
+
+    assert ("--join" in printed()) == (join == ("b",))
+    agents.start("b", join=("a",))
+    agents.wait_alive(agent, "b")
+    assert "--join" not in printed()
+
+
 def test_an_empty_map_is_an_answer(cli: Cli):
     cli.answer(FakeClusterClient({"map": {"complete": True, "entries": 0, "namespaces": [], "nodes": []}}))
     ran = cli("map")

@@ -106,6 +106,22 @@ def test_the_chunks_of_a_prompt_and_of_a_label_are_shown(tmp_path: Path, agents:
 
 @pytest.mark.long  # a browser
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+def test_page_warns_until_the_node_has_joined(tmp_path: Path, agents: LocalAgents) -> None:
+    agent = agents.start("a", join=("b",), http_port=0)
+    url = f"http://{agents.do(agent.facts)['http_address'].replace('a:', '127.0.0.1:')}/"
+
+    async def scene() -> None:
+        async with browser(tmp_path) as page:
+            await page.open(url)
+            await page.until("document.querySelector('#state.wrong')?.textContent.includes('--join')")
+            agents.start("b", join=("a",))
+            await page.until("state.className === 'dot' && !state.textContent.includes('--join')")
+
+    asyncio.run(scene())
+
+
+@pytest.mark.long  # a browser
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: LocalAgents) -> None:
     disk = f"{tmp_path}:{4 * MIB}"
     agent, mesh = agents.start("a", http_port=0, memory=MIB, disks=(disk,), disk_write="all"), agents.mesh("a")
