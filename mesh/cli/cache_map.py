@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from kvmesh.cli.isolation import warn_if_isolated
 from kvmesh.cli.options import ClusterFlags
 from kvmesh.cli.output import (
     NOTHING,
@@ -53,13 +54,14 @@ def map_(
 
     with cluster.open() as client:
         document = client.map()
+        is_isolated = not cluster.as_json and warn_if_isolated(client)
         served = client.cluster_models() if document.get("models") and not cluster.as_json else []
     if cluster.as_json:
         print_json(document)
         return 0
     state = "complete" if document["complete"] else "not complete yet"
-    if document.get("joining"):
-        state = "local only: no peer reached at --join"
+    if is_isolated:
+        state = "not the whole cluster's"
     if missing := document.get("missing"):  # an agent of an earlier release has neither this field nor "models"
         state = f"full and lacks about {missing:,} more: query a controller, or raise --map-entries"
     nodes = counted(len(document["nodes"]), "node")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvmesh.cli.files import parse_key
+from kvmesh.cli.isolation import isolation, warn_if_isolated
 from kvmesh.cli.live import follow
 from kvmesh.cli.options import ClusterFlags, Keys
 from kvmesh.cli.output import (
@@ -70,8 +71,8 @@ def _nodes(cluster: ClusterFlags) -> Document:
 
 
 def _warnings(document: Document) -> list[str]:
-    """A sentence if the node cannot join, for each engine that is not up, and for each duplicate name."""
-    refusal = document.get("join_refusal") or (NOT_JOINED if document.get("joining") else "")
+    """A sentence if the node is cut off, for each engine that is not up, and for each duplicate name."""
+    cut_off = isolation(document)
     engines = [
         printable(f"{node['name']}: engine {engine['url'] or engine['model']} {ENGINE_PROBLEMS[engine['state']]}")
         for node in document["nodes"]
@@ -79,7 +80,7 @@ def _warnings(document: Document) -> list[str]:
         if engine["state"] in ENGINE_PROBLEMS
     ]
     return (
-        ([printable(refusal)] if refusal else [])
+        ([printable(cut_off)] if cut_off else [])
         + engines
         + [
             printable(
@@ -91,7 +92,6 @@ def _warnings(document: Document) -> list[str]:
     )
 
 
-NOT_JOINED = "this node has not reached a peer at --join: its log says why"
 ENGINE_PROBLEMS = {"down": "is down", "stalled": "makes no progress", "absent": "has not connected to the agent"}
 NODE_COLUMNS = (
     Column("name", lambda node: node["name"], name=True),
@@ -154,6 +154,8 @@ def locate(*, prompt: PromptFlags, key: Keys = None, cluster: ClusterFlags) -> i
         raise SettingsError(f"--key excludes {[*prompt.given, '--space'][0]}: select the chunks in one way only")
     chain, resolve = [*map(parse_key, key or ())], None if key else prompt.read(", or chunks with --key HEX")
     with cluster.open() as client:
+        if not cluster.as_json:
+            warn_if_isolated(client)
         chain = resolve(client).chain() if resolve else chain
         document = client.locate(chain)
     holders = document["holders"]
@@ -184,6 +186,8 @@ def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
 
     resolve = prompt.read()
     with cluster.open() as client:
+        if not cluster.as_json:
+            warn_if_isolated(client)
         namespace, token_ids, source, salt = resolve(client)
         if not token_ids:
             raise SettingsError(f"{source} has no tokens")

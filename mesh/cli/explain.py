@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from kvmesh.cli.isolation import warn_if_isolated
 from kvmesh.cli.options import (
     AgentSocket,
     AsJson,
@@ -85,6 +86,8 @@ def explain(
     if prefill_rate is not None and not 0 < prefill_rate < float("inf"):
         raise SettingsError(f"--prefill-rate {prefill_rate:g}: use a number of tokens/s above 0")
     with cluster.open() as client:
+        if not cluster.as_json:
+            warn_if_isolated(client)
         found = resolve(client)
         namespace, chain = with_salt(found.space, found.salt), found.chain()
         document = client.explain(namespace, chain, deadline_s=deadline, prefill_tokens_per_s=prefill_rate)

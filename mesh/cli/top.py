@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvmesh.cli.files import STDIN, read_text
+from kvmesh.cli.isolation import warn_if_isolated
 from kvmesh.cli.live import follow
 from kvmesh.cli.options import ClusterFlags
 from kvmesh.cli.output import (
@@ -80,14 +81,16 @@ def top(
         by = By.TENANT
         print_note(f"its tag is {tag}")
 
-    def read() -> Document:
+    def read(*, warns: bool = False) -> Document:
         with cluster.open() as client:
             found = client.top()
+            if warns:
+                warn_if_isolated(client)
         return found | {"tenants": [row for row in found.get("tenants", ()) if row["tag"] == tag]} if tag else found
 
     if not cluster.as_json and not once and console().is_terminal:
         return _follow(by, read)
-    document = read()
+    document = read(warns=not cluster.as_json)
     columns, rows = _table(by, document)
     if cluster.as_json:
         print_json(document)

@@ -150,7 +150,6 @@ class ClusterViews:
         spaces += cluster.summary(set(lacking) - {space.namespace_id for space in spaces}).namespaces
         return {
             "complete": summary.complete,
-            "joining": self._discovery.is_joining,
             "entries": summary.entries,
             "missing": self._discovery.missing(),
             "labels": [] if self._local is None else self._local.labels.summary(),

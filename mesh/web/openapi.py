@@ -39,7 +39,6 @@ _MEMBERS: Final = _list(
 _MAP: Final = _object(
     numbers="entries missing",
     complete=_FLAG,
-    joining=_FLAG,
     models=_list(
         texts="model revision", numbers="tokens bytes distinct_bytes memory_bytes disk_bytes nodes", served_as=_TEXT
     ),

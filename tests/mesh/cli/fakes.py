@@ -84,7 +84,7 @@ class FakeClusterClient:
         return document
 
     def nodes(self) -> Any:
-        return self._document("nodes")
+        return self._document("nodes") if "nodes" in self.documents else {"nodes": []}
 
     def map(self) -> Any:
         return self._document("map")

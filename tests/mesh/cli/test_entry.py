@@ -122,7 +122,7 @@ def test_an_error_of_the_mesh_is_its_sentence(cli: Cli):
 
 
 def test_a_bug_is_one_line_and_a_traceback_on_request(cli: Cli):
-    cli.answer(FakeClusterClient({}))
+    cli.answer(FakeClusterClient({"nodes": KeyError("nodes")}))
     ran = cli("nodes")
     assert (ran.code, ran.out) == (2, "")
     assert ran.err == (

@@ -118,7 +118,7 @@ def test_map_summary_fits_terminal_width(cli: Cli):
     assert "0/2" in out
 
 
-@pytest.mark.parametrize("command", ["nodes", "map"])
+@pytest.mark.parametrize("command", ["nodes", "map", "top"])
 @pytest.mark.parametrize("join", [(), ("a",), ("b",)], ids=["alone", "the seed", "its seed is down"])
 def test_a_node_says_that_it_has_not_joined_until_it_has(agents, cli: Cli, command, join):
     agent = agents.start("a", join=join)
@@ -132,6 +132,22 @@ def test_a_node_says_that_it_has_not_joined_until_it_has(agents, cli: Cli, comma
     agents.start("b", join=("a",))
     agents.wait_alive(agent, "b")
     assert "--join" not in printed()
+
+
+@pytest.mark.parametrize("command", ["locate", "route", "explain"])
+def test_a_node_that_has_not_joined_says_so_when_it_knows_no_model(agents, cli: Cli, command):
+    ran = cli(command, "--text=hello", f"--agent={agents.start('a', join=('b',)).settings.socket}")
+    assert (ran.code, "has not reached a peer at --join" in ran.err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("peers", "is_cut_off"), [("failed", True), ("failed left", True), ("failed alive", False), ("left", False)]
+)
+def test_the_map_of_a_node_that_has_lost_all_peers_is_not_called_complete(cli: Cli, peers, is_cut_off):
+    view = {"nodes": [NODE | {"state": state} for state in ["alive", *peers.split()]]}
+    cli.answer(FakeClusterClient({"nodes": view, "map": MAP | {"complete": True}}))
+    ran = cli("map")
+    assert ("lost all of its peers" in ran.err, "is complete" in ran.out) == (is_cut_off, not is_cut_off)
 
 
 def test_an_empty_map_is_an_answer(cli: Cli):

@@ -51,7 +51,6 @@ def test_a_controller_answers_every_question(tmp_path: Path) -> None:
         nothing: dict[str, list[object]] = {"labels": [], "namespaces": [], "nodes": []}
         assert seen.map() == {
             "complete": True,
-            "joining": False,
             "entries": 0,
             "models": [],
             "models_total": 0,

@@ -1,0 +1,28 @@
+"""The warning that the queried node is cut off from its cluster, so that its answers cover only itself."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvmesh.cli.output import Document, print_note
+
+if TYPE_CHECKING:
+    from kvmesh.client.cluster import ClusterClient
+
+
+def isolation(view: Document) -> str:
+    """Why the node is cut off; empty if it is not. `view`: its document of *nodes*."""
+    if refusal := view.get("join_refusal"):
+        return str(refusal)
+    if view.get("joining"):
+        return "this node has not reached a peer at --join: its log says why"
+    if {node["state"] for node in view["nodes"][1:]} - {"left"} == {"failed"}:
+        return "this node has lost all of its peers: check them, and its network"
+    return ""
+
+
+def warn_if_isolated(client: ClusterClient) -> bool:
+    """Whether the node is cut off. If so, say why on stderr."""
+    if reason := isolation(client.nodes()):
+        print_note(reason)
+    return bool(reason)
