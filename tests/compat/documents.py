@@ -22,6 +22,7 @@ explain: explain PROMPT --agent ONE
 last_gets: explain --last 9 --agent TWO
 inspect: inspect PROMPT --agent ONE
 top: top --agent ONE
+breaks: breaks REQUESTS
 replay: replay TRACE --nodes 2
 bench crossover: bench crossover --link 10
 get: get PROMPT --out OUT --agent ONE
@@ -47,7 +48,7 @@ ALONE = {"agent", "controller", "router", "demo", "bench wire", "drain"}
 
 def sources(ready):
     """For `fields.compare_sources`."""
-    files = {name: f"{FOLDER}/{name.lower()}" for name in ("OUT", "NEW", "TRACE")}
+    files = {name: f"{FOLDER}/{name.lower()}" for name in ("OUT", "NEW", "TRACE", "REQUESTS")}
     values = files | {
         "PROMPT": f"--tokens {FOLDER}/tokens.json --space {FOLDER}/space.json",
         "TOKENS": f"{FOLDER}/tokens.json",

@@ -28,6 +28,15 @@ TOKENS = list(range(96))
 REQUEST = {"timestamp": 0, "input_length": 1024, "output_length": 9, "hash_ids": [1, 2]}
 MEMBERS = {"one", "two", "controller", "router"}
 TEXT = " ".join(f"word{number}" for number in range(100))
+TURNS = [
+    {"role": "user", "content": TEXT},
+    {"role": "assistant", "content": "Yes."},
+    {"role": "user", "content": "So?"},
+]
+CHAT_WITH_A_CLOCK = [
+    {"messages": [{"role": "system", "content": "It is 09:00."}, *TURNS[:1]]},
+    {"messages": [{"role": "system", "content": "It is 09:01."}, *TURNS]},
+]
 
 
 class JsonEngine(StubEngine):
@@ -40,7 +49,8 @@ class JsonEngine(StubEngine):
 def open_mesh():
     """{name: ready line} of the processes. `MEMBERS` are in one mesh; two more agents are by themselves."""
     kvmesh_command("keygen", f"{FOLDER}/gossip.key")
-    for name, content in {"space.json": [SPACE], "tokens.json": [TOKENS], "trace": [REQUEST] * 9}.items():
+    files = {"space.json": [SPACE], "tokens.json": [TOKENS], "trace": [REQUEST] * 9, "requests": CHAT_WITH_A_CLOCK}
+    for name, content in files.items():
         Path(FOLDER, name).write_text("\n".join(map(json.dumps, content)))
     Path(FOLDER, "text.txt").write_text(TEXT)
     ready = {"one": begin("agent", "one", "--engine", open_engine())}

@@ -58,8 +58,11 @@ TAKEN = {"key-file": ["x"], "state-dir": ["x"], "socket-group": ["x", 1]}
 """Their values are used too late for this. `shell.use_settings` sees what they do."""
 SWITCHES = {
     name: [True]
-    for name in ("insecure", "gateway-tls", "http-loopback", "huge-pages", "control-all", "access-log", "cache-node")
-}
+    for name in (
+        "insecure", "gateway-tls", "http-loopback", "huge-pages", "control-all", "access-log", "cache-node",
+        "no-breaks", "no-second-copies", "sort-tools",
+    )
+}  # fmt: skip
 """Help tells what they are in the file."""
 VALUES = {
     "profile": "lan wan local memberlist-lan",

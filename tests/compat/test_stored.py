@@ -1,7 +1,8 @@
 """``disk-COMMIT`` and ``state-COMMIT`` are folders that an agent of that commit wrote. They are never written again.
 
 Each disk has two chunks in each of the namespaces of `STORED`. An engine served the first one under the name "chat".
-The state folder has the label "late", for a prompt that the agent did not hold.
+The state folder has the label "late", for a prompt that the agent did not hold. That of 2fc4f29 also has the members
+file that a crash leaves.
 """
 
 import shutil
@@ -9,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from kvmesh.discovery.gossip.network import known_members
+from kvmesh.discovery.gossip.wire.messages import format_endpoint
 from tests.compat import old
 from tests.mesh.conftest import agents
 from tests.mesh.tiers.support import Node, chain
@@ -27,16 +30,25 @@ def node(agents, request):
     shutil.rmtree(made.folders[0] / "kvmesh")
     shutil.copytree(Path(__file__).with_name(f"disk-{request.param}"), made.folders[0] / "kvmesh")
     made.start()
-    agents.wait_for(lambda: len(made.agent.journal.descriptions) == len(STORED))
+    agents.wait_for(lambda: all(made.agent.catalog.description(SPACES[name].id_bytes) for name in STORED))
     return made
 
 
-def test_a_released_state_folder_opens_whole(agents):
-    shutil.copytree(Path(__file__).with_name("state-6e52cd7"), agents.directory, dirs_exist_ok=True)
+@pytest.mark.parametrize("commit", ["6e52cd7", "2fc4f29"])
+def test_a_released_state_folder_opens_whole(agents, commit):
+    shutil.copytree(Path(__file__).with_name(f"state-{commit}"), agents.directory, dirs_exist_ok=True)
     node = Node(agents, disks=())
     assert {one["label"] for one in node.mesh.map()["labels"]} == {"handbook", "ticket 7", "late"}
     node.put(chain(9, 2))
     assert node.mesh.purge(label="late")["chunks"] == 2
+
+
+def test_a_released_members_file_has_addresses_and_names(tmp_path):
+    shutil.copyfile(Path(__file__).with_name("state-2fc4f29") / "a.members", tmp_path / "a.members")
+
+    [member] = known_members(tmp_path / "a.members", seeds=[])
+
+    assert (member.name, format_endpoint(member)) == ("peer", "127.0.0.1:33093")
 
 
 def test_a_released_disk_opens_whole(node):
