@@ -15,7 +15,7 @@ include setup.mk
 
 # The engines' own classes, in their environments, which find the files of kvmesh by their links.
 LINKS = $(shell cat .venv/lib/python3*/site-packages/__editable__.kvmesh-*.pth)
-SOURCE_TESTS := tests/mesh/engines/test_engine_names.py tests/mesh/engines/vllm/test_request_inputs.py
+SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format_variables.py vllm/test_request_inputs.py)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
 	test_real_config.py test_workers.py) $(SOURCE_TESTS)

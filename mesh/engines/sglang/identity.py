@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.sglang.memory import HostPages
@@ -58,6 +59,8 @@ _NOT_FROM_FILES = frozenset({"dummy", "jax", "private", "rdma", "remote", "remot
 """The load formats whose weights do not come from the model's files."""
 _REPLICATED = frozenset({"MLATokenToKVPoolHost", "DSAIndexerPoolHost"})
 """The pools that are equal on all ranks of tensor parallelism if the model has MLA."""
+_INDEXERS = frozenset({"MHATokenToKOnlyPoolHost", "DSAIndexerPoolHost"})
+"""The pools with the keys of sparse attention's indexers."""
 _PACKAGES = ("SGLANG_EXTERNAL_MODEL_PACKAGE", "SGLANG_EXTERNAL_MM_PROCESSOR_PACKAGE")
 """The variables with the names of packages that add models to SGLang."""
 
@@ -122,6 +125,8 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
     how |= {field: chosen for field in _RARE_FIELDS if (chosen := getattr(args, field, None))}
     if (implementation := str(getattr(args, "model_impl", "auto")).lower()) not in ("auto", "sglang"):
         how["implementation"] = implementation  # nothing promises that it computes what SGLang's own does
+    if (is_fused := getattr(args, "enable_dsa_fused_indexer", None)) is not None:
+        how["fused indexer"] = is_fused  # on gfx950 it decides whether the indexer's keys are rotated
     how["config"] = config
     how["computed in"] = args.dtype if args.dtype != "auto" else config.get("dtype", config.get("torch_dtype"))
     if args.quantization_param_path:
@@ -175,7 +180,26 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
         text += f" stage {config.pp_rank}/{config.pp_size}"
     if config.attn_cp_size > 1:
         text += f" context {config.attn_cp_rank}/{config.attn_cp_size}"
+    return text + _environment(is_indexer=pages.kind in _INDEXERS)
+
+
+def _environment(*, is_indexer: bool) -> str:
+    """The environment variables that change a pool's bytes. On AMD GPUs their effect depends on the architecture, and
+    so does an indexer's format without any of them: only gfx950 has a fused writer that rotates its keys."""
+    text = format_variables.changed_variables(format_variables.SGLANG)
+    if is_indexer:
+        text += format_variables.changed_variables(format_variables.SGLANG_INDEXER)
+
+    if torch.version.hip and (text or is_indexer):
+        text += format_variables.changed_variables(format_variables.SGLANG_AITER)
+        text += f" {_rocm_architecture()}"
     return text
+
+
+def _rocm_architecture() -> str:
+    """Such as ``gfx950``, without the feature flags behind it."""
+    properties = torch.cuda.get_device_properties(torch.cuda.current_device())
+    return str(properties.gcnArchName).partition(":")[0]
 
 
 def _rocm_fp8_dtype() -> str:

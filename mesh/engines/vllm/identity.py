@@ -23,6 +23,7 @@ from urllib.parse import urlsplit
 
 import torch
 
+from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import class_code, code_fingerprint, model_code, package_code
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
@@ -226,7 +227,8 @@ def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, 
         layout += f" {'restart' if kind.restarts else 'reach'} {kind.reach + kind.restarts}"
     if hasattr(spec, "shapes"):  # of the tensors that a recurrent state has
         layout += f" states {[*zip(spec.shapes, spec.dtypes, strict=True)]}"
-    return layout
+        layout += format_variables.changed_variables(format_variables.VLLM_STATES)
+    return layout + format_variables.changed_variables(format_variables.VLLM)
 
 
 def model_name(config: Any) -> str:

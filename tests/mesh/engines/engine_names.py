@@ -63,6 +63,7 @@ READ = {
             "enable_precise_embedding_interpolation modelopt_checkpoint_restore_path kt_weight_path forward_hooks "
             "served_model_name",
         ),
+        Read("ServerArgs ExecKernel", "enable_dsa_fused_indexer"),
         Read("LoRARef", "lora_path"),
         Read("HiCacheStorageConfig", "dcp_size"),
         Read("HiCacheStorageConfig", "unified_suffixes unified_pool_plans is_rank_replicated", since=(1,)),

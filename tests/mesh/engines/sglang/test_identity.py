@@ -43,6 +43,7 @@ CHANGES: dict[str, Callable[[Path, str], identity.ServedModel]] = {
     "the implementation": lambda folder, _: model_of(folder / "a", model_impl="transformers"),
     "another quantiser": lambda folder, _: model_of(folder / "a", modelopt_quant="int4_awq"),
     "how images are placed": lambda folder, _: model_of(folder / "a", enable_precise_embedding_interpolation=True),
+    "the indexer's writer": lambda folder, _: model_of(folder / "a", enable_dsa_fused_indexer=False),
     "the cache's dtype": lambda folder, _: model_of(folder / "a", kv_cache_dtype="fp8_e4m3"),
     "the cache's scales": lambda folder, scales: model_of(folder / "a", quantization_param_path=scales),
     "an adapter": lambda folder, _: model_of(folder / "a", lora_paths=[str(save_model(folder / "lora"))]),
