@@ -18,13 +18,13 @@ LINKS = $(shell cat .venv/lib/python3*/site-packages/__editable__.kvmesh-*.pth)
 SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format_variables.py vllm/test_request_inputs.py)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
-	test_real_config.py test_workers.py) $(SOURCE_TESTS)
+	test_real_config.py test_workers.py) tests/mesh/prompts/test_against_vllm.py $(SOURCE_TESTS)
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
 
 .PHONY: help setup demo demo-conda hosts test test-all test-long coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
-	test-helm test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
+	test-clients test-helm test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
 	soak bench bench-serving clean distclean
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-24s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -90,6 +90,11 @@ endif
 test-vllm-classes: $(MADE)/vllm $(MADE)/package ## the connectors under vLLM's own scheduler, without a model
 	@echo "==> test-vllm-classes: $(VLLM)" >&2
 	@PYTHONPATH="$(LINKS)" $(VLLM_CLASSES) $(ARGS)
+
+test-clients: $(MADE)/clients $(MADE)/vllm $(MADE)/dev $(MADE)/package ## real coding agents and SDKs, through the router to real vLLM
+	@echo "==> test-clients: in a network namespace with only loopback" >&2
+	@KVMESH_CLIENTS="$(CURDIR)/.venv/clients" KVMESH_VLLM=.venv/vllm/bin/python unshare --net --map-root-user \
+		bash -c 'ip link set lo up && exec "$$@"' - $(BIN)/python -m pytest -rP tests/clients $(ARGS)
 
 test-sglang: $(MADE)/sglang $(MADE)/package ## the storage backend in real SGLang servers, and on SGLang's classes
 	@echo "==> test-sglang: $(SGLANG)" >&2
@@ -157,7 +162,7 @@ dist: $(MADE)/venv $(MADE)/helm ## the sdist, the wheel and the packaged chart, 
 test-model: $(MADE)/dev $(MADE)/package ## the cluster's model test for long, and with fixes taken out
 	@KVMESH_MODEL_EXAMPLES=300 $(BIN)/python -m pytest -q -n 2 tests/mesh/tiers/test_cluster_model.py $(ARGS)
 
-nightly: coverage test-model demo-conda test-vllm test-sglang test-kubernetes test-image test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
+nightly: coverage test-model demo-conda test-vllm test-clients test-sglang test-kubernetes test-image test-ray test-newest soak ## what takes too long for each change: run it once a day, and before a release
 
 check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentation
 	@echo "==> check: ruff" >&2

@@ -125,3 +125,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The router {{ $labels.instance }} routes many prompts without their cache: {{ $labels.reason }}"
+
+      - alert: KvmeshRouterMispredicts
+        expr: >
+          sum by (instance, outcome) (rate(kvmesh_router_checks_total{outcome=~"mispredicted|unreported"}[15m]))
+          > on (instance) group_left () 0.25 * sum by (instance) (rate(kvmesh_router_checks_total[15m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The router {{ $labels.instance }} has many {{ $labels.outcome }} prompts: see kvmesh top"

@@ -20,8 +20,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest as keyed_hash
 
 from kvmesh.breaks.parts import Parts
-from kvmesh.limits import CHUNK_TOKENS_DEFAULT
-from kvmesh.routing.body import CHARS_OF_TOKEN
+from kvmesh.prompts.content import CHARS_PER_TOKEN, SYSTEM_ROLES
 
 ADVICE: Final = {
     "model_changed": "Keep a conversation on one model or LoRA adapter.",
@@ -31,7 +30,12 @@ ADVICE: Final = {
     "tools_reordered": "Sort the tools and their schemas' keys. `kvmesh router --sort-tools` sorts the tools.",
     "messages_changed": "Only append: send earlier messages again exactly as they were sent.",
     "history_truncated": "Drop old turns seldom and many at once, not one in each turn.",
-    "template_changed": "The chat template rewrites earlier turns, as by dropping thinking: use one that keeps them.",
+    "history_compacted": "The client summarizes its history, which is needed when the context is full. Give it the "
+    "model's real context length, so that it does so seldom.",
+    "system_appended": "vLLM moves a later system or developer message to the front if the chat template takes only "
+    "one. Send it as a user's message, or pass a --chat-template that takes it in place.",
+    "template_changed": "The chat template rewrites earlier turns, as by dropping thinking. Keep them with its option, "
+    """such as --default-chat-template-kwargs '{"preserve_thinking": true}', or use another template.""",
 }
 """By cause."""
 MEMORY_BYTES_MAX = 32 << 20
@@ -40,7 +44,8 @@ LONG_BYTES: Final = 200
 ANCHORS_MAX: Final = 4
 """A request is found by so many of its last long messages."""
 BLOCK_BYTES: Final = 512
-BLOCK_TOKENS: Final = 128
+COMPACTED_SHARE_MAX: Final = 0.5
+"""A history is compacted if fewer, other messages have replaced it, and are at most this share of its size."""
 
 
 class Break(NamedTuple):
@@ -49,21 +54,16 @@ class Break(NamedTuple):
     request: int
     cause: str
     part: str
-    """"model", "settings", "system", "tool N", "message N" (from 1, after the system prompt) or "template"."""
+    """"model", "settings", "system", "tool N" or "message N" (from 1, after the system prompt)."""
     previous: int
     lost_tokens: int
-    """Of the previous request, that could have been reused. Estimated from bytes, except for the template."""
+    """Of the previous request, that could have been reused. Estimated from bytes, and at least so many: a template
+    may put the tools before or after the system prompt, so neither counts when the other has changed."""
 
 
 class _Hashed(NamedTuple):
     hashes: array[int]
     sizes: array[int]
-
-
-class _Tokens(NamedTuple):
-    request: int
-    length: int
-    blocks: array[int]
 
 
 @dataclass(eq=False, slots=True)
@@ -80,10 +80,11 @@ class Fingerprint:
     last_ends: array[int]
     """Of its last message: the hashes of its first and last 4, 8, 16… bytes."""
     keys: Sequence[int] = ()
-    tokens: _Tokens | None = None
-    """Its own, or until they are known those of an earlier turn to which it has only appended."""
+    tag: bytes = b""
+    """The caller's name for the request."""
+    previous_tag: bytes = b""
+    """That of the request whose prefix it has changed."""
     size_bytes: int = 0
-    """0 once it is forgotten."""
 
 
 class BreakDetector:
@@ -95,46 +96,29 @@ class BreakDetector:
         self._recent: deque[Fingerprint] = deque()
         self._by_key: dict[int, Fingerprint] = {}
 
-    def add(self, scope: bytes, parts: Parts) -> tuple[Fingerprint, Break | None]:
+    def add(self, scope: bytes, parts: Parts, tag: bytes = b"") -> tuple[Fingerprint, Break | None]:
         """Take the next request."""
         self.requests, seed = self.requests + 1, keyed_hash(scope, self._secret)
         blocks = [parts.system[start : start + BLOCK_BYTES] for start in range(0, len(parts.system), BLOCK_BYTES)]
         model, settings, tool_set = _hashed((parts.model, parts.settings, parts.sorted_tools), seed).hashes
         system, tools, messages = (_hashed(texts, seed) for texts in (blocks, parts.tools, parts.messages))
         last_ends = _ends(b"".join(parts.messages[-1:]), seed)
-        new = Fingerprint(self.requests, model, settings, tool_set, system, tools, messages, last_ends)
+        new = Fingerprint(self.requests, model, settings, tool_set, system, tools, messages, last_ends, tag=tag)
         head = hash((model, settings, *system.hashes, *tools.hashes))
         prefixes = [*accumulate(messages.hashes, lambda *pair: hash(pair), initial=head)][1:]
         found = self._compare(new, prefixes, parts, seed)
         anchors = [one for one, size in zip(*messages, strict=True) if size >= LONG_BYTES]
         new.keys = array("Q", [*anchors[-ANCHORS_MAX:], *map(abs, prefixes[-1:])])
         self._by_key.update(dict.fromkeys(new.keys, new))
-        self._recent.append(new)
-        items = len(blocks) + len(parts.tools) + len(parts.messages) + (len(new.tokens.blocks) if new.tokens else 0)
-        self._grow(new, 2048 + 12 * items)
+        self._remember(new, 2048 + 12 * (len(blocks) + len(parts.tools) + len(parts.messages)))
         return new, found
-
-    def tokenized(self, request: Fingerprint, tokens: Sequence[int]) -> Break | None:
-        """Take a request's tokens. If it has only appended, they must begin with those of the turn before."""
-        if not request.size_bytes:
-            return None
-        data, before = memoryview(tokens if isinstance(tokens, array) else array("I", tokens)), request.tokens
-        ends = range(BLOCK_TOKENS, len(data) + 1, BLOCK_TOKENS)
-        blocks = array("Q", [keyed_hash(data[end - BLOCK_TOKENS : end], self._secret) for end in ends])
-        request.tokens = _Tokens(request.number, len(data), blocks)
-        self._grow(request, 8 * len(blocks))
-        if before is None:
-            return None
-        lost = before.length - BLOCK_TOKENS * _common(before.blocks, blocks)
-        is_break = lost > CHUNK_TOKENS_DEFAULT + BLOCK_TOKENS
-        return Break(request.number, "template_changed", "template", before.request, lost) if is_break else None
 
     def _compare(self, new: Fingerprint, prefixes: list[int], parts: Parts, seed: int) -> Break | None:
         hashes = new.messages.hashes
         for index in reversed(range(len(hashes))) if "assistant" in parts.roles else ():
             if (old := self._by_key.get(abs(prefixes[index]))) is not None:
-                self.continued, new.tokens = self.continued + 1, old.tokens
-                return None
+                self.continued += 1
+                return _appended_system(old, new, parts.roles)
             if (old := self._by_key.get(hashes[index])) is not None and hashes[index] in old.messages.hashes:
                 last = index + old.messages.hashes[::-1].index(hashes[index])  # where its last message should be
                 if parts.roles[last + 1 : last + 2] != ["assistant"]:
@@ -149,15 +133,17 @@ class BreakDetector:
                 if last + len(old.messages.hashes) > 1 and len({*hashes} & {*old.messages.hashes}) + is_shortened < 2:
                     return None  # two conversations with one document
                 self.continued += 1
+                new.previous_tag = old.tag
                 return _break(old, new, last)
         return None
 
-    def _grow(self, request: Fingerprint, size_bytes: int) -> None:
-        request.size_bytes += size_bytes
+    def _remember(self, request: Fingerprint, size_bytes: int) -> None:
+        request.size_bytes = size_bytes
+        self._recent.append(request)
         self.size_bytes += size_bytes
         while self.size_bytes > MEMORY_BYTES_MAX:
             oldest = self._recent.popleft()
-            self.size_bytes, oldest.size_bytes = self.size_bytes - oldest.size_bytes, 0
+            self.size_bytes -= oldest.size_bytes
             for key in oldest.keys:
                 if self._by_key.get(key) is oldest:
                     del self._by_key[key]
@@ -166,27 +152,56 @@ class BreakDetector:
 def _break(old: Fingerprint, new: Fingerprint, last: int) -> Break | None:
     """`last`: the index in `new` of the last message of `old`."""
     before, now = old.messages.hashes, new.messages.hashes[: last + 1]
-    lost_bytes, head_bytes = sum(new.messages.sizes[: last + 1]), sum(old.system.sizes) + sum(old.tools.sizes)
+    same = _common(before, now)
+    lost_bytes = sum(new.messages.sizes[: last + 1])
+
     if (old.model, old.settings) != (new.model, new.settings):
         part = "model" if old.model != new.model else "settings"
-        cause, lost_bytes = f"{part}_changed", lost_bytes + head_bytes
+        cause = f"{part}_changed"
+        lost_bytes += sum(old.system.sizes) + sum(old.tools.sizes)
     elif old.system != new.system:
         cause, part = "system_changed", "system"
         lost_bytes += sum(old.system.sizes[_common(old.system.hashes, new.system.hashes) :])
     elif old.tools != new.tools:
-        same = _common(old.tools.hashes, new.tools.hashes)
-        cause, part = "tools_reordered" if old.sorted_tools == new.sorted_tools else "tools_changed", f"tool {same + 1}"
-        lost_bytes += sum(old.tools.sizes[same:])
-    elif (same := _common(before, now)) < len(before):
-        is_cut = len(now) < len(before) and now[same:] == before[same + len(before) - len(now) :]
-        cause, part = "history_truncated" if is_cut else "messages_changed", f"message {same + 1}"
+        same_tools = _common(old.tools.hashes, new.tools.hashes)
+        cause = "tools_reordered" if old.sorted_tools == new.sorted_tools else "tools_changed"
+        part = f"tool {same_tools + 1}"
+        lost_bytes += sum(old.tools.sizes[same_tools:])
+    elif same < len(before):
+        cause, part = (
+            _history_change(old.messages, _Hashed(now, new.messages.sizes[: last + 1]), same),
+            f"message {same + 1}",
+        )
         lost_bytes -= sum(new.messages.sizes[:same])
     else:
         return None
-    per_byte = 1 / CHARS_OF_TOKEN
-    if old.tokens is not None and old.tokens.request == old.number:
-        per_byte = old.tokens.length / (head_bytes + sum(old.messages.sizes))
-    return Break(new.number, cause, part, old.number, max(round(lost_bytes * per_byte), 1))
+
+    # Coding agents request the summary of a whole history without their tools.
+    if old.tools.hashes and not new.tools.hashes and same == len(before) and part not in ("model", "settings"):
+        cause = "history_compacted"
+    return Break(new.number, cause, part, old.number, _tokens_in(lost_bytes))
+
+
+def _history_change(before: _Hashed, now: _Hashed, same: int) -> str:
+    """The cause if the messages `before` have become `now`, of which the first `same` are equal."""
+    dropped = len(before.hashes) - len(now.hashes)
+    if dropped > 0 and now.hashes[same:] == before.hashes[same + dropped :]:
+        return "history_truncated"
+    if dropped > 0 and sum(now.sizes[same:]) <= COMPACTED_SHARE_MAX * sum(before.sizes[same:]):
+        return "history_compacted"
+    return "messages_changed"
+
+
+def _appended_system(old: Fingerprint, new: Fingerprint, roles: list[str]) -> Break | None:
+    """`new` has only appended to `old`. That loses the history if a new system message is moved to the front."""
+    appended = range(len(old.messages.hashes), len(roles))
+    if (index := next((index for index in appended if roles[index] in SYSTEM_ROLES), None)) is None:
+        return None
+    return Break(new.number, "system_appended", f"message {index + 1}", old.number, _tokens_in(sum(old.messages.sizes)))
+
+
+def _tokens_in(size_bytes: int) -> int:
+    return max(round(size_bytes / CHARS_PER_TOKEN), 1)
 
 
 def _hashed(texts: Sequence[bytes], seed: int) -> _Hashed:

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 import msgspec
 import xxhash
 
-from kvmesh.routing.body import Body, conversation_of, template_inputs
-from kvmesh.routing.conversations import Message
+from kvmesh.prompts.body import Body
+from kvmesh.prompts.content import SYSTEM_ROLES, Message
+from kvmesh.prompts.conversation import conversation_of
 
 
 class Parts(NamedTuple):
@@ -36,11 +37,11 @@ class Parts(NamedTuple):
         return found.decode(errors="replace")
 
 
-def parts_of(request: Body) -> Parts:
-    """Raises `UnicodeError` or `RecursionError` for text that no engine takes."""
-    messages, (tools, keywords) = conversation_of(request), template_inputs(request)
-    system = [*itertools.takewhile(lambda message: message.get("role") in ("system", "developer"), messages)]
-    functions = [_fields(tool, "name", "description", "parameters") for tool in tools]
+def parts_of(path: str, request: Body) -> Parts:
+    """Of a request to `path`. Raises `UnicodeError` or `RecursionError` for text that no engine takes."""
+    messages, tools, keywords, *_ = conversation_of(path, request)
+    system = [*itertools.takewhile(lambda message: message.get("role") in SYSTEM_ROLES, messages)]
+    functions = [_fields(tool, "name", "description", "parameters", "strict", "defer_loading") for tool in tools]
     settings = keywords | ({"chat_template": request.chat_template} if request.chat_template else {})
     return Parts(
         model=(request.model or "").encode(),
@@ -70,7 +71,9 @@ def _part(part: Any) -> str:
 
 def _fields(tool: Any, *names: str) -> Any:
     function = tool.get("function", tool) if isinstance(tool, dict) else tool
-    return {name: function.get(name) for name in names} if isinstance(function, dict) else function
+    if not isinstance(function, dict):
+        return function
+    return {name: function[name] for name in names if function.get(name) is not None}
 
 
 def _sorted(value: Any) -> bytes:

@@ -74,6 +74,9 @@ def explain(
       damaged                corrupt: its checksum did not match
       late                   it was stored after the engine's last lookup
       handover_failed        a prefill engine did not deliver it
+
+    For the chats of a router, --last divides `absent` into `new` chunks and those that a prefix break has lost, which
+    it shows by its cause: see `kvmesh breaks`.
     """
     from kvmesh.keys.prompts import with_salt
 
@@ -208,6 +211,7 @@ def _show_gets(document: Document, *, as_json: bool) -> int:
     elif document["gets"]:
         are_requests = all(get.get("prompt_tokens") for get in document["gets"])
         print_table(REQUEST_COLUMNS if are_requests else GET_COLUMNS, document["gets"])
+        print_note(f"these are the requests of the engines on {document['node']}; each agent has its own")
     else:
         print_note(f"no engine of {document['node']} has made a request yet")
     return 0 if document["gets"] else 1
@@ -247,4 +251,12 @@ def _why_no_more(get: Document) -> str:
         return "the engine has no namespace yet: see its log"
     if not get["chunks"] and "chunk_tokens" in get:  # an older agent does not send it
         return f"shorter than a chunk of {get['chunk_tokens']} tokens"
-    return ", ".join(_why_not(miss, f":{human_count(miss['chunks'])}") for miss in get["misses"]) or NOTHING
+
+    is_divided = get.get("new_chunks") is not None
+    misses = [miss for miss in get["misses"] if not (is_divided and miss["reason"] == "absent")]
+    reasons = [_why_not(miss, f":{human_count(miss['chunks'])}") for miss in misses]
+    if is_divided and get["lost_chunks"]:
+        reasons.append(f"{get['break']}:{human_count(get['lost_chunks'])}")
+    if is_divided and get["new_chunks"]:
+        reasons.append(f"new:{human_count(get['new_chunks'])}")
+    return ", ".join(reasons) or NOTHING

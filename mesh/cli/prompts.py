@@ -14,7 +14,6 @@ import typer
 from kvmesh.cli.files import STDIN, chain_of_tokens, read_space, read_text, read_tokens
 from kvmesh.cli.options import MODEL_IGNORED, ModelName, SpaceFile, TokensFile, served
 from kvmesh.cli.output import print_note
-from kvmesh.cli.request_files import requests_in
 from kvmesh.cli.warm import API_KEY
 from kvmesh.transport.errors import CallerError, SettingsError, UnreachableError
 
@@ -109,6 +108,8 @@ class PromptFlags:
 
 def read_request(path: Path) -> dict[str, Any]:
     """The one request in a file."""
+    from kvmesh.cli.request_files import requests_in
+
     found = list((requests_in(read_text(path, "--request"), path, "requests") or {}).values())
     if len(found) > 1:
         raise SettingsError(f"--request {path} has {len(found)} requests: pass one, as with `head -n 1`")
@@ -121,29 +122,33 @@ def tokens_of(request: dict[str, Any], engines: Sequence[str], tokenizer: str | 
     """The tokens, from the first of `engines` that tells them. Without one, a text is tokenized here."""
     import msgspec
 
-    from kvmesh.client.warm import Engine
-    from kvmesh.routing.body import Body, Tokenized, to_tokenize
+    from kvmesh.client.engine_api import Engine
+    from kvmesh.prompts.body import Body, first_prompt, path_of
+    from kvmesh.prompts.tokenizing import TokenPlan
 
     try:
-        question, has_media = to_tokenize(msgspec.convert(request, Body))
-    except (msgspec.ValidationError, RecursionError) as error:
+        body = msgspec.convert(request, Body)
+        plan = TokenPlan(path_of(body), body, msgspec.json.encode(request))
+    except (msgspec.ValidationError, UnicodeError, RecursionError) as error:
         raise SettingsError(f"the request is invalid: {error}") from None
-    if isinstance(question.prompt, list):
-        return question.prompt
-    if has_media:
+    if plan.has_media:
         print_note("only the messages before the first image are looked up")
+    if (given := plan.given_tokens()) is not None:
+        return given.token_ids
+
     why = "no engine's URL is known"
     for url in engines:
         try:
-            answer = Engine(url, os.environ.get(API_KEY, "")).ask("/tokenize", question)
-            return msgspec.json.decode(answer, type=Tokenized).tokens
-        except (CallerError, UnreachableError, msgspec.DecodeError) as error:
+            return Engine(url, os.environ.get(API_KEY, "")).tokens(plan).token_ids
+        except (CallerError, UnreachableError) as error:
             why = str(error)
-    if question.prompt is None:
-        raise SettingsError(f"only an engine can tokenize a chat, and {why}: pass --engine URL")
+
+    if body.prompt is None:
+        remedy = "" if engines else ": pass --engine URL"
+        raise SettingsError(f"only an engine can tokenize a chat, and {why}{remedy}")
     if engines:
         print_note(f"{why}; using a local tokenizer")
-    return _encoded(question.prompt, tokenizer or question.model)
+    return _encoded(first_prompt(body.prompt) or "", tokenizer or body.model)
 
 
 def _encoded(text: str, tokenizer: str | None) -> list[int]:

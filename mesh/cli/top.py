@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import textwrap
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -20,12 +21,15 @@ from kvmesh.cli.output import (
     Column,
     Document,
     console,
+    counted,
     human_age,
     human_bytes,
     human_count,
     print_json,
+    print_line,
     print_note,
     print_table,
+    printable,
     table,
 )
 from kvmesh.protocol.reasons import SOURCES
@@ -74,6 +78,9 @@ def top(
     peer. "loaded" and "misses" count chunks. "in" and "out" are bytes transferred between nodes, per second in the live
     view. "saved" is the prefill time that loads saved. With --by disk, "pending" counts chunks not yet written, and
     "writes/day" is full drive writes per day (DWPD).
+
+    With a router, a last line has the prompts that it routed by load only (blind), by other chunk keys than their
+    engine computed (mispredicted), or without a report of those keys (unreported).
     """
     from kvmesh.keys.descriptions import tag_of
 
@@ -96,6 +103,8 @@ def top(
         print_json(document)
     elif rows:
         print_table(columns, rows)
+        for line in _routing_lines(by, document):
+            print_line(line)
     elif not document["nodes"]:
         print_note("no agents found")
     else:
@@ -104,6 +113,9 @@ def top(
 
 
 def _follow(by: By, read: Callable[[], Document]) -> int:
+    from rich.console import Group
+    from rich.text import Text
+
     before: dict[str, Document] = {}
     read_at = time.monotonic()
 
@@ -114,9 +126,22 @@ def _follow(by: By, read: Callable[[], Document]) -> int:
         if by in (By.NODE, By.SOURCE) and len(rows) > 1:
             rows = [rows[-1], *rows[:-1]]  # the screen may be too short for the last line
         before, read_at = {node["name"]: node for node in document["nodes"]}, now
-        return table(columns, rows, columns_wide=columns_wide)
+        lines = [Text(line) for line in _routing_lines(by, document) if line]
+        return Group(*lines, table(columns, rows, columns_wide=columns_wide))
 
     return follow(draw, flag="top")
+
+
+def _routing_lines(by: By, document: Document) -> list[str]:
+    """How well the routers knew their recent prompts, after an empty line."""
+    if by is not By.NODE or not (routing := document.get("routing")):
+        return []
+
+    shares = ", ".join(f"{routing[f'{name}_share']:.0%} {name}" for name in ("blind", "mispredicted", "unreported"))
+    lines = ["", f"routing of the last {counted(routing['requests'], 'prompt')}: {shares}"]
+    for warning in routing["warnings"]:
+        lines += textwrap.wrap(f"warning: {printable(warning)}", 80, subsequent_indent="  ")
+    return lines
 
 
 NODE_COLUMNS = (

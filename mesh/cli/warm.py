@@ -14,13 +14,13 @@ from kvmesh.cli import options
 from kvmesh.cli.files import read_text
 from kvmesh.cli.options import AgentSocket, AsJson
 from kvmesh.cli.output import counted, human_bytes, human_duration, print_json, print_line, print_note
-from kvmesh.cli.request_files import FORMATS, requests_in
 from kvmesh.settings import parse_duration
 from kvmesh.transport.errors import SettingsError, UnreachableError
 
 if TYPE_CHECKING:
     from kvmesh.client.warm import Document, Warmed
 
+FORMATS = ("auto", "text", "requests")
 FAILURES_SHOWN_MAX = 10
 API_KEY = "KVMESH_ENGINE_API_KEY"
 
@@ -106,6 +106,8 @@ def warm(
 
 
 def _documents(files: list[Path], form: str) -> Iterator[tuple[str, Document]]:
+    from kvmesh.cli.request_files import requests_in
+
     for path in files:
         if path.is_dir():
             raise SettingsError(f"{path} is a directory: pass its files, as in {path / '*'}")

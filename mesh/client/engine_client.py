@@ -22,13 +22,14 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import ROLES, PrefillEnd, Role
+from kvmesh.protocol.prompt_tags import CHAINS_BYTES_MAX, PromptTag
 from kvmesh.transport.errors import (
     AgentUnavailableError,
     CallerError,
     KVMeshError,
 )
 from kvmesh.transport.interface import Slice
-from kvmesh.transport.limits import DEADLINE_MAX_S
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S, KEY_BYTES
 
 if TYPE_CHECKING:
     from kvmesh.client.cuda import CopyPath
@@ -74,17 +75,17 @@ class EngineClient(ClusterClient):
             raise CallerError(f"role is {role!r}: use one of {', '.join(ROLES)}")
         check_terms(0.0, prefill_tokens_per_s)
         known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
-        figures = {
+        figures: dict[str, Any] = {
             "queue_tokens": queue_tokens,
             "open_requests": open_requests,
             "prefill_tokens_per_s": prefill_tokens_per_s,
         }
-        text = b"" if report is None else msgspec.json.encode(msgspec.structs.replace(report, **figures))
-        message = protocol.LoadReport(
-            0, queue_tokens, prefill_tokens_per_s, known, url, open_requests, bool(serves_all), role, namespaces, text
-        )
         with self._connection() as connection:
-            connection.send(message)
+            if connection.welcome.version < protocol.PROMPTS_VERSION:
+                figures["tag_header"] = ""  # this agent would not keep the keys of tagged requests
+            text = b"" if report is None else msgspec.json.encode(msgspec.structs.replace(report, **figures))
+            about = (known, url, open_requests, bool(serves_all), role, namespaces, text)
+            connection.send(protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, *about))
 
     def report_request(
         self,
@@ -128,6 +129,17 @@ class EngineClient(ClusterClient):
                 label=checked_label(connection, label),
             )
             self._call(connection, report, protocol.CountReply)
+
+    def _report_prompt(
+        self, tag: PromptTag, tokens: int, chains: Mapping[bytes, Sequence[bytes]], *, is_prefill: bool = False
+    ) -> None:
+        """Send a `PromptReport`, unless the agent is too old for it. `chains`: by the id of their namespace."""
+        chunks_max = min(CHAINS_BYTES_MAX // KEY_BYTES // len(chains), CHAIN_CHUNKS_MAX)
+        packed = [(space_id, pack_keys(keys[:chunks_max])) for space_id, keys in chains.items()]
+
+        with self._connection() as connection:
+            if connection.welcome.version >= protocol.PROMPTS_VERSION:
+                connection.send(protocol.PromptReport(0, tag.prompt, tag.previous, tokens, packed, is_prefill))
 
     def peers_prefill_rate(self, space: Namespace) -> float | None:
         """The prefill throughput, in tokens per second, of peers that have chunks of `space`; None if unknown."""

@@ -357,7 +357,8 @@ class Mesh(EngineClient):
         name, by default the document's. `api_key`: the engine's API key. `on_change` gets the record after each
         document. Documents that are certainly cached are skipped, so a second call resumes an interrupted one.
         """
-        from kvmesh.client.warm import Engine, Warmer
+        from kvmesh.client.engine_api import Engine
+        from kvmesh.client.warm import Warmer
 
         _check_keep(keep_s)
         _check_label(label)

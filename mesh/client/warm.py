@@ -11,13 +11,9 @@ sent at once, which an engine computes in one step.
 from __future__ import annotations
 
 import functools
-import http.client
 import json
 import threading
 import time
-import urllib.error
-import urllib.parse
-import urllib.request
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass, field, replace
@@ -26,13 +22,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvmesh.client.cluster import ClusterClient
+from kvmesh.client.engine_api import Engine
 from kvmesh.keys.descriptions import namespace_from_json
 from kvmesh.keys.prompts import prompt_chain
+from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, RESPONSES, Body, has_several_prompts, path_of
+from kvmesh.prompts.content import SYSTEM_ROLES
+from kvmesh.prompts.tokenizing import TokenPlan
 from kvmesh.protocol.messages import LABEL_CHARS_MAX
-from kvmesh.routing.body import SLEEP_PATHS, Body, Tokenized, first_prompt, says_asleep, to_tokenize
-from kvmesh.routing.conversations import has_anthropic_blocks
-from kvmesh.settings import is_loopback, parse_url
-from kvmesh.transport.errors import AgentUnavailableError, CallerError, UnreachableError
+from kvmesh.transport.errors import AgentUnavailableError, CallerError
 
 WARM_TOKENS_AT_ONCE: Final = 8192
 """What vLLM computes in one step by default. A longer document is sent alone."""
@@ -47,8 +44,6 @@ ENGINE_TIMEOUT_S: Final = 600.0
 """For one document."""
 CHARS_PER_TOKEN: Final = 3
 """For engines that do not count the tokens of a text."""
-WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
-"""The engines' own metrics of the requests that wait."""
 UNWANTED: Final = frozenset(
     {
         "stream", "stream_options", "n", "best_of", "max_completion_tokens", "min_tokens", "logprobs", "top_logprobs",
@@ -93,76 +88,6 @@ class _Job(NamedTuple):
     """Some node holds it, and the engine only has to keep it."""
     keys: Sequence[bytes] | None = None
     """Its chunks in all shards; None if they are unknown."""
-
-
-class Engine:
-    """The HTTP API of an inference engine."""
-
-    def __init__(self, url: str, api_key: str = "") -> None:
-        self.url = parse_url(url, flag="--engine")
-        self.is_loopback = is_loopback(urllib.parse.urlsplit(self.url).hostname or "")
-        self._headers = {"Content-Type": "application/json"} | (
-            {"Authorization": f"Bearer {api_key}"} if api_key else {}
-        )
-        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        self._sleep_paths = list(SLEEP_PATHS)
-
-    def ask(self, path: str, body: object = None, *, timeout_s: float = 30.0) -> bytes:
-        """The answer. Raises `CallerError` with the engine's reason, or `UnreachableError`."""
-        data = None if body is None else msgspec.json.encode(body)
-        try:
-            with self._opener.open(self._request(path, data), timeout=timeout_s) as answer:
-                return bytes(answer.read())
-        except urllib.error.HTTPError as error:
-            with error:
-                raise CallerError(_reason(error.code, error.read())) from None
-        except (OSError, http.client.HTTPException) as error:
-            why = getattr(error, "reason", error)
-            raise UnreachableError(f"the engine at {self.url} does not respond ({why})") from None
-
-    def models(self) -> list[str]:
-        """The names of the models that it serves. Raises `CallerError` if it is no engine, or has none."""
-        try:
-            found = [str(model["id"]) for model in json.loads(self.ask("/v1/models"))["data"]]
-        except (ValueError, LookupError, TypeError):
-            raise CallerError(f"the server at {self.url} is not an engine: pass the URL that clients use") from None
-        if not found:
-            raise CallerError(f"the engine at {self.url} serves no model")
-        return found
-
-    def is_sglang(self) -> bool:
-        """Whether it says so in its list of models."""
-        try:
-            return any(model["owned_by"] == "sglang" for model in json.loads(self.ask("/v1/models"))["data"])
-        except (CallerError, ValueError, LookupError, TypeError):
-            return False
-
-    def check_awake(self) -> None:
-        """Raises `UnreachableError` if it sleeps or is paused: requests would wait until it is woken."""
-        for path in list(self._sleep_paths):
-            try:
-                with self._opener.open(self._request(path), timeout=30) as answer:
-                    is_asleep = says_asleep(path, answer.status, answer.read())
-            except urllib.error.HTTPError as error:
-                with error:
-                    is_asleep = says_asleep(path, error.code, error.read())
-            except (OSError, http.client.HTTPException):
-                continue  # the next request says why
-            if is_asleep:
-                raise UnreachableError(f"the engine at {self.url} sleeps or is paused: wake it")
-            if is_asleep is None:
-                self._sleep_paths.remove(path)
-
-    def _request(self, path: str, data: bytes | None = None) -> urllib.request.Request:
-        return urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes http alone
-
-    def has_waiting(self) -> bool:
-        """Whether requests wait there. False if it does not say so."""
-        try:
-            lines = self.ask("/metrics").decode(errors="replace").splitlines()
-        except CallerError:
-            return False
-        return any(line.startswith(WAITING) and float(line.rsplit(" ", 1)[1]) > 0 for line in lines)
 
 
 class Warmer:
@@ -244,8 +169,7 @@ class Warmer:
         hint: dict[str, Any] = {"until_used": False, "label": label}
         hint |= {"keep_s": self._keep_s} if self._keep_s else {}
         body[self._hint_field] = {"kvmesh": hint, "kvmesh_warm": True}  # older engines refuse new fields in the hint
-        is_single = first_prompt(body.get("prompt")) is body.get("prompt") or len(body["prompt"]) == 1
-        tokens = self._tokens(body) if is_single else None
+        tokens = self._tokens(path, body)
         space = self._spaces.get(body["model"])
         if tokens is None:
             return _Job(name, path, body, len(json.dumps(body)) // CHARS_PER_TOKEN)
@@ -285,16 +209,17 @@ class Warmer:
                 return kept
             time.sleep(WARM_POLL_S)
 
-    def _tokens(self, body: dict[str, Any]) -> list[int] | None:
-        """The tokens of a prompt; None if the engine does not tell them."""
+    def _tokens(self, path: str, body: dict[str, Any]) -> list[int] | None:
+        """The tokens of a request's only prompt; None if the engine does not tell all of them."""
         try:
-            question, has_media = to_tokenize(msgspec.convert(body, Body))
-            if isinstance(question.prompt, list):
-                return question.prompt
-            answer = self._engine.ask("/tokenize", question)
-            return None if has_media else msgspec.json.decode(answer, type=Tokenized).tokens
-        except (CallerError, msgspec.DecodeError):  # the engine will say whether the request itself is wrong
+            request = msgspec.convert(body, Body)
+            plan = TokenPlan(path, request, msgspec.json.encode(body))
+            if plan.has_media or has_several_prompts(request):
+                return None
+            found = self._engine.tokens(plan)
+        except (CallerError, msgspec.ValidationError):  # the engine will say whether the request itself is wrong
             return None
+        return found.token_ids if found.is_whole else None
 
     def _wait_for_room(self, tokens: int, on_change: Callable[[Warmed], object]) -> None:
         """Until nobody else waits at the engine, and it can take so many more tokens in one step."""
@@ -342,31 +267,24 @@ def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, 
     """The path for a request, and its body for one token, with `system` if it has no system prompt. Raises
     `ValueError`."""
     body = {key: value for key, value in request.items() if key not in UNWANTED}
-    messages, tools = body.get("messages"), body.get("tools")
     if body.get("previous_response_id"):
         raise ValueError("it continues a stored response, whose prompt is not in the request")
     if "messages" not in body and "prompt" in body:
-        return "/v1/completions", body | {"max_tokens": 1}
+        return COMPLETIONS, body | {"max_tokens": 1}
     if "messages" not in body:
         if "input" not in body:
             raise ValueError("it has neither messages nor a prompt")
         instructions = {"instructions": system} if system else {}
-        return "/v1/responses", instructions | body | {"max_output_tokens": 1, "store": False}
-    messages = messages if isinstance(messages, list) else []
-    has_schemas = isinstance(tools, list) and any(isinstance(one, dict) and "input_schema" in one for one in tools)
-    if "system" in body or has_schemas or has_anthropic_blocks(messages):
-        return "/v1/messages", ({"system": system} if system else {}) | body | {"max_tokens": 1}
-    if system and messages and isinstance(messages[0], dict) and messages[0].get("role") not in ("system", "developer"):
-        body["messages"] = [{"role": "system", "content": system}, *messages]
-    return "/v1/chat/completions", body | {"max_tokens": 1}
+        return RESPONSES, instructions | body | {"max_output_tokens": 1, "store": False}
 
-
-def _reason(status: int, answer: bytes) -> str:
-    """What an engine says of a request that it refuses."""
     try:
-        document = json.loads(answer)
-        error = document.get("error", document)
-        text = str(error.get("message") or error.get("detail") or answer.decode())
-    except (ValueError, AttributeError):
-        text = answer.decode(errors="replace")
-    return f"the engine rejected the request ({status}): {' '.join(text.split())[:300]}"
+        request = msgspec.convert(body, Body)
+    except msgspec.ValidationError:  # the engine will say what is wrong
+        return CHAT, body | {"max_tokens": 1}
+    if path_of(request) == MESSAGES:
+        return MESSAGES, ({"system": system} if system else {}) | body | {"max_tokens": 1}
+
+    messages = request.messages
+    if system and messages and messages[0].get("role") not in SYSTEM_ROLES:
+        body["messages"] = [{"role": "system", "content": system}, *messages]
+    return CHAT, body | {"max_tokens": 1}

@@ -29,9 +29,15 @@ SGLANG_LAYOUT: Final = "sglang "
 
 
 def prompt_chain(space: Namespace, tokens: Tokens, salt: str = "") -> tuple[Namespace, list[bytes]]:
-    """The namespace and the keys of a request's whole chunks. Raises `NamespaceError`, as `Namespace.chain` does."""
+    """The namespace and the keys of a request's whole chunks. Raises `NamespaceError` for invalid tokens."""
     space = with_salt(space, salt)
-    return space, extend(space, start_of(space, salt), tokens)[0]
+    return space, salted_chain(space, tokens, salt)
+
+
+def salted_chain(space: Namespace, tokens: Tokens, salt: str) -> list[bytes]:
+    """The keys in a namespace from `with_salt`. Of a very long prompt they are the first `CHAIN_CHUNKS_MAX`."""
+    tokens_max = CHAIN_CHUNKS_MAX * space.chunk_tokens + space.lookahead_tokens
+    return extend(space, start_of(space, salt), tokens if len(tokens) <= tokens_max else tokens[:tokens_max])[0]
 
 
 def with_salt(space: Namespace, salt: str) -> Namespace:

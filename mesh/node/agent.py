@@ -63,6 +63,7 @@ from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
@@ -141,6 +142,7 @@ class Agent:
         self.inspector = Inspector(self.store, arena)
         self.leases = ClientLeaseTable(self.store)
         self.engines = EngineLoads(tuple(parse_url(url, flag="--engine") for url in settings.engines))
+        self.prompts = ReportedPrompts(self.epoch)
         self.usage = Usage()
         self._misses: MissReasons
         self.node: MeshProcess
@@ -184,6 +186,7 @@ class Agent:
                 "fallbacks": [{"pid": one.pid, "error": error} for one, error in self._gpu_fallbacks.items()],
             },
             "gets": self.usage.stats(),
+            "tags": self.prompts.stats(),
             **({"disk": self.disk.stats()} if self.disk.disks else {}),
         }
 
@@ -211,6 +214,7 @@ class Agent:
             directory=self._directory,
             queries=self.node.queries,
             engines=self.engines,
+            prompts=self.prompts,
             usage=self.usage,
             misses=self._misses,
             held=self.held,
@@ -290,7 +294,7 @@ class Agent:
         self.held.peers = PeerLabels(self.store.retention, node.discovery, node.transport.call)
         self.fetcher.reads.on_peer_read = self.held.peers.reading
         self.roster = Roster(node.discovery, node.transport.call, self._provenance)
-        purger = NodePurger(self.held, self._shares.quotas.names.values() if self._shares else ())
+        purger = NodePurger(self.held, self.prompts, self._shares.quotas.names.values() if self._shares else ())
         self.fetcher.unfenced = purger.unfenced
         labels = self._provenance.shown
         relays = RelayTable(self.held.get, lambda: self.store.lease_count(self._source) > 0)
@@ -312,6 +316,7 @@ class Agent:
             fetcher=self.fetcher,
             labels=labels,
             engines=self.engines,
+            prompts=self.prompts,
             usage=self.usage,
             misses=self._misses,
             prefetch=self._prefetch,

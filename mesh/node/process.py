@@ -42,6 +42,7 @@ from kvmesh.protocol.queries import (
     DRAIN_FEATURE,
     HANDOVER_FEATURE,
     LABELS_FEATURE,
+    PROMPTS_FEATURE,
     PURGE_FEATURE,
     QUOTAS_META,
     RELAY_FEATURE,
@@ -89,6 +90,7 @@ class MeshProcess:
         self.epoch = epoch
         self.transport: Transport
         self.gossip: Gossip | None = None
+        self.keyring: Keyring | None = None
         self.discovery: Discovery
         self.queries: QueryHandler
         self.http_address = ""
@@ -183,7 +185,7 @@ async def open_node(
     node = MeshProcess(settings.name, role, epoch)
     bind, keyring = bind_address(settings.bind), None
     if settings.key_file is not None:
-        keyring = Keyring.load(settings.key_file)
+        keyring = node.keyring = Keyring.load(settings.key_file)
         ring = keyring
         access = ClusterKeys(lambda: ring.keys, clear_bulk=settings.bulk == "clear")
         open_transport = functools.partial(open_transport, access=access, for_readers=node.handle_reader)
@@ -210,6 +212,7 @@ async def open_node(
             LABELS_FEATURE,
             SIGNALS_FEATURE,
             SETS_FEATURE,
+            PROMPTS_FEATURE,
         )
     )
     if isinstance(settings, AgentSettings):

@@ -22,10 +22,15 @@ def pack_keys(keys: Sequence[bytes]) -> bytes:
     return blob
 
 
-def unpack_keys(blob: bytes) -> tuple[bytes, ...]:
-    """The keys of one blob. Raises `ProtocolError`."""
+def check_keys(blob: bytes) -> None:
+    """Raises `ProtocolError` unless `blob` has whole keys, and not too many."""
     if len(blob) % KEY_BYTES or len(blob) > CHAIN_CHUNKS_MAX * KEY_BYTES:
         raise ProtocolError(f"expected up to {CHAIN_CHUNKS_MAX} chunk keys of {KEY_BYTES} bytes, got {len(blob)} bytes")
+
+
+def unpack_keys(blob: bytes) -> tuple[bytes, ...]:
+    """The keys of one blob. Raises `ProtocolError`."""
+    check_keys(blob)
     return struct.unpack(f"{KEY_BYTES}s" * (len(blob) // KEY_BYTES), blob)
 
 

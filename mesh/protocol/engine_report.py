@@ -48,6 +48,8 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """It finishes its open requests, and refuses new ones."""
     rank: Annotated[int, msgspec.Meta(ge=0, lt=4096)] = 0
     """The value of ``X-data-parallel-rank`` that selects it among the ranks behind its URL."""
+    tag_header: str = ""
+    """The request header from which it takes a router's tag (`prompt_tags`). Empty: it must get no tag."""
 
     @property
     def rate_weight(self) -> float:

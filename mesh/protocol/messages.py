@@ -32,6 +32,7 @@ from kvmesh.limits import AGENT_PROTOCOL_VERSION, RENEWALS_PER_MESSAGE_MAX, SESS
 from kvmesh.protocol.engine_report import REPORT_BYTES_MAX
 from kvmesh.protocol.frames import LENGTH, framed
 from kvmesh.protocol.handover import Role
+from kvmesh.protocol.prompt_tags import TagBytes
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.errors import (
     AgentUnavailableError,
@@ -49,6 +50,8 @@ SIGNALS_VERSION: Final = 12
 """Has added the queries `EndHandoverQuery` and `SignalsQuery`."""
 SETS_VERSION: Final = 13
 """Has added `Hello.process`, `LookupRequest.shards`, the last two fields of `LoadReport`, and `ModelSpacesQuery`."""
+PROMPTS_VERSION: Final = 14
+"""Has added `PromptReport`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -264,6 +267,18 @@ class RequestReport(Message, frozen=True, tag="request"):
     label: Label = ""
 
 
+class PromptReport(Message, frozen=True, tag="prompt"):
+    """The chunk keys of a request that a router has tagged (`prompt_tags`). No reply."""
+
+    tag: TagBytes
+    previous: TagBytes
+    tokens: Count
+    chains: Annotated[list[tuple[bytes, bytes]], msgspec.Meta(min_length=1)]
+    """The id of each of the engine's namespaces, with the keys there. The first is the one of its `LoadReport`."""
+    is_prefill: bool
+    """Another engine will decode the request."""
+
+
 class QueryRequest(Message, frozen=True, tag="query"):
     """A query about the cluster (`kvmesh.queries.query_handler`); answered by `QueryReply`."""
 
@@ -370,6 +385,7 @@ Request = (
     | DeleteRequest
     | LoadReport
     | RequestReport
+    | PromptReport
     | QueryRequest
 )
 Reply = (

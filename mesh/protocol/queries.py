@@ -18,8 +18,9 @@ from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.handover import HandoverId, PrefillEnd
 from kvmesh.protocol.messages import check_fields, plain
+from kvmesh.protocol.prompt_tags import TagBytes
 from kvmesh.transport.errors import PeerError, ProtocolError
-from kvmesh.transport.limits import CHUNK_BYTES_MAX, DEADLINE_MAX_S, KEY_BYTES
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, DEADLINE_MAX_S, KEY_BYTES
 
 CALL_PREFIX = b"Q"
 ORDERED_DOCUMENTS_MAX: Final = 64
@@ -36,6 +37,8 @@ SIGNALS_FEATURE: Final = "signals"
 """The same for `EndHandoverQuery` and `SignalsQuery`."""
 LABELS_FEATURE: Final = "labels"
 """The same for `LabelsQuery` and `RosterQuery`."""
+PROMPTS_FEATURE: Final = "prompts"
+"""The same for `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
 DISKS_META: Final = "disks"
 """In the meta of an agent with `LABELS_FEATURE`: how many it has."""
 CACHE_META: Final = "cache"
@@ -341,10 +344,42 @@ class SecondCopyQuery(SpillQuery, frozen=True, tag="second_copy"):
 
 
 class CopySessionQuery(_Query, frozen=True, tag="copy_session"):
-    """From a router: offer second copies of these chains to the agent `target`. Needs `SETS_FEATURE`."""
+    """From a router of release 0.3: offer second copies of these chains to the agent `target`."""
 
     target: str
     chains: Annotated[list[bytes], msgspec.Meta(max_length=RANKS_MAX)]
+
+
+class CopyPromptQuery(_Query, frozen=True, tag="copy_prompt"):
+    """From a router: offer a second copy of the prompt with this tag to the agent `target`."""
+
+    target: str
+    tag: TagBytes
+
+
+class PromptBreakQuery(_Query, frozen=True, tag="prompt_break"):
+    """From a router, for ``explain --last``: the prompt with this tag has lost tokens of its previous turn."""
+
+    tag: TagBytes
+    cause: Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,40}\Z")]
+    lost_tokens: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
+
+
+class PromptListQuery(_Query, frozen=True, tag="prompt_list"):
+    """The prompts that this agent's engines have reported after the one with the number `seq`: a `PromptList`."""
+
+    seq: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class PromptKeysQuery(_Query, frozen=True, tag="prompt_keys"):
+    """The `PromptKeys` of a tag, or null. A chain that has `last_known_key` at the end of its first `known_chunks` is
+    sent from there on."""
+
+    tag: TagBytes
+    known_chunks: Annotated[int, msgspec.Meta(ge=0, le=CHAIN_CHUNKS_MAX)] = 0
+    last_known_key: bytes = b""
+    all_chains: bool = False
+    """Also those of the other shards and kinds of layers, for a prefetch."""
 
 
 def cache_bytes_of(meta: Mapping[str, str]) -> int:
@@ -441,6 +476,10 @@ ClusterQuery = (
     | SpillQuery
     | SecondCopyQuery
     | CopySessionQuery
+    | CopyPromptQuery
+    | PromptBreakQuery
+    | PromptListQuery
+    | PromptKeysQuery
     | DrainQuery
     | AwaitQuery
     | EndHandoverQuery

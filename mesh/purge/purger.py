@@ -11,7 +11,7 @@ import functools
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from difflib import get_close_matches
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
@@ -36,10 +36,19 @@ Verdict = Callable[[bytes, bytes], bool | None]
 """Whether the purge matches a chunk, given its namespace id and key; None if this node cannot know."""
 
 
+class TaggedPrompts(Protocol):
+    """The keys that the agent keeps for routers: see `kvmesh.routing.reported_prompts`."""
+
+    def tags(self) -> list[bytes]: ...
+
+    def forget_if(self, tag: bytes, is_purged: Callable[[bytes, Sequence[bytes]], bool]) -> None: ...
+
+
 class NodePurger:
     """The purges of one node."""
 
-    def __init__(self, held: HeldChunks, tenant_names: Collection[str] = ()) -> None:
+    def __init__(self, held: HeldChunks, prompts: TaggedPrompts, tenant_names: Collection[str] = ()) -> None:
+        self._prompts = prompts
         self._held, self._facts, self._tenant_names = held, held.provenance, tenant_names
         self._found: dict[str, list[bytes]] = {}
         """By label: the matching keys, which a client reads page by page."""
@@ -107,6 +116,7 @@ class NodePurger:
         verdict = self._verdict(query)
         if query.step == "delete":
             self._fences[query.by, query.value, query.keys] = verdict, time.monotonic() + FENCE_S
+            await self._forget_prompts(query, verdict)
         sizes: dict[bool | None, dict[bytes, int]] = {True: {}, False: {}, None: {}}
         async for chunks in _batches(self._held.copies(), READ_AT_ONCE):
             for chunk in chunks:
@@ -128,6 +138,18 @@ class NodePurger:
             answer.shared += shared
             answer.size_bytes += sum(map(matches.__getitem__, keys))
         return answer
+
+    async def _forget_prompts(self, query: PurgeQuery, verdict: Verdict) -> None:
+        """Delete the tags of the prompts that may match, also if their chunks are gone: a tag confirms a guessed
+        prompt. A tag too many costs a router one tokenization."""
+        listed = set(unpack_keys(query.keys))
+
+        def is_purged(space_id: bytes, keys: Sequence[bytes]) -> bool:
+            return not listed.isdisjoint(keys) if query.by == "label" else verdict(space_id, b"") is not False
+
+        async for tags in _batches(self._prompts.tags(), DELETED_AT_ONCE):
+            for tag in tags:
+                self._prompts.forget_if(tag, is_purged)
 
     def _similar(self, query: PurgeQuery) -> list[str]:
         """Tenants are known by name only from ``--quota``, and salts never."""

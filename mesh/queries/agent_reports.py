@@ -27,11 +27,14 @@ class AgentReports:
         paths = self.paths(with_peer_disks=False)  # a peer's disk bandwidth is not that of its memory
         rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
         is_draining = self.local.held.handovers.is_draining
-        return self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
+        load = self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
+        load.prompt_seq = self.local.prompts.seq
+        return load
 
     def gets(self, count: int) -> dict[str, Any]:
         """The last gets of this node's engines, the newest first."""
-        return {"node": self._discovery.identity.name, "gets": self.local.usage.last(count, time.monotonic())}
+        gets = self.local.usage.last(count, time.monotonic(), self.local.prompts.loss_of)
+        return {"node": self._discovery.identity.name, "gets": gets}
 
     def node_usage(self) -> NodeUsage:
         """This node's part of *top*."""

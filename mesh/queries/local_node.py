@@ -21,6 +21,7 @@ from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads
+from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
 
@@ -34,6 +35,7 @@ class LocalNode(NamedTuple):
     fetcher: Fetcher
     labels: Labels
     engines: EngineLoads
+    prompts: ReportedPrompts
     usage: Usage
     misses: MissReasons
     prefetch: Callable[[PrefetchQuery | PrefetchSetQuery], int]

@@ -1,4 +1,4 @@
-"""The queries that act on a node: key rotation, purges, drains, spills, relays, handovers and prefetches.
+"""The queries that act on a node: key rotation, purges, drains, spills, relays, handovers, prefetches and tags.
 
 Any node passes a purge on to the agent that it names. Handover queries are passed on only for a local client, so that
 no peer can make an agent call a third node. Runs on the loop.
@@ -19,6 +19,7 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.signals import ask_prefill_node
+from kvmesh.routing.reported_prompts import PrefixLoss
 from kvmesh.transport.errors import CallerError
 
 Command = (
@@ -34,6 +35,10 @@ Command = (
 """The commands that may have to wait, and so run asynchronously."""
 ImmediateCommand = (
     queries.CopySessionQuery
+    | queries.CopyPromptQuery
+    | queries.PromptBreakQuery
+    | queries.PromptListQuery
+    | queries.PromptKeysQuery
     | queries.PrefetchQuery
     | queries.PrefetchSetQuery
     | queries.LabelsQuery
@@ -56,6 +61,16 @@ class NodeCommands:
             case queries.CopySessionQuery():
                 local.copy_session(query.target, [*map(unpack_keys, query.chains)])
                 return {}
+            case queries.CopyPromptQuery():
+                local.copy_session(query.target, local.prompts.chains(query.tag))
+                return {}
+            case queries.PromptBreakQuery():
+                local.prompts.note_break(query.tag, PrefixLoss(query.cause, query.lost_tokens))
+                return {}
+            case queries.PromptListQuery():
+                return local.prompts.listed_since(query.seq, time.monotonic())
+            case queries.PromptKeysQuery():
+                return local.prompts.keys(query, time.monotonic())
             case queries.LabelsQuery():
                 return local.held.peers.answer(query)
             case queries.RelayQuery():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Annotated, Any, Final
@@ -24,6 +25,7 @@ from kvmesh.queries.usage import NodeUsage, Prefix
 TOP_FRESH_S: Final = 0.5
 TOP_TIMEOUT_S: Final = 0.5
 PREFIXES_SHOWN_MAX: Final = 50
+CLIENTS_SHOWN_MAX: Final = 3
 
 
 class _Histogram(msgspec.Struct):
@@ -41,6 +43,7 @@ class _Breaks(msgspec.Struct):
     cause: str
     requests: int
     lost_tokens: int
+    clients: list[str] = []
 
 
 class RouterUsage(msgspec.Struct):
@@ -49,6 +52,9 @@ class RouterUsage(msgspec.Struct):
     ttft: _Histogram
     engines: list[_Engine]
     breaks: list[_Breaks] | None = None
+    recent_checks: dict[str, int] | None = None
+    """None: the router is of an older release."""
+    warnings: list[str] = []
 
 
 class _Stats(msgspec.Struct):
@@ -99,6 +105,7 @@ class Top:
         return {
             "nodes": nodes,
             "breaks": _breaks([router.breaks for router in routers.values() if router.breaks is not None]),
+            "routing": _routing(routers.values()),
             "prefixes": _together(usage.prefixes for usage in answered),
             "tenants": [asdict(row) for row in largest(row for usage in answered for row in usage.tenants)],
         }
@@ -116,8 +123,24 @@ def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
     sums: dict[tuple[str, str], _Breaks] = {}
     for row in chain.from_iterable(by_router):
         known = sums.setdefault((row.model, row.cause), replace(row, requests=0, lost_tokens=0))
-        known.requests, known.lost_tokens = known.requests + row.requests, known.lost_tokens + row.lost_tokens
+        known.requests += row.requests
+        known.lost_tokens += row.lost_tokens
+        known.clients = list(dict.fromkeys(known.clients + row.clients))[:CLIENTS_SHOWN_MAX]
     return [*map(asdict, sorted(sums.values(), key=lambda row: -row.lost_tokens))] if by_router else None
+
+
+def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
+    """How well the routers knew their recent prompts (`kvmesh.router.self_check`). None if none has checked one."""
+    checks: Counter[str] = Counter()
+    warnings: dict[str, None] = {}
+    for router in routers:
+        checks.update(router.recent_checks or {})
+        warnings |= dict.fromkeys(router.warnings)
+
+    if not (requests := checks.total()):
+        return None
+    shares = {f"{outcome}_share": checks[outcome] / requests for outcome in ("blind", "mispredicted", "unreported")}
+    return {"requests": requests, **shares, "warnings": list(warnings)}
 
 
 def _together(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -24,6 +24,7 @@ from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss
 from kvmesh.queries.tenants import ROWS_MAX, TenantUsage
+from kvmesh.routing.reported_prompts import PrefixLoss
 from kvmesh.transport.limits import KEY_BYTES
 
 GETS_REMEMBERED_MAX: Final = 1000
@@ -56,9 +57,13 @@ class GetRecord(msgspec.Struct):
     """For a request: its prompt tokens, by source."""
     label: str = ""
     """The label of the prompt's longest labelled prefix."""
+    last_key: bytes = b""
+    """For a request: that of its last whole chunk."""
 
-    def document(self, now: float) -> dict[str, Any]:
-        """The record as JSON."""
+    def document(self, now: float, loss: PrefixLoss | None = None) -> dict[str, Any]:
+        """The record as JSON. With `loss`, it divides the chunks that nobody has stored into lost and new ones."""
+        absent = sum(miss.chunks for miss in self.misses if miss.reason is Reason.ABSENT)
+        lost = None if loss is None else min(loss.tokens // self.chunk_tokens, absent)
         return {
             "kind": self.kind,
             "engine_pid": self.engine,
@@ -73,6 +78,9 @@ class GetRecord(msgspec.Struct):
             "misses": [miss.document(now) for miss in self.misses],
             "prompt_tokens": self.prompt_tokens,
             "label": self.label,
+            "lost_chunks": lost,
+            "new_chunks": None if lost is None else absent - lost,
+            "break": loss.cause if loss and lost else None,
         }
 
 
@@ -199,9 +207,10 @@ class Usage:
             "saved_prefill_s": round(self._saved_s, 6),
         }
 
-    def last(self, count: int, now: float) -> list[dict[str, Any]]:
+    def last(self, count: int, now: float, loss_of: Callable[[bytes], PrefixLoss | None]) -> list[dict[str, Any]]:
         """The last requests, gets and lookups, the newest first."""
-        return [get.document(now) for get, _ in zip(reversed(self._last), range(count), strict=False)]
+        records = zip(reversed(self._last), range(count), strict=False)
+        return [record.document(now, loss_of(record.last_key)) for record, _ in records]
 
     def prefixes(self, count: int) -> list[Prefix]:
         """The prefixes that saved most."""

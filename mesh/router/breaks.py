@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from kvmesh.breaks.detector import Break, BreakDetector, Fingerprint
+from kvmesh.breaks.detector import Break, BreakDetector
 from kvmesh.breaks.parts import parts_of
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
-from kvmesh.routing.body import Body
+from kvmesh.prompts.body import Body
+
+CLIENTS_COUNTED_MAX: Final = 16
+CLIENTS_SHOWN_MAX: Final = 3
+"""For each model and cause."""
+_PRODUCT: Final = re.compile(r"[\w.-]{1,32}", re.ASCII)
+"""The first word of a ``User-Agent``, without its version."""
 
 
 class BreakCounts:
@@ -20,55 +26,72 @@ class BreakCounts:
 
     def __init__(self) -> None:
         self.detector = BreakDetector()
-        self._requests, self._tokens = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+        self._requests = Counter[tuple[str, str]]()
+        self._tokens = Counter[tuple[str, str]]()
+        self._clients: dict[tuple[str, str], Counter[str]] = {}
         self._models: set[str] = set()
 
-    def count(self, model: str, found: Break) -> None:
+    def count(self, model: str, cause: str, lost_tokens: int, client: str) -> None:
         """Count one."""
         if len(self._models) < METRICS_MODELS_MAX:
             self._models.add(model)
-        self._requests[key := (model if model in self._models else OTHER_MODELS, found.cause)] += 1
-        self._tokens[key] += found.lost_tokens
+        key = (model if model in self._models else OTHER_MODELS, cause)
+        self._requests[key] += 1
+        self._tokens[key] += lost_tokens
+
+        clients = self._clients.setdefault(key, Counter())
+        if client and (client in clients or len(clients) < CLIENTS_COUNTED_MAX):
+            clients[client] += lost_tokens
 
     def document(self) -> list[dict[str, Any]]:
-        """For *stats*."""
+        """For *stats*. The clients that have lost most tokens come first."""
         return [
             {"model": model, "cause": cause, "requests": self._requests[model, cause], "lost_tokens": tokens}
+            | {"clients": [client for client, _ in self._clients[model, cause].most_common(CLIENTS_SHOWN_MAX)]}
             for (model, cause), tokens in self._tokens.most_common()
         ]
 
 
 class Analysis:
-    """Of one request. Its text is dropped by `run`, which may come before or after its tokens."""
+    """Of one request. Its text shows the cause of a break (`run`), and its engine's keys the loss (`finish`)."""
 
-    def __init__(self, counts: BreakCounts, scope: bytes, request: Body) -> None:
-        self.cause = self._model = ""
-        self._counts, self._scope = counts, scope
+    def __init__(self, counts: BreakCounts, scope: bytes, path: str, request: Body, user_agent: str) -> None:
+        self.cause = ""
+        self.tag = b""
+        """The request's, if it has one."""
+        self.previous_tag = b""
+        """That of the request whose prefix it has changed."""
+        self._counts = counts
+        self._scope = scope
+        self._path = path
         self._request: Body | None = request
-        self._fingerprint: Fingerprint | None = None
-        self._tokens: Sequence[int] = ()
+        self._client = product[0] if (product := _PRODUCT.match(user_agent)) else ""
+        self._model = ""
+        self._found: Break | None = None
 
     def run(self, model: str) -> None:
-        """An engine has accepted the request. Further calls do nothing."""
-        request, self._request, self._model = self._request, None, model
-        if request is not None:
-            with suppress(UnicodeError, RecursionError, TypeError, AttributeError):  # only the engine validates it
-                parts = parts_of(request)
-                self._fingerprint, found = self._counts.detector.add(self._scope, parts)
-                self._count(found)
-            self.tokenized(self._tokens)
+        """An engine has accepted the request. Its text is dropped."""
+        request, self._request = self._request, None
+        self._model = model
+        if request is None:
+            return
 
-    def tokenized(self, tokens: Sequence[int]) -> None:
-        """These are the tokens of its whole prompt."""
-        self._tokens = tokens if self._fingerprint is None else ()
-        if tokens and self._fingerprint is not None:
-            with suppress(OverflowError):  # no token ids
-                self._count(self._counts.detector.tokenized(self._fingerprint, tokens))
+        with suppress(UnicodeError, RecursionError, TypeError, AttributeError):  # only the engine validates it
+            fingerprint, found = self._counts.detector.add(self._scope, parts_of(self._path, request), self.tag)
+            if found is not None and found.cause != "system_appended":  # only the keys show whether that is a break
+                self._found = found
+                self.cause = found.cause
+                self.previous_tag = fingerprint.previous_tag
 
-    def _count(self, found: Break | None) -> None:
-        if found is not None:
-            self.cause = found.cause
-            self._counts.count(self._model, found)
+    def finish(self, lost_tokens: int | None = None, cause: str = "") -> None:
+        """Count the break, if there is one. `lost_tokens`: those of the previous turn that the engine's keys do not
+        begin with; None if an engine has not reported both. `cause`: for a loss that the text does not explain."""
+        if lost_tokens is None:
+            lost_tokens = 0 if self._found is None else self._found.lost_tokens
+
+        self.cause = (self.cause or cause) if lost_tokens else ""
+        if self.cause:
+            self._counts.count(self._model, self.cause, lost_tokens, self._client)
 
 
 class _Tool(msgspec.Struct):

@@ -15,9 +15,11 @@ from typing import Final, NamedTuple
 
 from aiohttp import web
 
-from kvmesh.limits import PREFILL_TOKENS_MIN_DEFAULT
-from kvmesh.router.affinity import EngineAffinity
+from kvmesh.limits import CHUNK_TOKENS_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.protocol.prompt_tags import PromptTag
+from kvmesh.router.affinity import EngineAffinity, by_open_requests
 from kvmesh.router.engine import Engine
+from kvmesh.router.learner import SentTurn
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.prefill_choice import Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
@@ -25,11 +27,15 @@ from kvmesh.router.statistics import Statistics
 from kvmesh.router.stored_responses import StoredResponses
 from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.routing.account import SentRequest
+from kvmesh.routing.history import History, PromptHistories
+from kvmesh.routing.home import Home, home_of
 from kvmesh.routing.loads import NO_LOAD, NodeLoad
 from kvmesh.routing.node_selector import BYTES_PER_S_ASSUMED, Cost
-from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
+from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
 from kvmesh.routing.route import PromptRouter, loads_of, prompt_maker, prompts_of, reason
 
+FOREIGN_FRESH_S: Final = 600.0
+"""A prompt that another router has sent to an engine longer ago is not taken to be in that engine's GPU cache."""
 SLOW_MOVE_S: Final = 0.5
 """A session gets a second copy if every other node would need longer than this to fetch it."""
 
@@ -47,6 +53,15 @@ class Decision(NamedTuple):
     """Set if the request is disaggregated: another engine prefills it."""
     work: SentRequest | None = None
     """What it adds to the engine's load."""
+    turn: SentTurn | None = None
+    """Set if the request has hashes."""
+    blind_cause: str = ""
+    """Why the request is routed by load only, if it is: one of `FALLBACKS`."""
+
+    @property
+    def tag(self) -> PromptTag | None:
+        """For the engines that take one."""
+        return None if self.turn is None else self.turn.tag
 
 
 class EngineSelector:
@@ -62,8 +77,9 @@ class EngineSelector:
         prefill_tokens_min: int = PREFILL_TOKENS_MIN_DEFAULT,
     ) -> None:
         self.stored = StoredResponses()
-        self.copy_session: Callable[[str, str, ChunkedPrompt], None] | None = None
-        """Called after a response, with its node and the one that should get a second copy of its prompt."""
+        self.histories = PromptHistories()
+        self.copy_session: Callable[[str, str, bytes], None] | None = None
+        """Called after a response, with its node, the one that should get a second copy of its prompt, and its tag."""
         self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
         self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
         self._affinity = EngineAffinity(engines)
@@ -96,16 +112,21 @@ class EngineSelector:
             engines = [engine for engine in engines if engine.state.doubts == fewest]
         if not engines:
             return None
+
+        home = _home_of(request, engines)
         if request.is_inference and any(engine.node in self._engines.loads for engine in engines):
-            decision, kind, fallback = self._weigh(request, engines, excluded, disaggregates=disaggregates)
+            decision, kind = self._weigh(request, engines, excluded, home, disaggregates=disaggregates)
         else:
-            decision, kind, fallback = self._least_busy(request, engines), "load_only", "no_agent"
-        if isinstance(decision, Decision) and holder is not None:
-            decision, kind, fallback = decision._replace(reason="it has the stored response"), "stored_response", ""
-        if kind and request.is_inference:
+            decision, kind = self._least_busy(request, engines, home), "load_only"
+        if not isinstance(decision, Decision):
+            return decision
+
+        if holder is not None:
+            decision, kind = decision._replace(reason="it has the stored response", blind_cause=""), "stored_response"
+        if request.is_inference:
             self._statistics.decisions[kind] += 1
-            if fallback:
-                self._statistics.fallbacks[fallback] += 1
+        if request.is_inference and decision.blind_cause:
+            self._statistics.fallbacks[decision.blind_cause] += 1
         return decision
 
     def holder_of(self, request: InferenceRequest) -> Engine | None:
@@ -114,71 +135,145 @@ class EngineSelector:
         return next((engine for engine in self._engines.all() if engine.url == url), None) if url else None
 
     def _weigh(
-        self, request: InferenceRequest, engines: list[Engine], excluded: Collection[Engine], *, disaggregates: bool
-    ) -> tuple[Decision | web.Response, str, str]:
-        """The decision, its kind for the statistics, and the fallback reason if cache hits could not be considered."""
+        self,
+        request: InferenceRequest,
+        engines: list[Engine],
+        excluded: Collection[Engine],
+        home: Home | None,
+        *,
+        disaggregates: bool,
+    ) -> tuple[Decision | web.Response, str]:
+        """The decision, and its kind for the statistics."""
         length = max(len(request.tokens or ()) + request.more_tokens, 1)
         prompt_for = prompt_maker(request, length)
-        candidates = self._affinity.by_node(engines, prompt_for, self._max_wait_s)
+        history = request.history
+        if history is not None:
+            self._account_for_other_routers(history, engines, prompt_for)
+
+        conversation = b"" if history is None else history.hashes.conversation
+        candidates = self._affinity.by_node(engines, prompt_for, self._max_wait_s, home, conversation)
         loads = loads_of(candidates, self._engines.loads_of(candidates))
         prompts, accounts = prompts_of(prompt_for, loads), {node: one.account for node, one in candidates.items()}
         prompt, best, costs = self._routes.weigh(
-            prompts, accounts=accounts, will_send=False, max_wait_s=self._max_wait_s
+            prompts, accounts=accounts, will_send=False, max_wait_s=self._max_wait_s, home=home
         )
         if best.queue_s > self._max_wait_s:
-            return self._too_busy("engine", min(cost.queue_s for cost in costs)), "", ""
+            return self._too_busy("engine", min(cost.queue_s for cost in costs)), ""
+
         engine, note, prefill = candidates[best.node], "", None
         may_split = disaggregates and self._engines.has_roles and request.may_disaggregate
         if may_split and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min:
             prefill = self._prefills.choose(request.model, prompt_for, engine, excluded)
             if not isinstance(prefill, Prefill) and prefill.why:
                 if prefill.queue_s > self._max_wait_s and engine.role == "decode":
-                    return self._too_busy("prefill engine", prefill.queue_s), "", ""
+                    return self._too_busy("prefill engine", prefill.queue_s), ""
                 note = f"; not disaggregated: {prefill.why}"
                 self._warnings.warn(f"a decode engine prefills a long prompt{note}")
         if best.fetch_chunks:
             self._prefetch(best.node, prompt)
+
+        estimate = "; estimated" if request.is_estimated else ""
+        chunked = [one for one, _ in prompts if one is not prompt]
         if isinstance(prefill, Prefill):
             if prefill.cost.fetch_chunks:
                 self._prefetch(prefill.engine.node, prefill.prompt)
-            why = f"{uncached} uncached tokens; disaggregated"
-            return (
-                Decision(engine, why, prefill.cost.total_s, prefill, SentRequest(prompt, 0.0, False)),
-                "disaggregated",
-                "",
-            )
-        self._routes.sent(prompt, best, loads[best.node])
-        work = SentRequest(prompt, best.prefill_s, request.is_stream)
-        peers = next(group for one, group in prompts if one is prompt)
-        if self.copy_session is not None and (target := _second_node(prompt, best, costs, peers)):
-            work.on_served = partial(self.copy_session, best.node, target, prompt)
-        if request.tokens is None or all(one.space is None for one, _ in prompts):
-            fallback = "no_namespace" if request.tokens is not None else request.fallback or "no_text"
-            why = f"load only; {fallback.replace('_', ' ')}{note}"
-            return Decision(engine, why, best.total_s, work=work), "load_only", fallback
+            why = f"{uncached} uncached tokens; disaggregated{estimate}"
+            work = SentRequest(prompt.for_account(), 0.0, is_stream=False)
+            turn = self._sent_turn(request, [*chunked, prefill.prompt, prompt], engine, prefill.engine)
+            return Decision(engine, why, prefill.cost.total_s, prefill.for_request(), work, turn), "disaggregated"
+
+        work = SentRequest(prompt.for_account(), best.prefill_s, request.is_stream)
+        self._routes.sent(work.prompt, best, loads[best.node])
+        turn = self._sent_turn(request, [*chunked, prompt], engine)
+        if self.copy_session is not None and turn is not None and engine.reports_keys:
+            peers = next(group for one, group in prompts if one is prompt)
+            if target := _second_node(prompt, best, costs, peers):
+                work.on_served = partial(self.copy_session, best.node, target, turn.tag.prompt)
+
+        if request.is_blind or all(one.space is None for one, _ in prompts):
+            cause = (request.fallback or "no_text") if request.is_blind else "no_namespace"
+            why = f"load only; {cause.replace('_', ' ')}{note}"
+            return Decision(engine, why, best.total_s, None, work, turn, cause), "load_only"
+
+        chunks = prompt.tokens // prompt.chunk_tokens if request.is_estimated else 0
         kind = "fetch" if best.fetch_chunks else "cached" if best.held_chunks > best.assumed_chunks else "uncached"
-        return Decision(engine, reason(best) + note, best.total_s, work=work), kind, ""
+        return Decision(engine, reason(best, chunks) + estimate + note, best.total_s, None, work, turn), kind
+
+    def _account_for_other_routers(
+        self, history: History, engines: Sequence[Engine], prompt_for: Callable[[NodeLoad], ChunkedPrompt]
+    ) -> None:
+        """If another router has lately sent the previous turn, its engine has that in its GPU cache."""
+        latest = history.latest
+        if latest is None or time.monotonic() - latest.foreign_at > FOREIGN_FRESH_S:
+            return
+
+        latest.foreign_at = -inf
+        for engine in engines:
+            if engine.id == latest.engine and (load := self._engines.load_of(engine)) is not None:
+                prompt = prompt_for(load)
+                served = prompt._replace(keys=prompt.keys[: latest.tokens // prompt.chunk_tokens])
+                engine.account.add_cached(served.for_account())
+
+    def _sent_turn(
+        self, request: InferenceRequest, prompts: Sequence[ChunkedPrompt], *engines: Engine
+    ) -> SentTurn | None:
+        """Remember where a request goes: to the first of `engines`. The last of `prompts` is in its namespace."""
+        if (history := request.history) is None:
+            return None
+
+        tokens = history.tokens if request.tokens is None or request.more_tokens else len(request.tokens)
+        chains = {one.space.id_bytes: b"".join(one.keys) for one in prompts if one.space is not None and one.keys}
+        holders = tuple(engine.node for engine in engines if engine.tag_header)
+        known = self.histories.sent(history, tokens, chains, engines[0].id, holders)
+
+        space = prompts[-1].space if prompts else None
+        if space is None and (load := self._engines.load_of(engines[0])) is not None:
+            space = space_for(request, description_of(request.model, load.serves))
+
+        return SentTurn(
+            known,
+            PromptTag(known.tag, history.previous_tag),
+            space_id=b"" if space is None else space.id_bytes,
+            chunk_tokens=CHUNK_TOKENS_DEFAULT if space is None else space.chunk_tokens,
+            is_estimated=request.is_estimated,
+            appends_system=history.hashes.appends_system,
+        )
 
     def _too_busy(self, kind: str, queue_s: float) -> web.Response:
         why = f"every {kind} has too many requests waiting: try again later"
         return refusal(429, why, retry_after_s=queue_s - self._max_wait_s)
 
-    def _least_busy(self, request: InferenceRequest, engines: list[Engine]) -> Decision | web.Response:
+    def _least_busy(
+        self, request: InferenceRequest, engines: list[Engine], home: Home | None
+    ) -> Decision | web.Response:
         if request.is_inference:
             for engine in engines:
                 engine.account.correct(NO_LOAD, inf)
             waits = {engine: engine.account.wait_s(time.monotonic()) for engine in engines}
             if not (engines := [engine for engine in engines if waits[engine] <= self._max_wait_s]):
                 return self._too_busy("engine", min(waits.values()))
-        fewest = min(engine.running_requests for engine in engines)
-        engine = random.choice([one for one in engines if one.running_requests == fewest])  # noqa: S311
+
+        engine = by_open_requests(engines, home)
+        why = f"load only; fewest open requests: {engine.running_requests}"
+        if home is not None and engine.id == home.engine:
+            why = f"load only; the conversation's engine, with {engine.running_requests} open requests"
+
         work = SentRequest(ChunkedPrompt((), 0), 0.0, request.is_stream)
-        return Decision(engine, f"load only; fewest open requests: {fewest}", work=work)
+        return Decision(engine, why, work=work, turn=self._sent_turn(request, (), engine), blind_cause="no_agent")
+
+
+def _home_of(request: InferenceRequest, engines: Sequence[Engine]) -> Home | None:
+    if request.history is None:
+        return None
+    unreporting = [engine.id for engine in engines if not engine.reports_keys]
+    return home_of(request.history, [engine.id for engine in engines], unreporting)
 
 
 def _second_node(prompt: ChunkedPrompt, best: Cost, costs: Sequence[Cost], peers: Mapping[str, NodeLoad]) -> str:
     """The other node among `peers` that has most of the prompt; empty if it could fetch the rest quickly."""
-    if not prompt.keys or not (others := [cost for cost in costs if cost is not best and cost.node in peers]):
+    if not (prompt.keys and prompt.is_local) or not (
+        others := [cost for cost in costs if cost is not best and cost.node in peers]
+    ):
         return ""
     # In quarters of the prompt, so that a common system prompt does not draw all copies to one node.
     second = max(others, key=lambda cost: 4 * cost.held_chunks // cost.chunks + random.random())  # noqa: S311

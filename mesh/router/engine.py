@@ -12,6 +12,7 @@ from typing import Self
 from kvmesh.router.engine_state import EngineState
 from kvmesh.router.response_reader import ResponseReader
 from kvmesh.routing.account import EngineAccount, SentRequest
+from kvmesh.routing.history import EngineId
 from kvmesh.routing.prompt import ChunkedPrompt
 
 
@@ -43,6 +44,17 @@ class Engine:
     """When its models were last read with a client's key."""
     role: str = "both"
     """"prefill", "decode" or "both", as the engine last reported to its agent: see `disaggregation`."""
+    tag_header: str = ""
+    """Where it takes tags (`tagging`); empty if it does not. That outlasts its agent's silence, but not a restart."""
+    reports_keys: bool = False
+    """It takes tags, and its agent responds."""
+    is_backend: bool = False
+    """``--backend`` names it, and no agent."""
+
+    @property
+    def id(self) -> EngineId:
+        """As agents name it."""
+        return EngineId(self.node, self.url, self.rank)
 
     @property
     def name(self) -> str:

@@ -20,10 +20,9 @@ The module needs ``kvmesh[gateway]``, so only a router that serves gateways impo
 
 from __future__ import annotations
 
-import asyncio
 import datetime
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Collection
 from contextlib import AsyncExitStack, ExitStack
 from typing import Any, Final
 
@@ -32,10 +31,7 @@ from aiohttp import web
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
-from envoy.extensions.filters.http.ext_proc.v3.processing_mode_pb2 import ProcessingMode
 from envoy.service.ext_proc.v3 import external_processor_pb2 as ext_proc
-from google.protobuf.struct_pb2 import ListValue
 from grpc_health.v1 import health_pb2 as health
 
 from kvmesh.node.addresses import bind_address, join_host_port
@@ -43,93 +39,21 @@ from kvmesh.router import stored_responses
 from kvmesh.router.bodies import BODY_BYTES_MAX, Body
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, control_path
 from kvmesh.router.decision import Decision
-from kvmesh.router.engine import Attempt, Engine
-from kvmesh.router.headers import PREFILLER, RANK, SIDECAR_TARGETS
-from kvmesh.router.refusal import in_api_form
+from kvmesh.router.engine import Engine
+from kvmesh.router.exchange import Exchange, add_addresses, add_tag, read_headers, respond, set_headers
+from kvmesh.router.headers import RANK
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.server import Proxy
-from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record
+from kvmesh.router.statistics import LOGGED_CHARS_MAX
 from kvmesh.settings import RouterSettings
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
 
-ENDPOINT: Final = "x-gateway-destination-endpoint"
-SUBSET_SPACE: Final = "envoy.lb.subset_hint"
-SUBSET: Final = "x-gateway-destination-endpoint-subset"
 SERVICE: Final = "envoy.service.ext_proc.v3.ExternalProcessor"
 ALIVE: Final = ("", "liveness")
 """The gRPC health services for liveness. They pass without engines, since a restart would not bring any."""
 READY: Final = (SERVICE, "readiness")
-DUPLEX: Final = ProcessingMode.FULL_DUPLEX_STREAMED
 MALFORMED: Final = "expected the request headers first, then parts of the request or its response"
-
-
-class Exchange:
-    """What a gateway has sent of one request."""
-
-    def __init__(self) -> None:
-        self.headers: dict[str, str] = {}
-        self.body = bytearray()
-        self.subset: Collection[str] | None = None
-        """The engines that the request may go to, as ``IP:PORT``. None: any."""
-        self.model, self.is_stream = "", False
-        self.is_complete = False
-        """The gateway has sent all that it will send before an engine is chosen."""
-        self.is_buffered = False
-        self.has_body = True
-        """False if the gateway does not send the body to the picker."""
-        self.has_begun = False
-        """The first bytes of the engine's response have arrived."""
-        self.record = Record()
-        self.attempts: list[Attempt] = []
-        """The attempt at the chosen engine, and the one at the prefill engine if there is one."""
-        self.prefilling = ExitStack()
-        self._request_mode = self._response_mode = DUPLEX
-
-    def add(self, message: Any) -> Any:
-        """Add the next part of the request or response. Returns a reply that passes it through."""
-        # Gateways that can do more than the protocol send this in the first message.
-        if message.HasField("protocol_config"):
-            self._request_mode = message.protocol_config.request_body_mode
-            self._response_mode = message.protocol_config.response_body_mode
-            self.is_buffered = self._request_mode == ProcessingMode.BUFFERED
-        if SUBSET in (hint := message.metadata_context.filter_metadata.get(SUBSET_SPACE, {})):
-            subset = hint[SUBSET]
-            self.subset = list(subset) if isinstance(subset, ListValue) else str(subset).split(",")
-        kind = message.WhichOneof("request")
-        part = getattr(message, kind)
-        answer = ext_proc.ProcessingResponse()
-        getattr(answer, kind).SetInParent()  # a part and its reply have the same field name
-        if kind == "request_headers":
-            self.headers = _read(part.headers)
-            answer.request_headers.response.header_mutation.remove_headers.extend(SIDECAR_TARGETS)
-            self.has_body = part.end_of_stream or self.is_buffered or self._request_mode == DUPLEX
-            self.is_complete = part.end_of_stream or not self.has_body
-        elif kind == "request_body":
-            if not self.is_complete:
-                self.body += part.body
-            self.is_complete |= part.end_of_stream or self.is_buffered
-        elif kind == "request_trailers":
-            self.is_complete = True
-        if (kind, DUPLEX) in (("request_body", self._request_mode), ("response_body", self._response_mode)):
-            streamed = getattr(answer, kind).response.body_mutation.streamed_response
-            streamed.body, streamed.end_of_stream = part.body, part.end_of_stream
-        return answer
-
-    def send(self, decision: Decision, running: ExitStack) -> None:
-        """Count the request as running at its engines."""
-        self.record.engine, self.record.reason = decision.engine, decision.reason
-        kind = {"is_stream": self.is_stream and self.sees_output, "is_inference": self.record.is_inference}
-        self.attempts.append(running.enter_context(Attempt(decision.engine, self.model, decision.work, **kind)))
-        if (prefill := decision.prefill) is not None:
-            self.attempts.append(self.prefilling.enter_context(Attempt(prefill.engine, self.model, prefill.work)))
-        for attempt in self.attempts:
-            running.callback(attempt.blame)  # a picker cannot retry to learn whose fault an error is
-
-    @property
-    def sees_output(self) -> bool:
-        """Whether the gateway sends the response's body as it comes."""
-        return self._response_mode in (DUPLEX, ProcessingMode.STREAMED)
 
 
 class EndpointPicker:
@@ -165,16 +89,18 @@ class EndpointPicker:
                 announced = exchange.headers.get("content-length", "")
                 refused = self._proxy.bodies.too_large(int(announced[:18]) if announced.isdecimal() else 0)
                 if refused is not None or (refused := share.grow(len(exchange.body) - had_bytes)) is not None:
-                    yield _respond(exchange, refused)
+                    yield respond(exchange, refused)
                     return
                 if exchange.is_complete:
                     selected = await self._select(exchange)
                     if isinstance(selected, web.Response):
-                        yield _respond(exchange, selected)
+                        yield respond(exchange, selected)
                         return
                     decision = selected
                     exchange.send(decision, running)
-                    _add_addresses(decision, delayed[0], has_rank=RANK in exchange.headers)
+                    add_addresses(decision, delayed[0], has_rank=RANK in exchange.headers)
+                    add_tag(exchange, decision, delayed)
+                    exchange.body.clear()
                     for answer in delayed:
                         yield answer
                     delayed.clear()
@@ -192,7 +118,6 @@ class EndpointPicker:
 
     async def _select(self, exchange: Exchange) -> Decision | web.Response:
         target, body = exchange.headers.get(":path", ""), bytes(exchange.body)
-        exchange.body.clear()
         allowed = [engine for engine in self._proxy.engines.servers() if _is_ready(engine, exchange.subset)]
         if control_path(target) in CONTROL_PATHS and allowed and exchange.has_body:
             # A gateway sends a request to one engine, so the router makes these calls itself.
@@ -226,7 +151,7 @@ class EndpointPicker:
     def _add_headers(self, exchange: Exchange, decision: Decision, part: Any, answer: Any) -> None:
         """Add the routing headers to the response, and count its status, which is the gateway's if the engine is
         unreachable. A sidecar passes on a prefill engine's error as its own, so it counts for both engines."""
-        given = (headers := _read(part.headers)).get(":status", "")
+        given = (headers := read_headers(part.headers)).get(":status", "")
         status = exchange.record.status = int(given) if given.isdecimal() else 200
         for attempt in exchange.attempts:
             if attempt is exchange.attempts[0] and exchange.sees_output:
@@ -235,52 +160,16 @@ class EndpointPicker:
                 attempt.begin(status, {})
                 attempt.feed(b"")
         exchange.prefilling.close()
-        asyncio.get_running_loop().call_soon(exchange.record.analyse)
+        self._proxy.has_begun(exchange.record, decision)
         if status in FAILED:
             self._proxy.engines.check_soon()
-        _set(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
+        set_headers(answer.header_mutation, {NODE_HEADER: decision.engine.node, "x-kvmesh-reason": decision.reason})
         if decision.prefill is not None:
-            _set(answer.header_mutation, {"x-kvmesh-prefill-node": decision.prefill.engine.node})
+            set_headers(answer.header_mutation, {"x-kvmesh-prefill-node": decision.prefill.engine.node})
 
 
 def _is_ready(engine: Engine, subset: Collection[str] | None = None) -> bool:
     return engine.is_up and bool(engine.address) and (subset is None or engine.address in subset)
-
-
-def _read(headers: Any) -> dict[str, str]:
-    return {one.key: one.raw_value.decode("latin-1") or one.value for one in headers.headers}
-
-
-def _set(mutation: Any, headers: Mapping[str, str]) -> None:
-    for name, value in headers.items():
-        header = HeaderValue(key=name, raw_value=value.encode())
-        mutation.set_headers.add(header=header, append_action=HeaderValueOption.OVERWRITE_IF_EXISTS_OR_ADD)
-
-
-def _add_addresses(decision: Decision, answer: Any, *, has_rank: bool) -> None:
-    """Add the engine's address in both ways that the protocol has, since a gateway knows only one of them."""
-    common, address = getattr(answer, answer.WhichOneof("response")).response, decision.engine.address
-    if decision.prefill is not None:
-        _set(common.header_mutation, {PREFILLER: decision.prefill.engine.address})
-        if PREFILLER in (removed := common.header_mutation.remove_headers):  # a gateway may remove after it sets
-            removed.remove(PREFILLER)
-    # A sidecar would pass the header on to the prefill engine, which may have fewer ranks.
-    elif decision.engine.needs_rank and not has_rank:
-        _set(common.header_mutation, {RANK: str(decision.engine.rank)})
-    common.clear_route_cache = True  # a route may depend on the header
-    _set(common.header_mutation, {ENDPOINT: address})
-    answer.dynamic_metadata.update({"envoy.lb": {ENDPOINT: address}})
-
-
-def _respond(exchange: Exchange, response: web.Response) -> Any:
-    """Have the gateway give this response in place of an engine's."""
-    exchange.record.status = response.status
-    in_api_form(response, exchange.headers.get(":path", ""))
-    answer = ext_proc.ProcessingResponse()
-    answer.immediate_response.status.code = response.status
-    answer.immediate_response.body = response.body or b""
-    _set(answer.immediate_response.headers, {name.lower(): value for name, value in response.headers.items()})
-    return answer
 
 
 async def serve(stack: AsyncExitStack, settings: RouterSettings, picker: EndpointPicker) -> str:

@@ -28,6 +28,7 @@ from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
 from kvmesh.router.refusal import error_text
 from kvmesh.router.response_reader import FAILED
+from kvmesh.router.tagging import TAG_HEADERS
 from kvmesh.routing.loads import NO_LOAD, NO_REPORT, SERVED_KEPT_S, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 
@@ -94,6 +95,10 @@ class EnginePool:
             load = self.load_of(engine)
             report = None if load is None or load.report is NO_REPORT else load.report
             engine.needs_rank = engine.url in ranked and (report is not None or load is None)
+            if load is not None or not engine.is_up:
+                engine.tag_header = report.tag_header if report and report.tag_header in TAG_HEADERS else ""
+            engine.reports_keys = bool(engine.tag_header) and load is not None
+            engine.is_backend = load is None and key[:2] in self._backends
             engine.state.polled(report, now, is_listed=key in keys, has_agent=load is not None)
             is_replaced = key not in keys and (key[1:] in named or (load is not None and engine.url in urls))
             if is_replaced or engine.state.name == "forgotten":
@@ -109,7 +114,7 @@ class EnginePool:
             level = logging.WARNING if state in ("suspect", "down") else logging.INFO
             log.log(level, "%s on %s is %s: %s", engine.name, node, state, why)
 
-        engine = Engine(node, url, rank, state=EngineState(on_change))
+        engine = Engine(node, url, rank, state=EngineState(on_change), is_backend=(node, url) in self._backends)
         return engine
 
     def load_of(self, engine: Engine) -> NodeLoad | None:
@@ -183,10 +188,6 @@ class EnginePool:
     def has_prefiller(self, model: str) -> bool:
         """Whether an engine has the role "prefill" for `model`, working or not."""
         return any(engine.role == "prefill" and engine.may_have(model) for engine in self.all())
-
-    def least_busy(self, model: str) -> Engine | None:
-        """The engine with the fewest requests of those that have the model."""
-        return min(self.eligible(model, may_probe=False), key=lambda engine: engine.running_requests, default=None)
 
     def check_soon(self) -> None:
         """Check all engines soon, because one may have died."""

@@ -33,6 +33,10 @@ class Prefill(NamedTuple):
     cached_tokens: int
     """The prompt tokens that were cached before the request, according to the cluster index."""
 
+    def for_request(self) -> Prefill:
+        """What is kept while the response lasts."""
+        return self._replace(prompt=self.prompt.for_account())
+
     @property
     def work(self) -> SentRequest:
         """What it adds to the prefill engine's load."""

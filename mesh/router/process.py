@@ -2,23 +2,28 @@
 engines, and an endpoint picker for gateways.
 
 The router keeps a cluster index, and polls agents for their engines' load twice a second, independent of requests. So a
-decision needs no network. Routers share no state, so there may be several.
+decision needs no network, except for one query if another router has sent the conversation's previous turn (`learner`).
+Routers share no state, so there may be several.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import logging
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Collection, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from aiohttp import web
 
+from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.limits import SETS_FEATURE
 from kvmesh.discovery.tasks import spawn
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.node.addresses import bind_address, join_host_port
 from kvmesh.node.process import MeshProcess, OpenTransport, Ready, epoch_now, open_node, run_until_signal
 from kvmesh.protocol import queries
@@ -26,9 +31,10 @@ from kvmesh.protocol.blobs import pack_keys
 from kvmesh.queries.signals import ask_prefill_node
 from kvmesh.router.connections import open_session
 from kvmesh.router.headers import LINE_BYTES_MAX
+from kvmesh.router.learner import KeyLearner
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import LOAD_FRESH_S
+from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.route import MAP_DELAY_S
 from kvmesh.settings import RouterSettings, install_command, parse_backend
@@ -44,6 +50,8 @@ PREFETCHES_MAX: Final = 1024
 BACKLOG: Final = 4096
 """Clients that may connect at the same moment."""
 
+T = TypeVar("T")
+
 log = logging.getLogger(__name__)
 
 
@@ -54,17 +62,21 @@ class RouterTasks:
         self._node = node
         self._engines = engines
         self._tasks: set[asyncio.Task[None]] = set()
+        self._learner: KeyLearner
+        self._followed: Collection[str] = ()
+        """The agents whose engines and tags this router has read."""
 
-    def start(self) -> None:
+    def start(self, learner: KeyLearner) -> None:
         """Begin to follow the agents and the engines."""
+        self._learner = learner
         self._tasks.add(supervised_task("the load poll", self._follow))
         self._tasks.add(supervised_task("the health check", self._engines.watch))
         self._tasks.add(supervised_task("the sleep check", self._engines.watch_sleep))
 
     def knows_engines(self) -> bool:
-        """Whether all agents have named their engines, and each was checked."""
+        """Whether all agents have named their engines and their tags, and each engine was checked."""
         agents = self._node.queries.views.route.engine_nodes()
-        return agents.keys() <= self._engines.loads.keys() and all(one.is_checked for one in self._engines.all())
+        return agents.keys() <= set(self._followed) and all(one.is_checked for one in self._engines.all())
 
     async def stop(self) -> None:
         """End all tasks."""
@@ -77,17 +89,21 @@ class RouterTasks:
         if prompt.space is not None and len(self._tasks) < PREFETCHES_MAX:
             self._spawn(self._prefetch(node, prompt))
 
-    def copy_session(self, node: str, target: str, prompt: ChunkedPrompt) -> None:
-        """Have `node`, which has served a prompt, offer a second copy of it to `target`."""
+    def copy_session(self, node: str, target: str, tag: bytes) -> None:
+        """Have `node`, which has served the prompt with this tag, offer a second copy of it to `target`."""
         if len(self._tasks) < PREFETCHES_MAX:
-            self._spawn(self._copy_session(node, target, prompt))
+            self._spawn(self._copy_session(node, target, tag))
 
-    async def _copy_session(self, node: str, target: str, prompt: ChunkedPrompt) -> None:
+    async def _copy_session(self, node: str, target: str, tag: bytes) -> None:
         await asyncio.sleep(MAP_DELAY_S)  # until its last chunks are saved
+        await self.ask_agent(node, queries.CopyPromptQuery(target, tag), object)
+
+    async def ask_agent(self, node: str, query: queries.ClusterQuery, answer: type[T]) -> T | None:
+        """See `AskAgent`. It is for the queries about tags."""
         member = self._node.discovery.member(node)
-        if member is not None and member.has_feature(SETS_FEATURE) and (chains := prompt.chains()):
-            query = queries.CopySessionQuery(target, [pack_keys(keys) for _, keys, _ in chains])
-            await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)
+        if member is None or not member.has_feature(queries.PROMPTS_FEATURE):
+            return None
+        return await queries.ask_peer(self._node.transport.call, member.address, query, answer, LOAD_TIMEOUT_S)
 
     def signal_failure(self, node: str, handover_id: str) -> None:
         """End the wait of the decode engine that expects this handover from `node`."""
@@ -101,7 +117,7 @@ class RouterTasks:
         if member is None or load is None:
             return
         with suppress(KVMeshError):
-            chains = [(namespace_to_json(space), pack_keys(keys), window) for space, keys, window in prompt.chains()]
+            chains = await self._chains_of(prompt)
             query: queries.ClusterQuery
             if chains and member.has_feature(SETS_FEATURE):
                 query = queries.PrefetchSetQuery(chains, load.prefill_tokens_per_s)
@@ -111,9 +127,25 @@ class RouterTasks:
                 return
             await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)
 
+    async def _chains_of(self, prompt: ChunkedPrompt) -> list[tuple[bytes, bytes, AttentionWindow]]:
+        """A prompt's keys in all namespaces of its engine; none if some are unknown. Of an earlier prompt this router
+        has only the first chain, and an agent the others."""
+        chains = prompt.chains()
+        if prompt.earlier is not None and not all(keys for _, keys, _ in chains):
+            reported = await self._learner.all_chains(prompt.earlier)
+            chains = [
+                (space, reported.get(space.id_bytes, ())[: len(prompt.keys)], window) for space, _, window in chains
+            ]
+        if not all(keys for _, keys, _ in chains):
+            return []
+        return [(namespace_to_json(space), pack_keys(keys), window) for space, keys, window in chains]
+
     async def _follow(self) -> None:
         while True:
-            self._engines.update_from_agents(await self._node.queries.views.route.loads())
+            loads = await self._node.queries.views.route.loads()
+            self._engines.update_from_agents(loads)
+            await self._learner.follow(loads)
+            self._followed = loads.keys()
             await asyncio.sleep(LOAD_FRESH_S)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -155,7 +187,6 @@ async def open_router(
         stack.push_async_callback(tasks.stop)
         stack.push_async_callback(node.discovery.stop)
         await node.discovery.start()
-        tasks.start()
         new_connections = await stack.enter_async_context(open_session(keep=False))
         proxy = Proxy(
             engines,
@@ -170,7 +201,10 @@ async def open_router(
             analyses_breaks=settings.analyses_breaks,
             sorts_tools=settings.sort_tools,
             signal_failure=tasks.signal_failure,
+            ask_agent=tasks.ask_agent,
+            tag_key=partial(_tag_key, node.keyring),
         )
+        tasks.start(proxy.learner)
         proxy.selector.copy_session = tasks.copy_session if settings.second_copies else None
         stack.push_async_callback(proxy.close)
         addresses = {"proxy_address": await _listen(stack, settings, proxy.app())}
@@ -179,6 +213,11 @@ async def open_router(
         node.is_prepared = tasks.knows_engines
         stack.callback(node.begin_to_stop)
         yield node, addresses
+
+
+def _tag_key(keyring: Keyring | None) -> bytes:
+    """The key of the prompts' hashes. It follows the cluster key, so after a rotation prompts are tokenized once."""
+    return b"" if keyring is None else hmac.digest(keyring.keys[0], b"kvmesh prompt tags", "sha256")
 
 
 def _gateway() -> ModuleType:

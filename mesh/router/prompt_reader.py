@@ -1,38 +1,38 @@
-"""Reads the model, the salt and the tokens of the prompt from a request for inference.
+"""Reads the model, the salt and the prompt of an inference request.
 
-Only an engine knows its chat templates, so the tokens come from one. vLLM renders a whole request (``PATH/render``) if
-it runs with ``--enable-scale-out``, and always tokenizes texts and messages (``/tokenize``). If an engine does neither,
-the tokens stay unknown, and the log says so once a minute. A prompt that mostly repeats an earlier one is routed by the
-earlier tokens (`token_cache`), and its new end is tokenized in the background for the next turn (`continuation`).
+A prompt that continues an earlier one, or mostly repeats it, is routed by that one's keys (`kvmesh.routing.history`).
+Other prompts wait for an engine's tokenizer (`kvmesh.prompts.tokenizing`). If that fails too, the request is routed by
+load only, and the log says so once a minute. Runs on the loop.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import re
-import time
+import random
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import aiohttp
 import msgspec
+from msgspec.structs import fields as fields_of
 
-from kvmesh.router.continuation import end_of, has_thinking, joined, may_be_rewritten
+from kvmesh.prompts.body import PATHS, Body, first_prompt, has_several_prompts
+from kvmesh.prompts.content import CHARS_PER_TOKEN
+from kvmesh.prompts.hashes import hashes_of
+from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
+from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
 from kvmesh.router.engine import Engine
+from kvmesh.router.learner import KeyLearner
 from kvmesh.router.model_name import model_outside_json
-from kvmesh.router.pool import UNREACHABLE, is_own_fault
+from kvmesh.router.pool import UNREACHABLE, EnginePool, is_own_fault
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
-from kvmesh.router.token_cache import TEXT_BYTES_MIN, KnownPrefix, TokenCache
-from kvmesh.routing.body import CHARS_OF_TOKEN, Body, first_prompt, to_tokenize, tokens_left_out
+from kvmesh.router.throttled_log import ThrottledLog
+from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
 
-PATHS: Final = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages")
-"""Requests to these have a prompt."""
 INFERENCE: Final = frozenset(
     (*PATHS, "/v1/embeddings", "/v1/audio/transcriptions", "/v1/audio/translations", "/v1/rerank", "/v1/score",
      "/v1/classify", "/v2/embed", "/v2/rerank", "/rerank", "/score", "/classify", "/pooling", "/generate",
@@ -43,20 +43,10 @@ ANSWER_TIMEOUT_S: Final = 1.0
 """The timeout for tokenizing a short prompt. A slower engine is busy, and the client's request is waiting."""
 ASSUMED_TOKENS_MAX: Final = 8192
 """Caps the length estimated from the body's size when the tokens are unknown, since the bytes may be an image."""
-LEARN_TOKENS_MIN: Final = 256
-"""A prompt is tokenized in the background only if it extends the known prefix by at least a chunk."""
-LEARN_DELAY_S: Final = 0.1
-"""Background tokenizing waits this long, so that the engine tokenizes the client's own request first."""
-LEARNING_BYTES_MAX: Final = 16 << 20
-"""The total size of routed requests that wait for background tokenizing."""
-JOINS_MAX: Final = 15
-"""After so many turns a conversation is tokenized whole, in case its template has changed the earlier part."""
-WARNING_INTERVAL_S: Final = 60.0
+SOURCES: Final = ("history", "tokenizer")
+"""How a prompt is read: by earlier prompts, or after a wait for a tokenizer."""
 _ABSENT: Final = msgspec.Raw()
-_LISTED: Final = re.compile(rb'\[\s*["\[]')
-"""A list of texts, or of lists of tokens."""
-
-OnTokens = Callable[[Sequence[int]], None]
+_UNREADABLE: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 log = logging.getLogger(__name__)
 
@@ -68,207 +58,207 @@ class _Head(msgspec.Struct):
     cache_salt: str | None = None
     stream: Any = None
     kv_transfer_params: msgspec.Raw = _ABSENT
-    prompt: msgspec.Raw = _ABSENT
     prompt_logprobs: Any = None
     echo: Any = None
     use_beam_search: Any = None
     background: Any = None
     previous_response_id: Any = None
     prompt_cache_key: Any = None
+    extra_key: Any = None
+    lora_path: Any = None
+    """SGLang hashes this and `extra_key` into its keys, in ways that only it knows."""
 
     @property
     def may_disaggregate(self) -> bool:
-        """False for several prompts, per-prompt-token results, beam search, and background responses."""
-        is_special = self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background
-        is_list = _LISTED.match(memoryview(self.prompt))
-        return not is_special and not (is_list and len(msgspec.json.decode(self.prompt, type=list[msgspec.Raw])) > 1)
+        """False for per-prompt-token results, beam search, and background responses."""
+        return not (self.prompt_logprobs is not None or self.echo or self.use_beam_search or self.background)
 
 
-class _Tokens(NamedTuple):
-    """The tokens of a prompt, or of its prefix."""
-
-    front: Sequence[int] | None
-    more: int = 0
-    """The estimated number of tokens after `front`."""
-    fallback: str = ""
-    """Why the tokens are unknown, if they are."""
-
-
-class _Rendered(msgspec.Struct):
-    token_ids: list[int]
-
-
+_FIELDS: Final = {one.name: (one.name, one.type, one.default) for one in (*fields_of(_Head), *fields_of(Body))}
 _head: Final = msgspec.json.Decoder(_Head)
-_body: Final = msgspec.json.Decoder(Body)
-_rendered: Final = msgspec.json.Decoder(_Rendered | list[_Rendered])
+_head_and_body: Final = msgspec.json.Decoder(msgspec.defstruct("HeadAndBody", _FIELDS.values()))
+
+
+def _decode(body: bytes, *, has_prompt: bool) -> tuple[_Head, Body | None]:
+    """Both in one pass over a long body; no `Body` if its fields are invalid. Raises one of `_UNREADABLE`."""
+    if has_prompt:
+        with suppress(*_UNREADABLE):
+            both = _head_and_body.decode(body)
+            head, fields = ([getattr(both, name) for name in kind.__struct_fields__] for kind in (_Head, Body))
+            return _Head(*head), Body(*fields)
+    return _head.decode(body), None
 
 
 class PromptReader:
-    """Reads requests, with the help of engines. Runs on the loop."""
+    """Reads requests, with the help of engines and agents. `tag_key` returns the key of the prompts' hashes."""
 
-    def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._client = TokenizerClient(session, ANSWER_TIMEOUT_S)
-        self._warned_at: dict[str, float] = {}
-        self._cache = TokenCache()
-        self._learning: dict[asyncio.Task[None], int] = {}
-        """The background tokenizing tasks, each with the size of its request."""
-
-    async def close(self) -> None:
-        """Cancel the background tokenizing."""
-        for task in self._learning:
-            task.cancel()
-        await asyncio.gather(*self._learning, return_exceptions=True)
+    def __init__(
+        self, engines: EnginePool, histories: PromptHistories, learner: KeyLearner, tag_key: Callable[[], bytes] = bytes
+    ) -> None:
+        self.sources = Counter(dict.fromkeys(SOURCES, 0))
+        self._engines = engines
+        self._histories = histories
+        self._learner = learner
+        self._tag_key = tag_key
+        self._client = TokenizerClient(engines.session, ANSWER_TIMEOUT_S)
+        self._tokenizing_bytes: Counter[str] = Counter()
+        """By the URL of an engine: the prompts that it tokenizes for this router."""
+        self._warnings = ThrottledLog(log)
 
     async def read(
         self,
         target: str,
         body: bytes,
-        find: Callable[[str], Engine | None],
-        headers: Mapping[str, str] | None = None,
-        *,
-        is_exact: bool = False,
-        analyse: Callable[[bytes, Body], OnTokens] | None = None,
+        key_headers: Mapping[str, str],
+        analyse: Callable[[bytes, str, Body], object] | None = None,
     ) -> InferenceRequest:
-        """Read the request `body` to `target`, a path with its query. `find` returns an engine that has a model.
-        `headers`: those that engines require, such as an API key. An invalid request raises nothing: the engine that
-        gets it returns the error. `is_exact`: always tokenize, instead of estimating from a known prefix. `analyse`
-        gets the scope and the fields of a chat request; its result gets the prompt's tokens, if they become known."""
+        """Read the request `body` to `target`, a path with its query. `key_headers`: those with the client's API key.
+        An invalid request raises nothing: the engine that gets it returns the error. `analyse` gets the scope, the path
+        and the fields of a chat request."""
         path = target.partition("?")[0]
-        is_inference, assumed = path in INFERENCE and bool(body), min(len(body) // CHARS_OF_TOKEN, ASSUMED_TOKENS_MAX)
-        try:
-            head = _head.decode(body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            return InferenceRequest(
-                model=model_outside_json(target, body),
-                more_tokens=assumed,
-                is_inference=is_inference,
-                fallback="unreadable" if path in PATHS else "no_text",
-                response_id=id_in_path(path),
-            )
-        model, previous = head.model or "", head.previous_response_id
-        response_id = previous[:ID_CHARS_MAX] if isinstance(previous, str) else id_in_path(path)
-        found = _Tokens(None, 0, "stored_response" if response_id else "no_text")
-        if path in PATHS and not response_id:
-            scope = msgspec.json.encode([path, head.cache_salt, dict(headers or {})])
-            scoped = analyse and partial(analyse, scope + msgspec.json.encode(head.prompt_cache_key))
-            found = await self._tokens(
-                path, body, lambda: find(model), headers or {}, None if is_exact else scope, scoped
-            )
-        return InferenceRequest(
-            model=model,
-            salt=head.cache_salt or "",
-            tokens=found.front,
-            is_stream=head.stream is True,
-            more_tokens=assumed if found.front is None else found.more,
-            has_transfer_params=len(head.kv_transfer_params) > 0,
-            may_disaggregate=found.front is not None and head.may_disaggregate,
-            is_inference=is_inference,
-            fallback=found.fallback,
-            response_id=response_id,
+        request = InferenceRequest(
+            more_tokens=min(len(body) // CHARS_PER_TOKEN, ASSUMED_TOKENS_MAX),
+            is_inference=path in INFERENCE and bool(body),
+            fallback="unreadable" if path in PATHS else "no_text",
+            response_id=id_in_path(path),
         )
-
-    async def _tokens(
-        self,
-        path: str,
-        body: bytes,
-        find: Callable[[], Engine | None],
-        headers: Mapping[str, str],
-        scope: bytes | None,
-        analyse: Callable[[Body], OnTokens] | None,
-    ) -> _Tokens:
-        """The tokens of a request's prompt. `scope`: see `TokenCache`; None bypasses that cache."""
         try:
-            request = _body.decode(body)
-            text = b"" if scope is None or len(body) < TEXT_BYTES_MIN else _text_of(request)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
-            return _Tokens(None, 0, "unreadable")
-        on_tokens = analyse(request) if analyse is not None and request.prompt is None else None
+            head, fields = _decode(body, has_prompt=path in PATHS)
+        except _UNREADABLE:
+            return request._replace(model=model_outside_json(target, body))
 
-        async def ask() -> _Tokens:
-            found = await self._ask_engines(path, body, request, find, headers)
-            if scope is not None and found.front and not found.more:
-                self._cache.add(scope, text, found.front)
-            if on_tokens is not None and found.front and not found.more:
-                on_tokens(found.front)
-            return found
+        request = request._replace(
+            model=head.model or "",
+            salt=head.cache_salt or "",
+            is_stream=head.stream is True,
+            has_transfer_params=len(head.kv_transfer_params) > 0,
+        )
+        if isinstance(head.previous_response_id, str):
+            request = request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])
+        if request.response_id:
+            return request._replace(fallback="stored_response")
+        if fields is None:
+            return request
 
-        async def learn(scope: bytes, known: KnownPrefix) -> None:
-            await asyncio.sleep(LEARN_DELAY_S)
-            if tokens := await self._continued(request, text, known, find(), headers):
-                self._cache.add(scope, text, tokens, known.joins + 1)
-                if on_tokens is not None and has_thinking(text):  # only these show what a later turn drops
-                    on_tokens(tokens)
-            else:
-                await ask()
+        keys = sorted((name.lower(), value) for name, value in key_headers.items())
+        try:
+            scope = msgspec.json.encode([path, head.cache_salt, head.extra_key, head.lora_path, repr(keys)])
+            hashes = None if has_several_prompts(fields) else hashes_of(fields, scope, self._tag_key())
+        except _UNREADABLE:
+            return request
+        if analyse is not None and fields.prompt is None:
+            analyse(scope + msgspec.json.encode(head.prompt_cache_key), path, fields)
 
-        if scope is None or (known := self._cache.find(scope, text)) is None:
-            return await ask()
-        is_due = known.more_tokens >= LEARN_TOKENS_MIN or may_be_rewritten(text, known.more_bytes)
-        if is_due and sum(self._learning.values()) + len(body) <= LEARNING_BYTES_MAX:
-            self._learning[task := asyncio.create_task(learn(scope, known))] = len(body)
-            task.add_done_callback(self._learning.pop)
-        return _Tokens(known.tokens, known.more_tokens)
+        history = None if hashes is None else await self._with_reported_keys(self._histories.history_of(hashes))
+        request = request._replace(history=history, fallback="")
+        if history is not None:
+            request = request._replace(more_tokens=history.tokens)
 
-    async def _continued(
-        self, request: Body, text: bytes, known: KnownPrefix, engine: Engine | None, headers: Mapping[str, str]
-    ) -> list[int] | None:
-        """The tokens of a prompt, if tokenizing its end is enough."""
-        if engine is None or not known.earlier or known.joins >= JOINS_MAX:
-            return None
-        with suppress(*NO_TOKENS, OverflowError):
-            if (end := end_of(to_tokenize(request)[0], text, known.more_bytes)) is not None:
-                return joined(known.earlier, await self._client.tokenize(engine.url, end, headers) or ())
-        return None
+        request = await self._with_prompt(request, head, lambda: TokenPlan(path, fields, body), fields, key_headers)
+        may_disaggregate = head.may_disaggregate and not has_several_prompts(fields)
+        return request._replace(may_disaggregate=may_disaggregate and not request.is_blind)
 
-    async def _ask_engines(
-        self, path: str, body: bytes, request: Body, find: Callable[[], Engine | None], headers: Mapping[str, str]
-    ) -> _Tokens:
-        while (engine := find()) is not None:
+    async def _with_reported_keys(self, history: History) -> History:
+        """Query the one agent that has the keys of the matched prompt, if this router lacks them."""
+        latest = history.latest
+        if latest is None or latest.is_reported or not history.is_continued or not latest.holders:
+            return history
+
+        await self._learner.fetch(latest)
+        return self._histories.history_of(history.hashes)
+
+    async def _with_prompt(
+        self,
+        request: InferenceRequest,
+        head: _Head,
+        make_plan: Callable[[], TokenPlan],
+        fields: Body,
+        key_headers: Mapping[str, str],
+    ) -> InferenceRequest:
+        """`request` with its tokens, as an estimate, or with the reason why it has neither."""
+        history = request.history
+        if not self._engines.loads:
+            return request._replace(fallback="no_agent")
+
+        has_token_ids = isinstance(first_prompt(fields.prompt), list)
+        if history is not None and not has_token_ids and self._is_enough(history, request.model):
+            self.sources["history"] += 1
+            return request._replace(is_estimated=True)
+
+        try:
+            plan = make_plan()
+        except _UNREADABLE:
+            return request._replace(fallback="unreadable")
+
+        found: PromptTokens | str
+        if head.extra_key or head.lora_path or (plan.has_media and history is not None and history.is_known):
+            found = "no_namespace"  # its tokens would not give its keys
+        else:
+            found = plan.given_tokens() or await self._tokenize(plan, request.model, key_headers)
+
+        if isinstance(found, PromptTokens):
+            return request._replace(tokens=found.token_ids, more_tokens=found.more_tokens)
+        if history is not None and history.is_known:
+            return request._replace(is_estimated=True)
+        return request._replace(fallback=found)
+
+    def _is_enough(self, history: History, model: str) -> bool:
+        """Whether a request can be routed without its tokens."""
+        hashes = history.hashes
+        if self._engines.has_roles and (hashes.appends_user or hashes.appends_system):
+            return False  # the template may rewrite the history, and a decode engine would have to prefill all of it
+        if self._engines.has_roles and history.is_known and not history.is_continued:
+            return False  # the estimate of a partial match is too rough for the threshold of disaggregation
+
+        if history.is_known and history.latest is not None and history.latest.chains:
+            return True
+
+        engines = self._engines.eligible(model, may_probe=False)
+        if history.engine is not None:  # if that engine is gone, the tokens may find a copy
+            return any(engine.node == history.engine.node for engine in engines)
+        return hashes.answered_bytes > 0 and not any(engine.reports_keys for engine in engines)
+
+    async def _tokenize(self, plan: TokenPlan, model: str, key_headers: Mapping[str, str]) -> PromptTokens | str:
+        """The tokens, or why they are unknown: one of `kvmesh.router.statistics.FALLBACKS`."""
+        if plan.is_empty:
+            return "no_text"
+
+        self.sources["tokenizer"] += 1
+        while engines := self._engines.eligible(model, may_probe=False):
+            engine = self._least_busy(engines)
+            self._tokenizing_bytes[engine.url] += plan.size_bytes
             try:
-                return await self._count(path, body, request, engine.url, headers)
+                found = await self._client.tokens(engine.url, plan, key_headers)
             except NO_TOKENS as error:
-                if isinstance(error, UNREACHABLE) and engine.is_up and not is_own_fault(error):
-                    engine.unreachable(error_text(error))  # mark it down, and let the next engine tokenize
-                elif isinstance(error, TimeoutError):
-                    return self._fall_back("tokenizer_timeout", engine.url, "did not tokenize a prompt in time")
-                elif isinstance(error, aiohttp.ClientResponseError) and error.status >= 500:
-                    return self._fall_back("tokenizer_error", engine.url, f"answered {error.status} for tokens")
-                else:  # mostly an invalid request, which the engine will report to the client
-                    log.debug("could not tokenize a prompt: %s", type(error).__name__)
-                    break
-        return _Tokens(None, 0, "tokenizer_error")
+                if not (isinstance(error, UNREACHABLE) and engine.is_up) or is_own_fault(error):
+                    return self._fallback_after(error, engine)
+                engine.unreachable(error_text(error))  # mark it down, and let the next engine tokenize
+            else:
+                return found or self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
+            finally:
+                self._tokenizing_bytes -= Counter({engine.url: plan.size_bytes})
+        return "tokenizer_error"
 
-    async def _count(self, path: str, body: bytes, request: Body, engine: str, headers: Mapping[str, str]) -> _Tokens:
-        if isinstance(prompt := first_prompt(request.prompt), list):
-            return _Tokens(prompt)
-        question, has_media = to_tokenize(request)
-        more = tokens_left_out(request, question)
-        if not (question.prompt or question.messages):
-            return _Tokens([], more) if more else _Tokens(None, 0, "no_text")
-        if not has_media and (answer := await self._client.post(f"{engine}{path}/render", body, headers)) is not None:
-            rendered = _rendered.decode(answer)
-            return _Tokens((rendered[0] if isinstance(rendered, list) else rendered).token_ids)
-        if (tokens := await self._client.tokenize(engine, question, headers)) is not None:
-            return _Tokens(tokens, more)
-        return self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
+    def _least_busy(self, engines: Sequence[Engine]) -> Engine:
+        """vLLM tokenizes one prompt at a time. Ties are broken at random, so that routers do not pick the same."""
 
-    def _fall_back(self, fallback: str, engine: str, what: str) -> _Tokens:
-        if (now := time.monotonic()) - self._warned_at.get(fallback, -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
-            self._warned_at[fallback] = now
-            log.warning("%s %s: such requests are routed by load only", engine, what)
-        return _Tokens(None, 0, fallback)
+        def work(engine: Engine) -> tuple[int, int, float]:
+            return self._tokenizing_bytes[engine.url], engine.running_requests, random.random()  # noqa: S311
 
+        return min(engines, key=work)
 
-def _text_of(request: Body) -> bytes:
-    """The token cache's key: all that the tokens depend on, growing part last. Empty for token ids or media."""
-    if isinstance(first_prompt(request.prompt), list):
-        return b""
-    question, has_media = to_tokenize(request)
-    settings = msgspec.structs.replace(question, prompt=None, messages=None)
-    # Templates put tools and system prompt in either order, so only prompts that share both have a known prefix.
-    head = [question.tools, (question.messages or [])[:1]] if question.tools else None
-    return (
-        b""
-        if has_media
-        else msgspec.json.encode([hash(msgspec.json.encode(head)), settings, question.prompt or question.messages])
-    )
+    def _fallback_after(self, error: Exception, engine: Engine) -> str:
+        if isinstance(error, TimeoutError):
+            return self._fall_back("tokenizer_timeout", engine, "did not tokenize a prompt in time")
+
+        status = error.status if isinstance(error, aiohttp.ClientResponseError) else 0
+        if status >= 500:
+            return self._fall_back("tokenizer_error", engine, f"answered {status} for tokens")
+
+        # Mostly the request is invalid. If engines serve such requests all the same, `SelfCheck` warns.
+        log.debug("%s did not tokenize a prompt: %s", engine.url, status or type(error).__name__)
+        return "tokenizer_error"
+
+    def _fall_back(self, fallback: str, engine: Engine, what: str) -> str:
+        self._warnings.warn(f"{engine.url} {what}: such requests are routed by load only")
+        return fallback

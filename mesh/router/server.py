@@ -1,11 +1,11 @@
 """The proxy: takes requests over HTTP, passes each to an engine, and streams the response back.
 
 It changes only hop-by-hop headers, the order of documents where a request allows that (`documents`), the parameters of
-a handover (`disaggregation`) and its cached tokens (`usage`). A response has two more headers: the node that it came
-from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an engine fails before its first output, another one
-gets the request, unless it may have had side effects. If the engine fails later, the client's connection breaks too. If
-a client disconnects, its request is cancelled, as without a proxy. Requests that change an engine are handled by
-`control`. Runs on the loop.
+a handover (`disaggregation`) and its cached tokens (`usage`), and adds a tag that the connector removes (`tagging`). A
+response has two more headers: the node that it came from (``x-kvmesh-node``) and why (``x-kvmesh-reason``). If an
+engine fails before its first output, another one gets the request, unless it may have had side effects. If the engine
+fails later, the client's connection breaks too. If a client disconnects, its request is cancelled, as without a proxy.
+Requests that change an engine are handled by `control`. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -25,21 +25,25 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from kvmesh.limits import BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.prompts.body import PATHS
+from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.router import stored_responses
 from kvmesh.router.bodies import Body, BodyMemory
-from kvmesh.router.breaks import Analysis, BreakCounts, with_sorted_tools
+from kvmesh.router.breaks import Analysis, with_sorted_tools
 from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
 from kvmesh.router.documents import DocumentOrders
 from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.headers import RANK, VIA, from_engine, to_engine
+from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
 from kvmesh.router.model_name import decompressed
 from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
-from kvmesh.router.prompt_reader import INFERENCE, PATHS, OnTokens, PromptReader
+from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
+from kvmesh.router.tagging import tagged
 from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
@@ -94,8 +98,11 @@ class Proxy:
         analyses_breaks: bool = True,
         sorts_tools: bool = False,
         signal_failure: SignalFailure = lambda _node, _handover_id: None,
+        ask_agent: AskAgent = ask_nobody,
+        tag_key: Callable[[], bytes] = bytes,
     ) -> None:
-        """`prefetch`: see `EngineSelector`. `new_connections`: a session that never reuses a connection."""
+        """`prefetch`: see `EngineSelector`. `new_connections`: a session that never reuses a connection. `tag_key`: see
+        `PromptReader`."""
         self.engines = engines
         self.statistics = Statistics(logs_access=logs_access, analyses_breaks=analyses_breaks)
         self._sorts_tools = sorts_tools
@@ -104,7 +111,8 @@ class Proxy:
         self.control = Control(engines, new_connections, reaches_all=controls_all)
         self.bodies = BodyMemory(body_bytes_max)
         self._new_connections = new_connections
-        self._prompts = PromptReader(engines.session)
+        self.learner = KeyLearner(engines, self.selector.histories, self.statistics.self_check, ask_agent)
+        self._prompts = PromptReader(engines, self.selector.histories, self.learner, tag_key)
         self._orders = DocumentOrders()
         self._signal_failure = signal_failure
         self._warnings = ThrottledLog(log)
@@ -112,30 +120,31 @@ class Proxy:
     async def read(self, target: str, body: bytes, headers: Mapping[str, str], record: Record) -> InferenceRequest:
         """Read a request to `target`, a path with its query, with the help of an engine that has its model."""
 
-        def analyse(counts: BreakCounts, scope: bytes, request: Any) -> OnTokens:
-            record.analysis = Analysis(counts, scope, request)
-            return record.analysis.tokenized
+        def analyse(scope: bytes, path: str, request: Any) -> None:
+            if (counts := self.statistics.breaks) is not None:
+                record.analysis = Analysis(counts, scope, path, request, headers.get("user-agent", ""))
 
         key = {name: value for name, value in headers.items() if name.lower() in KEY_HEADERS}
         await self.engines.read_models(key)
         plain = decompressed(body, headers.get("content-encoding", ""))
-        # A disaggregated request needs the exact number of its uncached tokens.
-        return await self._prompts.read(
-            target,
-            plain,
-            self.engines.least_busy,
-            key,
-            is_exact=self.engines.has_roles,
-            analyse=partial(analyse, self.statistics.breaks) if self.statistics.breaks else None,
-        )
+        return await self._prompts.read(target, plain, key, analyse)
+
+    def has_begun(self, record: Record, decision: Decision) -> None:
+        """An engine's response has begun, and `record` has its status. The request is analysed after the client has
+        got the first bytes."""
+        if record.analysis is not None and decision.tag is not None:
+            record.analysis.tag = decision.tag.prompt
+        record.on_accepted = partial(self._accepted, decision, record.analysis)
+        asyncio.get_running_loop().call_soon(record.analyse)
 
     async def close(self) -> None:
-        """Cancel the background tokenizing."""
-        await self._prompts.close()
+        """Cancel the queries to agents."""
+        await self.learner.close()
 
     def stats(self) -> dict[str, Any]:
         """The counters, for *stats*."""
-        return self.statistics.document(self.engines, self.bodies.used_bytes)
+        prompts = {"prompts_read_by": dict(self._prompts.sources), "tags": self.selector.histories.stats()}
+        return self.statistics.document(self.engines, self.bodies.used_bytes) | prompts
 
     def no_engine(self) -> web.Response:
         """The error for a request that no engine can take."""
@@ -238,11 +247,17 @@ class Proxy:
         status, data, decision = begun.answer.status, begun.data, begun.decision
         record.status, record.reason = status, decision.reason
         record.ttft_s = time.monotonic() - record.began_s if is_stream else None
-        asyncio.get_running_loop().call_soon(record.analyse)  # after the client has its first bytes
+        self.has_begun(record, decision)
         if not decision.engine.is_up:
             self.engines.check_soon()
         if status == 200 and request.path.startswith(stored_responses.PATH):
             self.selector.stored.add(data, decision.engine.url)
+
+    def _accepted(self, decision: Decision, analysis: Analysis | None) -> None:
+        if decision.turn is not None and decision.work is not None:
+            self.learner.served(decision.turn, decision.engine, decision.work, analysis, decision.blind_cause)
+        elif analysis is not None:
+            analysis.finish()
 
     async def _begin(
         self,
@@ -254,14 +269,15 @@ class Proxy:
         model: str,
     ) -> _Begun:
         """Send the request to its engine, or to both if it is disaggregated. A failed prefill changes the decision."""
+        to_decoder = partial(_send, session, decision.engine, decision.tag, request)
         if decision.prefill is None:
-            return _Begun(*await _send(session, decision.engine, request, body), decision)
+            return _Begun(*await to_decoder(body), decision)
+
         both = DisaggregatedRequest(scope, decision.prefill, model, self._signal_failure, self._warnings)
-        to_prefiller = partial(_send, session, decision.prefill.engine, request)
-        to_decoder = partial(_send, session, decision.engine, request)
+        to_prefiller = partial(_send, session, decision.prefill.engine, decision.tag, request)
         answer, data = await both.begin(request.path, body, to_prefiller, to_decoder)
         if both.has_failed:
-            decision = Decision(decision.engine, "the prefill engine failed; prefilled here")
+            decision = decision._replace(reason="the prefill engine failed; prefilled here", prefill=None)
         usage = UsageCorrector(both.cached_tokens, is_stream=answer.content_type != "application/json")
         return _Begun(answer, data, decision, usage)
 
@@ -308,10 +324,12 @@ async def _until_decided(begun: _Begun, attempt: Attempt, *, holds: bool) -> _Be
 
 
 async def _send(
-    session: aiohttp.ClientSession, engine: Engine, request: web.Request, body: bytes
+    session: aiohttp.ClientSession, engine: Engine, tag: PromptTag | None, request: web.Request, body: bytes
 ) -> tuple[aiohttp.ClientResponse, bytes]:
     """The engine's response as soon as it has begun, and its first bytes."""
     headers = to_engine(request.headers)
+    tag_headers, body = tagged(engine.tag_header, tag, request.path, headers, body)
+    headers.update(tag_headers)
     if engine.needs_rank:
         headers.setdefault(RANK, str(engine.rank))
     if request.path in PATHS:  # the router reads these responses

@@ -10,12 +10,14 @@ import bisect
 import logging
 import time
 from collections import Counter
+from collections.abc import Callable
 from typing import Any, Final
 
 from kvmesh.limits import METRICS_MODELS_MAX, OTHER_MODELS
 from kvmesh.router.breaks import Analysis, BreakCounts
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
+from kvmesh.router.self_check import SelfCheck
 
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.175, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0, 25.0, 60.0, 180.0, 600.0)
 DECISIONS: Final = ("cached", "fetch", "uncached", "disaggregated", "stored_response", "load_only")
@@ -34,7 +36,7 @@ access_log = logging.getLogger(__package__).getChild("access")
 class Record:
     """One request, from its first byte to the end of its response."""
 
-    __slots__ = ("analysis", "began_s", "engine", "is_inference", "model", "reason", "status", "ttft_s")
+    __slots__ = ("analysis", "began_s", "engine", "is_inference", "model", "on_accepted", "reason", "status", "ttft_s")
 
     def __init__(self) -> None:
         self.began_s = time.monotonic()
@@ -46,13 +48,18 @@ class Record:
         self.ttft_s: float | None = None
         """Known only for streamed responses."""
         self.analysis: Analysis | None = None
+        self.on_accepted: Callable[[], object] | None = None
 
     def analyse(self) -> None:
-        """Look for a prefix break, once an engine has accepted the request."""
-        if self.analysis is not None and self.engine is not None and self.status == 200:
-            self.analysis.run(self.model if self.model in self.engine.models else OTHER_MODELS)
-        else:
+        """Look for a prefix break and learn the prompt's keys, if an engine has accepted the request. Further calls do
+        nothing."""
+        on_accepted, self.on_accepted = self.on_accepted, None
+        if self.engine is None or self.status != 200:
             self.analysis = None
+        elif on_accepted is not None:
+            if self.analysis is not None:
+                self.analysis.run(self.model if self.model in self.engine.models else OTHER_MODELS)
+            on_accepted()
 
 
 class Histogram:
@@ -77,6 +84,7 @@ class Statistics:
     def __init__(self, *, logs_access: bool = False, analyses_breaks: bool = True) -> None:
         self.breaks = BreakCounts() if analyses_breaks else None
         self.decisions, self.fallbacks = Counter(dict.fromkeys(DECISIONS, 0)), Counter(dict.fromkeys(FALLBACKS, 0))
+        self.self_check = SelfCheck()
         self.retries = 0
         self._own_statuses = Counter(dict.fromkeys((429, 502, 503), 0))  # Prometheus needs a 0 to see the first one
         self._ttft, self._duration = Histogram(), Histogram()
@@ -140,6 +148,7 @@ class Statistics:
             "statuses": _by_text(self._own_statuses),
             "decisions": dict(self.decisions),
             "fallbacks": dict(self.fallbacks),
+            **self.self_check.document(),
             "retries": self.retries,
             "breaks": self.breaks and self.breaks.document(),
             "body_bytes": body_bytes,

@@ -75,7 +75,22 @@ class EngineAccount:
         """A request is sent."""
         request.sent_at, request.due_at = now, now + self._prefill_wait_s(now) + request.prefill_s
         self.open[request] = None
-        self.gpu.add(request.prompt, (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens)
+        self._add_to_gpu(request.prompt)
+
+    def replace_prompt(self, request: SentRequest, prompt: ChunkedPrompt) -> None:
+        """The engine has reported the true keys of a request, which may have ended."""
+        if request not in self.open:
+            self.add_cached(prompt)
+            return
+
+        self._add_to_gpu(prompt)
+        self.gpu.end(request.prompt, is_cached=False)
+        request.prompt = prompt
+
+    def add_cached(self, prompt: ChunkedPrompt) -> None:
+        """The engine has just served this prompt, perhaps for another router."""
+        self._add_to_gpu(prompt)
+        self.gpu.end(prompt, is_cached=True)
 
     def end(self, request: SentRequest, now: float) -> None:
         """A request has ended in any way."""
@@ -115,6 +130,9 @@ class EngineAccount:
         """The engine as `NodeSelector` takes it."""
         queue_tokens, in_gpu = self.wait_s(now, prompt) * self._rate, self.gpu.cached_chunks(prompt.keys)
         return Candidate(node, queue_tokens, self._rate, self._load.paths, self.requests, gpu_chunks=in_gpu)
+
+    def _add_to_gpu(self, prompt: ChunkedPrompt) -> None:
+        self.gpu.add(prompt, (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens)
 
     @property
     def _cache_tokens(self) -> float:

@@ -114,6 +114,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """Older nodes neither send nor read it."""
     ranks: Annotated[int, msgspec.Meta(ge=1)] = 1
     """The processes of which this is the mean."""
+    prompt_seq: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """See `ReportedPrompts.seq`. Older nodes neither send nor read it."""
     report: EngineReport = NO_REPORT
     """In the result of `of`: that engine's report. Like `reported_at`, it is not sent."""
     reported_at: float = 0.0
@@ -257,16 +259,14 @@ class EngineLoads:
 
     def load(self, now: float, paths: Mapping[str, float], *, is_draining: bool = False) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
-        told = {url: None for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S}
-        urls = tuple(dict.fromkeys(self.urls) | told)
+        urls = tuple(dict.fromkeys([*self.urls, *self._fresh_urls(now)]))
         roles: dict[str, str] = {}
         for engine, (role, at) in self._roles.items():
             if now - at < QUEUE_KEPT_S and engine not in self._ended:
                 url = self._told_urls.get(engine, ("",))[0]
                 roles[url] = role if roles.get(url, role) == role else "both"  # a router cannot tell them apart
         roles = roles if set(roles.values()) - {"both"} else {}
-        untold = [url for url in self.urls if url not in told]
-        default = untold[0] if len(untold) == 1 else ""  # the --engine of processes that report no URL
+        default = self._default_url(now)
         reports = tuple(
             RelayedReport(self._told_urls.get(engine, (default,))[0], max(now - at, 0.0), msgspec.Raw(text))
             for engine, (text, at) in self._reports.items()
@@ -284,6 +284,21 @@ class EngineLoads:
             statuses=self._statuses(now, default),
             sets=tuple({one: None for engine, (one, _) in reversed(self._sets.items()) if engine not in self._ended}),
         )
+
+    def endpoint_of(self, engine: ProcessId, now: float) -> tuple[str, int]:
+        """The URL of a process, and its data-parallel rank there. The URL is empty if it is unknown."""
+        url = self._told_urls[engine][0] if engine in self._told_urls else self._default_url(now)
+        report = read_report(self._reports[engine][0]) if engine in self._reports else None
+        return url, (report or NO_REPORT).rank
+
+    def _fresh_urls(self, now: float) -> list[str]:
+        return [url for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S]
+
+    def _default_url(self, now: float) -> str:
+        """The ``--engine`` of processes that report no URL; empty unless exactly one is left for them."""
+        told = self._fresh_urls(now)
+        untold = [url for url in self.urls if url not in told]
+        return untold[0] if len(untold) == 1 else ""
 
     def _statuses(self, now: float, default_url: str) -> tuple[EngineStatus, ...]:
         """One for each URL. A running process replaces one that has ended."""

@@ -228,18 +228,22 @@ class NodeSelector:
                 best, best_saved_s = LoadPlan(read, reading_s, fetched, fetching_s, measured), saved_s
         return best
 
-    def choose(self, costs: Sequence[Cost]) -> Cost:
+    def choose(self, costs: Sequence[Cost], home: str = "", slack_s: float = 0.0) -> Cost:
         """The cheapest of `costs`, or a random one that is nearly as cheap. A node that would have to fetch more than
-        half of the prompt is not taken for so small a gain, so a conversation stays on its node."""
+        half of the prompt is not taken for so small a gain, so a conversation stays on its node. The node `home` is
+        taken if it is nearly as cheap, or dearer by at most `slack_s` beyond that."""
         best = min(costs, key=lambda cost: cost.weight_s)
         limit = max(best.weight_s + NEAR_S, best.weight_s * (1 + NEAR_SHARE))
+        if at_home := [cost for cost in costs if cost.node == home and cost.weight_s <= limit + slack_s]:
+            return at_home[0]
+
         good = [cost for cost in costs if cost.weight_s <= limit and 2 * cost.fetch_chunks <= cost.chunks]
         return self._random.choice(good or [best])
 
     def sent(self, keys: Sequence[bytes], cost: Cost, now: float) -> None:
         """Remember that the prompt with these keys goes to the node of `cost`: later prompts will find its chunks."""
         sent, entry = self._sent, (cost.node, now + SENT_TIMES * cost.total_s)
-        known, prefilled = len(sent), cost.chunks - cost.held_chunks - cost.fetch_chunks
+        known, prefilled = len(sent), max(cost.chunks - cost.held_chunks - cost.fetch_chunks, 0)
         for key in keys:
             sent[key] = entry
             sent.move_to_end(key)

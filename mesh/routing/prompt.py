@@ -1,23 +1,26 @@
 """A request for inference, and its prompt as an engine sees it: the keys of its chunks in that engine's namespace.
 
 An engine reports to its agent which models it serves, each with its namespace, as JSON. With these and the tokens of a
-prompt, a router can compute the keys. If an engine reports nothing, the load alone decides.
+prompt, a router can compute the keys. Without the tokens it takes the keys of an earlier prompt (`history`). If an
+engine reports nothing, the load alone decides.
 """
 
 from __future__ import annotations
 
 import functools
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
-
-import numpy as np
 
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow, NamespaceSet
-from kvmesh.keys.prompts import extend, start_of, with_salt
+from kvmesh.keys.prompts import salted_chain, with_salt
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.routing.history import History, KnownPrompt
 from kvmesh.transport.errors import NamespaceError
+from kvmesh.transport.limits import KEY_BYTES
 
 SPACES_KEPT: Final = 4096
 """Namespaces in the cache: one for each model and salt."""
@@ -36,7 +39,7 @@ class InferenceRequest(NamedTuple):
     is_stream: bool = False
     """The answer is to begin with its first token."""
     more_tokens: int = 0
-    """About how many follow `tokens`, from the first image on."""
+    """About how many follow `tokens`, from the first image on; without `tokens`, the estimated length."""
     has_transfer_params: bool = False
     """The client has set ``kv_transfer_params``."""
     may_disaggregate: bool = False
@@ -47,6 +50,15 @@ class InferenceRequest(NamedTuple):
     """Why `tokens` are unknown: see `kvmesh.router.statistics.FALLBACKS`."""
     response_id: str = ""
     """The stored response that it continues, or asks for."""
+    history: History | None = None
+    """None: it has no hashes."""
+    is_estimated: bool = False
+    """It was not tokenized, because `history` says enough."""
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether nothing is known of its prompt."""
+        return self.tokens is None and not self.is_estimated
 
 
 class ChunkedPrompt(NamedTuple):
@@ -61,8 +73,17 @@ class ChunkedPrompt(NamedTuple):
     """The namespace of the keys, if it is known."""
     window_bytes: int = 0
     """What a hit needs beyond that, for sliding windows and recurrent states."""
-    chains: Callable[[], list[tuple[Namespace, list[bytes], AttentionWindow]]] = list
-    """Returns the keys in all namespaces of the engine; none if its agent cannot prefetch them all."""
+    is_local: bool = False
+    """The engine loads all chunks of a hit through its own agent, which can thus prefetch them."""
+    chains: Callable[[], list[tuple[Namespace, Sequence[bytes], AttentionWindow]]] = list
+    """Returns the keys in all namespaces of the engine; none unless `is_local`. With `earlier`, a chain is empty if
+    only an agent has it."""
+    earlier: KnownPrompt | None = None
+    """The prompt whose keys these are, if they are an estimate."""
+
+    def for_account(self) -> ChunkedPrompt:
+        """What is kept while the response lasts: plain keys, and neither the tokens nor the salt."""
+        return ChunkedPrompt([bytes(key) for key in self.keys], self.tokens, self.chunk_tokens)
 
 
 def description_of(model: str, serves: Mapping[str, str]) -> str:
@@ -72,22 +93,32 @@ def description_of(model: str, serves: Mapping[str, str]) -> str:
     return next(iter(serves.values()))
 
 
+def space_for(request: InferenceRequest, description: str) -> Namespace | None:
+    """The namespace `description` with the salt of a request; None if it is empty or invalid."""
+    find = _space_of if len(request.salt) <= SALT_CHARS_KEPT else _space_of.__wrapped__
+    return find(description, request.salt) if description else None
+
+
 def prompt_of(
     request: InferenceRequest, description: str, length: int, sets: tuple[NamespaceSet, ...] = ()
 ) -> ChunkedPrompt:
     """The prompt of `length` tokens, for engines that report the namespace `description`, on a node with `sets`."""
-    find = _space_of if len(request.salt) <= SALT_CHARS_KEPT else _space_of.__wrapped__
-    space = find(description, request.salt) if description and request.tokens is not None else None
-    if space is not None:
-        try:
-            keys, _ = extend(space, start_of(space, request.salt), request.tokens or ())
-            whole = _set_of(description, sets)
-            chunk_bytes, window_bytes = whole.hit_bytes(len(keys))
-            chains = functools.partial(_chains, request, space, whole)
-            return ChunkedPrompt(keys, length, space.chunk_tokens, chunk_bytes, space, window_bytes, chains)
-        except NamespaceError:  # some numbers are not tokens, or there are too many
-            pass
-    return ChunkedPrompt((), length)
+    space = None if request.is_blind else space_for(request, description)
+    if space is None:
+        return ChunkedPrompt((), length)
+
+    try:
+        keys = _keys_in(space, request)
+        whole = _set_of(description, sets)
+        chunk_bytes, window_bytes = whole.hit_bytes(len(keys))
+    except NamespaceError:  # some numbers are not tokens
+        return ChunkedPrompt((), length)
+
+    chains = functools.partial(_chains, request, space, whole)
+    earlier = request.history.keyed if request.history and request.is_estimated else None
+    return ChunkedPrompt(
+        keys, length, space.chunk_tokens, chunk_bytes, space, window_bytes, whole.is_local, chains, earlier
+    )
 
 
 def with_set(
@@ -100,11 +131,24 @@ def with_set(
     return prompt._replace(chunk_bytes=chunk_bytes, window_bytes=window_bytes)
 
 
+def _keys_in(space: Namespace, request: InferenceRequest) -> Sequence[bytes]:
+    """`space` has the request's salt."""
+    if request.tokens is not None:
+        return salted_chain(space, request.tokens, request.salt)
+    if request.history is None or request.history.keyed is None:
+        return ()
+
+    packed = request.history.keyed.chains.get(space.id_bytes, b"")
+    return unpack_keys(packed[: request.history.shared_tokens // space.chunk_tokens * KEY_BYTES])
+
+
 def _chains(
     request: InferenceRequest, first: Namespace, whole: NamespaceSet
-) -> list[tuple[Namespace, list[bytes], AttentionWindow]]:
-    tokens, spaces = np.array(request.tokens, "<u4"), whole.spaces(first) if whole.is_local else []
-    return [(space, extend(space, start_of(space, request.salt), tokens)[0], window) for space, window in spaces]
+) -> list[tuple[Namespace, Sequence[bytes], AttentionWindow]]:
+    if request.tokens is not None:
+        request = request._replace(tokens=array("I", request.tokens))  # converted once for all namespaces
+    spaces = whole.spaces(first) if whole.is_local else []
+    return [(space, _keys_in(space, request), window) for space, window in spaces]
 
 
 @functools.lru_cache(SPACES_KEPT)

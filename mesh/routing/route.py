@@ -22,6 +22,7 @@ from kvmesh.discovery import ClusterMap, Discovery
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.home import Home
 from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
 from kvmesh.routing.node_selector import SENT_KEYS_MAX, Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of, with_set
@@ -61,13 +62,15 @@ class PromptRouter:
         accounts: Mapping[str, EngineAccount] | None = None,
         will_send: bool = True,
         max_wait_s: float = inf,
+        home: Home | None = None,
     ) -> tuple[ChunkedPrompt, Cost, list[Cost]]:
         """The prompt in the namespace of the selected node, its cost there, and its costs on all nodes.
 
         `prompts`: one prompt in several namespaces, each with the nodes whose engines use that. `reserved`: tokens by
         node, for engines that do not report their queue. `running`: open requests by node. `accounts`: replace both,
         for a caller that sees the responses. `will_send`: the prompt adds to the node's load until the next report. A
-        node whose queue takes longer than `max_wait_s` is selected only if all do, and gets no prompt.
+        node whose queue takes longer than `max_wait_s` is selected only if all do, and gets no prompt. `home`: where
+        the prompt's conversation is.
         """
         now = time.monotonic()
         rates = _prefill_rates({name: load for _, loads in prompts for name, load in loads.items()})
@@ -93,9 +96,17 @@ class PromptRouter:
                 one.has_agent = has_agent and not load.is_draining
                 if not one.has_agent and (assumed := self._sent_chunks(name, prompt)) > real:
                     one.assumed_chunks = assumed
+                if home is not None and name == home.engine.node:
+                    one.assumed_chunks = max(one.assumed_chunks, home.assumed_chunks(prompt, real, one.has_agent))
                 candidates.append(one)
             costs += self._selector.costs(prompt, candidates, runs, now, in_gpu=in_gpu)
-        best = self._selector.choose([cost for cost in costs if cost.queue_s <= max_wait_s] or costs)
+
+        in_time = [cost for cost in costs if cost.queue_s <= max_wait_s] or costs
+        if home is None or home.engine.node not in rates:
+            best = self._selector.choose(in_time)
+        else:
+            best = self._selector.choose(in_time, home.engine.node, home.slack_tokens / rates[home.engine.node])
+
         prompt, load = next((prompt, loads[best.node]) for prompt, loads in prompts if best.node in loads)
         if will_send and best.queue_s <= max_wait_s:
             self.sent(prompt, best, load)
@@ -262,13 +273,14 @@ def _queue_tokens(load: NodeLoad, reserved: float) -> float:
     return load.queue_tokens + load.sent_tokens / load.ranks
 
 
-def reason(cost: Cost) -> str:
-    """Why a node was chosen, for people."""
+def reason(cost: Cost, chunks: int = 0) -> str:
+    """Why a node was chosen, for people. `chunks`: those of the prompt, if `cost` knows only a prefix."""
+    chunks = max(chunks, cost.chunks)
     if cost.fetch_chunks or cost.held_chunks:
         assumed = f", {cost.assumed_chunks} assumed from earlier requests" if cost.assumed_chunks else ""
         fetched = f", {cost.fetch_chunks} to fetch from peers" if cost.fetch_chunks else ""
-        return f"{cost.held_chunks - cost.assumed_chunks} of {cost.chunks} chunks cached{assumed}{fetched}"
-    if not cost.chunks:
+        return f"{cost.held_chunks - cost.assumed_chunks} of {chunks} chunks cached{assumed}{fetched}"
+    if not chunks:
         return "no full chunk to look up; lowest expected TTFT"
     return "no useful cache hit; lowest expected TTFT"
 

@@ -13,9 +13,9 @@ from typing import Final
 
 import aiohttp
 
-from kvmesh.routing.body import SLEEP_PATHS, says_asleep
+from kvmesh.prompts.tokenizer_client import MISSING_ROUTE_S
+from kvmesh.protocol.engine_sleep import SLEEP_PATHS, says_asleep
 from kvmesh.routing.loads import SILENT_S
-from kvmesh.routing.tokenizer import MISSING_ROUTE_S
 
 SLEEP_FRESH_S: Final = 1.0
 SLEEP_TIMEOUT: Final = aiohttp.ClientTimeout(total=0.5)

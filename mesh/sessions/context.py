@@ -14,6 +14,7 @@ from kvmesh.queries.query_handler import QueryHandler
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
@@ -36,6 +37,7 @@ class AgentContext:
     directory: Directory
     queries: QueryHandler
     engines: EngineLoads
+    prompts: ReportedPrompts
     usage: Usage
     misses: MissReasons
     held: HeldChunks

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Fetcher
 from kvmesh.keys.namespace import Namespace, part_key
-from kvmesh.protocol.messages import RequestReport
+from kvmesh.protocol.blobs import check_keys
+from kvmesh.protocol.messages import PromptReport, RequestReport
 from kvmesh.protocol.reasons import SOURCES, Reason
 from kvmesh.queries.misses import Miss, MissReasons
 from kvmesh.queries.usage import GetRecord
@@ -62,6 +63,7 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
         misses=misses,
         chunk_tokens=wanted.chunk_tokens,
         prompt_tokens=tokens,
+        last_key=keys[-1] if keys else b"",
     )
     record.label = context.held.provenance.shown.of_prompt(keys)
     served_as = "" if space is None else context.held.provenance.name_of(space.model, space.revision)
@@ -69,6 +71,15 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     if kind == "request":
         context.tenants.count_request(wanted.space_id, tokens)
     return found
+
+
+def remember_prompt(context: AgentContext, engine: ProcessId, report: PromptReport) -> None:
+    """Keep the keys of a tagged request for routers. Raises `ProtocolError` if they are no keys."""
+    for _, keys in report.chains:
+        check_keys(keys)
+
+    now = time.monotonic()
+    context.prompts.add(report, *context.engines.endpoint_of(engine, now), now)
 
 
 def _tokens_by_source(

@@ -33,7 +33,7 @@ from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, get_record, lease_local, progress_message
 from kvmesh.sessions.handshake import refusal, send_welcome
-from kvmesh.sessions.requests import count_request
+from kvmesh.sessions.requests import count_request, remember_prompt
 from kvmesh.store.client_leases import ClientLease
 from kvmesh.transport.errors import (
     CallerError,
@@ -244,6 +244,9 @@ class Session(asyncio.Protocol):
                 self._note_engine()
                 space = self._space(request.space_id) if request.space_id else None
                 return protocol.CountReply(request.id, count_request(self._context, self._engine, space, request))
+            case protocol.PromptReport():
+                remember_prompt(self._context, self._engine, request)
+                return None
             case protocol.QueryRequest():
                 answer = self._context.queries.answer(request.body, is_local=True)
                 if isinstance(answer, bytes):

@@ -73,18 +73,18 @@ class Api:
         return web.Response(body=text, headers={"Content-Type": content_type})
 
     async def _locate(self, request: web.Request) -> web.Response:
-        _, keys = await self._prompt(await read(request, Prompt))
+        _, keys = await self._prompt(request, await read(request, Prompt))
         return json_response(await self._queries.views.about_chain(LocateQuery(pack_keys(keys))))
 
     async def _explain(self, request: web.Request) -> web.Response:
-        space, keys = await self._prompt(await read(request, Prompt))
+        space, keys = await self._prompt(request, await read(request, Prompt))
         text, sizes = msgspec.json.encode(descriptions.describe(space)), (space.chunk_tokens, space.chunk_bytes)
         query = ExplainQuery(pack_keys(keys), space.id_bytes, text, *sizes, GET_DEADLINE_DEFAULT_S)
         return json_response(await self._queries.views.about_chain(query))
 
     async def _inspect(self, request: web.Request) -> web.Response:
         prompt = await read(request, Prompt)
-        keys = [] if prompt.label else (await self._prompt(prompt))[1]
+        keys = [] if prompt.label else (await self._prompt(request, prompt))[1]
         return json_response(self._queries.reports.inspect(keys, prompt.label))
 
     async def _models(self, _: web.Request) -> web.Response:
@@ -92,10 +92,11 @@ class Api:
         agents = (await self._queries.views.route.agents()).values()
         return json_response({"models": sorted({name for agent in agents for name in agent.models})})
 
-    async def _prompt(self, prompt: Prompt) -> tuple[Namespace, list[bytes]]:
+    async def _prompt(self, request: web.Request, prompt: Prompt) -> tuple[Namespace, list[bytes]]:
         """The namespace and the keys of a prompt."""
         is_complete = prompt.space is not None and prompt.token_ids is not None
-        return await resolve_prompt(prompt, () if is_complete else (await self._queries.views.route.agents()).values())
+        agents = {} if is_complete else await self._queries.views.route.agents()
+        return await resolve_prompt(prompt, await request.read(), agents.values())
 
 
 async def _document(make: Callable[[], object], _: web.Request) -> web.Response:

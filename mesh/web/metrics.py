@@ -90,6 +90,8 @@ ROUTER_METRICS: Final = (
     MetricSpec("router_unavailable_models", "Known models without a live engine", "unavailable_models"),
     MetricSpec("router_decisions_total", "Routing decisions for inference requests", "decisions", "reason"),
     MetricSpec("router_fallbacks_total", "Requests routed by load alone, by cause", "fallbacks", "reason"),
+    MetricSpec("router_checks_total", "Served prompts, by how well the router knew their keys", "checks", "outcome"),
+    MetricSpec("router_prompts_total", "Prompts routed by history, or after a tokenizer", "prompts_read_by", "by"),
     MetricSpec("router_retries_total", "Requests sent to another engine after a failure", "retries"),
     MetricSpec("router_body_bytes", "Request bodies in memory", "body_bytes"),
 )

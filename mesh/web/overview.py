@@ -159,6 +159,7 @@ def overview(
         "breaks": [
             row | {"advice": ADVICE.get(row["cause"], "")} for row in (top.get("breaks") or ())[:NAMESPACES_SHOWN_MAX]
         ],
+        "routing": top.get("routing"),
         "moves": moves,
         "missed_chunks": missed,
         "prompt_tokens": tokens,

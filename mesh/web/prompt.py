@@ -1,7 +1,7 @@
 """Finds the namespace and the keys of a prompt in a request to ``/api/v1``.
 
 The prompt may be tokens, or the body of a request for inference. Only an engine knows its tokenizer and its templates,
-so the tokens come from one that serves the model (vLLM's ``/tokenize``).
+so the tokens come from one that serves the model (`kvmesh.prompts.tokenizing`).
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from aiohttp import web
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import prompt_chain
-from kvmesh.routing.body import Body, first_prompt, to_tokenize
+from kvmesh.prompts.body import Body, first_prompt, path_of
+from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
+from kvmesh.prompts.tokenizing import TokenPlan
 from kvmesh.routing.loads import AgentEndpoints
 from kvmesh.routing.prompt import description_of
-from kvmesh.routing.tokenizer import NO_TOKENS, TokenizerClient
 
 TOKENIZE_TIMEOUT_S: Final = 2.0
 
@@ -36,8 +37,10 @@ class Prompt(Body):
     """For ``inspect``: the chunks with this label, in place of a prompt."""
 
 
-async def resolve_prompt(request: Prompt, agents: Iterable[AgentEndpoints]) -> tuple[Namespace, list[bytes]]:
-    """The namespace and the keys. `agents`: those that answer."""
+async def resolve_prompt(
+    request: Prompt, body: bytes, agents: Iterable[AgentEndpoints]
+) -> tuple[Namespace, list[bytes]]:
+    """The namespace and the keys. `body`: `request` as it was sent. `agents`: those that answer."""
     agents = list(agents)
     served = {name: space for agent in agents for name, space in agent.models.items()}
     description = (
@@ -55,22 +58,21 @@ async def resolve_prompt(request: Prompt, agents: Iterable[AgentEndpoints]) -> t
     tokens = prompt if isinstance(prompt, list) else request.token_ids
     if tokens is None:
         engines = [url for one in agents if description in one.models.values() for url in one.engines]
-        tokens = await _tokenize(request, engines)
+        tokens = await _tokenize(TokenPlan(path_of(request), request, body), engines)
     space, chain = prompt_chain(space, tokens, request.cache_salt or "")
     if chain:
         return space, chain
     raise web.HTTPBadRequest(text=f"the prompt has {len(tokens)} tokens, less than one chunk of {space.chunk_tokens}")
 
 
-async def _tokenize(request: Prompt, engines: Iterable[str]) -> list[int]:
+async def _tokenize(plan: TokenPlan, engines: Iterable[str]) -> list[int]:
     """The tokens of a text or of messages, from the first of these engines that answers."""
-    question, _ = to_tokenize(request)
-    if not (question.prompt or question.messages):
+    if plan.is_empty:
         raise web.HTTPBadRequest(text="the prompt is missing: set 'token_ids', 'prompt' or 'messages'")
     async with aiohttp.ClientSession() as session:
         client = TokenizerClient(session, TOKENIZE_TIMEOUT_S, allow_redirects=False)
         for engine in engines:
             with suppress(*NO_TOKENS):
-                if (tokens := await client.tokenize(engine, question, {})) is not None:
-                    return tokens
+                if (found := await client.tokens(engine, plan, {})) is not None:
+                    return found.token_ids
     raise web.HTTPNotFound(text="no agent has an --engine that can tokenize text: set 'token_ids'")

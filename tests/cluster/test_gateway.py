@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import shutil
 import sys
@@ -19,6 +20,8 @@ import yaml
 
 import kvmesh
 from kvmesh.transport.limits import MIB
+from tests.mesh.router.site import CachingEngine, plain_template
+from tests.support import sessions
 from tests.support.chunks import SPACE, put
 from tests.support.cluster import Cluster, Process
 from tests.support.engine import StubEngine, tokens_of
@@ -244,4 +247,45 @@ def test_a_gateway_with_tls_health_checks_a_subset_and_other_modes(tmp_path: Pat
                 assert (await ask(once, **nowhere)).startswith("503: ")
 
     with Cluster(tmp_path, membership="static") as cluster:
+        asyncio.run(run())
+
+
+@pytest.mark.parametrize("mode", ["FULL_DUPLEX_STREAMED", "BUFFERED"])
+def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(tmp_path, mode):
+    def with_mode(resources):
+        [manager] = resources["listeners"][0]["filter_chains"][0]["filters"]
+        modes = manager["typed_config"]["http_filters"][0]["typed_config"]["processing_mode"]
+        modes["request_body_mode"] = mode
+
+    async def run():
+        agent = cluster.agent("a")
+        with kvmesh.connect(agent.socket) as mesh:
+            async with CachingEngine("a", mesh) as engine:
+                engine.template = lambda *inputs: "It is Tuesday." + plain_template(*inputs)
+                engine.pieces = [*PIECES, "[DONE]"]
+                router = cluster.router("r", join=[agent.gossip_address], flags=["--port", "0", "--gateway-port", "0"])
+                async with envoy(tmp_path, router, with_mode) as client:
+
+                    async def is_tagged():
+                        engine.tell_load()
+                        await ask(client, next(sessions.chat(next(seeds)))["messages"])
+                        return bool(engine.served) and engine.served[-1].is_tagged
+
+                    await wait_until_async(is_tagged, 30, "the picker knows that the engine takes tags")
+                    for turn, body in enumerate(sessions.chat()):
+                        engine.tell_load()
+                        own = (
+                            {"extra_body": {"session_id": "own"}}
+                            if turn % 2
+                            else {"extra_headers": {"x-session-id": "own"}}
+                        )
+                        raw = await client.chat.completions.with_raw_response.create(**body, **own, stream=True)
+                        assert len([event async for event in raw.parse()]) == 2
+                        served = engine.served[-1]
+                        assert (served.session_id, served.is_tagged) == ("own", True)
+                        assert not turn or raw.headers["x-kvmesh-reason"].startswith(f"{served.cached_chunks} of ")
+                        await asyncio.sleep(1)  # a tool runs
+
+    seeds = itertools.count(1)
+    with Cluster(tmp_path) as cluster:
         asyncio.run(run())

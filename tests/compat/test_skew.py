@@ -1,5 +1,6 @@
 """Real clients and agents of the released commits beside today's."""
 
+import asyncio
 import itertools
 import json
 import os
@@ -10,19 +11,22 @@ import time
 import urllib.request
 from contextlib import ExitStack, closing
 
+import aiohttp
 import pytest
 
 import kvmesh
 from kvmesh.client import engine_client
 from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.prompts.body import CHAT
 from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.node.test_many_salts import loaded
+from tests.mesh.router.site import CachingEngine
 from tests.mesh.tiers.support import SPACE, chain
-from tests.support import content
+from tests.support import content, sessions
 from tests.support.cluster import Cluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_until, wait_until_async
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -227,3 +231,35 @@ def test_all_agents_are_upgraded_under_load_and_no_engine_restarts(tmp_path, com
             for pair in (urls, urls[::-1]):
                 wait_until(lambda pair=pair: shares(*pair), 30, "the engines share again")
     assert (failures, next(numbers) > 20) == ([], True)
+
+
+@pytest.mark.parametrize("commit", old.PROTOCOLS)
+def test_behind_a_released_agent_an_engine_gets_no_tags_and_keeps_its_conversations(tmp_path, commit):
+    async def run(router, meshes):
+        async with (
+            CachingEngine("a", meshes[0]) as a,
+            CachingEngine("b", meshes[1]) as b,
+            aiohttp.ClientSession(f"http://{router.ready['proxy_address']}") as session,
+        ):
+
+            async def send(body):
+                for engine in (a, b):
+                    engine.tell_load()
+                async with session.post(CHAT, json=body) as response:
+                    await response.read()
+                    return response.headers.get("x-kvmesh-node")
+
+            async def knows_both():
+                await send({"model": "m", "messages": []})
+                return bool(a.served and b.served)
+
+            await wait_until_async(knows_both, 30, "the router knows both engines")
+            homes = [{await send(body) for body in sessions.chat(seed)} for seed in range(6)]
+            return homes, [served.is_tagged for served in a.served + b.served]
+
+    with Cluster(tmp_path, old.environment(tmp_path / "released", commit)) as earlier, Cluster(tmp_path) as today:
+        router = today.router("r", flags=["--port", "0"])
+        agents = [earlier.agent(name, join=[router.gossip_address]) for name in "ab"]
+        with kvmesh.connect(agents[0].socket) as a, kvmesh.connect(agents[1].socket) as b:
+            homes, tagged = asyncio.run(run(router, (a, b)))
+    assert ([len(nodes) for nodes in homes], any(tagged)) == ([1] * 6, False)

@@ -57,6 +57,8 @@ tests:
       - {series: 'kvmesh_router_decisions_total{job="kvmesh", instance="r", reason="load_only"}', values: 0+60x180}
       - {series: 'kvmesh_router_fallbacks_total{job="kvmesh", instance="r", reason="no_agent"}', values: 0+30x180}
       - {series: 'kvmesh_router_fallbacks_total{job="kvmesh", instance="r", reason="no_text"}', values: 0+30x180}
+      - {series: 'kvmesh_router_checks_total{job="kvmesh", instance="r", outcome="confirmed"}', values: 0+30x180}
+      - {series: 'kvmesh_router_checks_total{job="kvmesh", instance="r", outcome="mispredicted"}', values: 0+30x180}
       - {series: 'kvmesh_router_engines{job="kvmesh", instance="r", state="suspect"}', values: 1x180}
       - {series: 'kvmesh_gossip_tcp_fallbacks_total{job="kvmesh", instance="r"}', values: 0+30x180}
     promql_expr_test:
@@ -65,6 +67,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvmeshEngineSuspect"}', value: 1}
           - {labels: '{alertname="KvmeshGossipWithoutUdp"}', value: 1}
+          - {labels: '{alertname="KvmeshRouterMispredicts"}', value: 1}
           - {labels: '{alertname="KvmeshRestarts"}', value: 1}
           - {labels: '{alertname="KvmeshConnectionsRefused"}', value: 1}
           - {labels: '{alertname="KvmeshNoEngine"}', value: 1}

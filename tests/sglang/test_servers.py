@@ -9,11 +9,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvmesh.client.controller_client import open_cluster_client
 from kvmesh.keys.prompts import prompt_chain
+from kvmesh.prompts.body import CHAT, COMPLETIONS, PATHS, RESPONSES
 from kvmesh.routing.loads import LOAD_FRESH_S
 from tests.sglang.servers import PAGE, SGLang, save_model
 from tests.support.plane import Plane
 from tests.support.waiting import wait_until
+from tests.vllm.routed import Recorder, found_share
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -41,6 +44,7 @@ def lab(tmp_path_factory):
             router = plane.cluster.router("r", join=[plane.nodes["b"].process.gossip_address], flags=["--port", "0"])
             made = SimpleNamespace(plane=plane, folder=folder, start=start, servers=servers, **servers)
             made.router = f"http://{router.ready['proxy_address']}"
+            made.router_address = router.address
             wait_until_sharing(made)
             yield made
         finally:
@@ -170,6 +174,32 @@ def test_behind_the_router_chats_stay_on_their_node(lab, more):
                 wait_until(lambda name=name: not queue_s(lab, name), 10, "it is idle")
             time.sleep(2 * LOAD_FRESH_S)  # the router asks at this interval
         assert len(nodes) == 1
+
+
+def conversation(path):
+    """Four turns of 600 tokens each."""
+    messages = [{"role": "user", "content": words(1200)}]
+    for _ in range(4):
+        prompt = {RESPONSES: {"input": messages}, COMPLETIONS: {"prompt": " ".join(one["content"] for one in messages)}}
+        limit = {"max_output_tokens" if path == RESPONSES else "max_tokens": 8}
+        yield {"model": "m", **limit, **prompt.get(path, {"messages": messages})}
+        messages = [*messages, {"role": "assistant", "content": words(4)}, {"role": "user", "content": words(600)}]
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(lab, path):
+    def stats():
+        with open_cluster_client(None, lab.router_address, None) as client:
+            return client.stats()["router"]
+
+    before = stats()
+    with Recorder(lab.router.removeprefix("http://")) as front:
+        turns = front.send(path, conversation(path))
+
+    wait_until(lambda: stats()["checks"]["confirmed"] == before["checks"]["confirmed"] + 4, 20, "all are confirmed")
+    assert stats()["prompts_read_by"]["history"] == before["prompts_read_by"]["history"] + 3
+    if path == CHAT:
+        assert found_share(turns, PAGE) >= 0.95
 
 
 def test_a_busy_engine_gets_fewer_requests(lab):

@@ -12,14 +12,12 @@ from types import SimpleNamespace
 SECONDS = (
     "ENGINE_LOAD_INTERVAL_S",
     "TAIL_ALONE_S",
-    "LEARN_DELAY_S",
     "LOAD_FRESH_S",
     "MAP_DELAY_S",
     "DECODE_S_ASSUMED",
     "SLOW_MOVE_S",
 )
 TOKENS = (
-    "LEARN_TOKENS_MIN",
     "DECODE_TOKENS",
     "WELL_MEASURED_TOKENS",
     "_RATE_SAMPLE_TOKENS_MIN",

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvmesh.cli.doctor import probe
 from kvmesh.cli.doctor.checks import Finding, check_file_system, why_taken
-from kvmesh.client.warm import Engine
+from kvmesh.client.engine_api import Engine
 from kvmesh.discovery.gossip.wire.keyring import Keyring, key_fingerprint
 from kvmesh.disk.volume import FOLDER
 from kvmesh.node.addresses import bind_address

@@ -24,7 +24,9 @@ from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.keys.prompts import page_names, page_seed
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.supervisor import supervised_thread
 
 log = logging.getLogger("sglang.kvmesh")
@@ -58,8 +60,9 @@ class Prompt(NamedTuple):
     is_bigram: bool = False
 
     def names(self, page_tokens: int) -> list[str]:
-        """Of its whole pages."""
-        return page_names(page_seed(self.extra_key, self.salt), self.tokens, page_tokens, is_bigram=self.is_bigram)
+        """Of its whole pages, as many as a chain may have."""
+        tokens = self.tokens[: CHAIN_CHUNKS_MAX * page_tokens + self.is_bigram]
+        return page_names(page_seed(self.extra_key, self.salt), tokens, page_tokens, is_bigram=self.is_bigram)
 
 
 class StartedRequest(NamedTuple):
@@ -72,6 +75,13 @@ class StartedRequest(NamedTuple):
     label: str = ""
 
 
+class TaggedRequest(NamedTuple):
+    """A request that a router has tagged enters the queue. See `PromptReport`."""
+
+    prompt: Prompt
+    tag: PromptTag
+
+
 class FinishedRequest(NamedTuple):
     """A request with a retention hint has ended."""
 
@@ -79,7 +89,7 @@ class FinishedRequest(NamedTuple):
     hint: Hint
 
 
-Report = EngineLoad | StartedRequest | FinishedRequest
+Report = EngineLoad | TaggedRequest | StartedRequest | FinishedRequest
 
 
 class Serving(NamedTuple):
@@ -139,6 +149,8 @@ class Reporter:
     def _handle(self, report: Report, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
         if isinstance(report, EngineLoad):
             return self._tell_load(space, pools)
+        if isinstance(report, TaggedRequest):
+            return self._report_keys(report, pools, space)
         names = report.prompt.names(space.chunk_tokens)
         if isinstance(report, FinishedRequest):
             return self._keep(pools, names, report.hint)
@@ -177,6 +189,25 @@ class Reporter:
                 # This process does not know the other pipeline stages. They are priced as if they were like its own.
                 namespaces=NamespaceSet(own.groups * serving.stages, is_local=serving.stages == 1),
             )
+
+    def _report_keys(self, request: TaggedRequest, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
+        """The keys of all pools and ranks, as `_tell_load` describes them."""
+        if self._serving is None:
+            return
+
+        tokens = len(request.prompt.tokens)
+        whole = request.prompt.names(space.chunk_tokens)[: (tokens - 1) // space.chunk_tokens]  # see `_report_request`
+        names = [name.encode() for name in whole]
+        spaces = [space] + [
+            replace(one, shard=(rank, one.shard[1]))
+            for pool in pools.values()
+            if (one := pool.space()) is not None
+            for rank in range(one.shard[1])
+        ]
+        by_id = {one.id_bytes: one for one in spaces}
+        chains = {space_id: list(map(one.key_of, names)) for space_id, one in by_id.items()}
+        with self._link.use() as mesh:
+            mesh._report_prompt(request.tag, tokens, chains)  # noqa: SLF001 - no public API
 
     def _report_request(self, request: StartedRequest, names: list[str], space: Namespace, pool: PoolStorage) -> None:
         tokens, (_, shards) = len(request.prompt.tokens), space.shard

@@ -1,6 +1,6 @@
 """Watches SGLang's scheduler, of which storage backends see nothing: its queue, its prefill time and its requests.
 
-Two of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
+Three of its methods are hooked, as in `updates`. The hooks run in the scheduler's thread. They read a few attributes,
 pass plain values to a `reports.Reporter`, and never raise.
 """
 
@@ -17,8 +17,9 @@ from typing import Any, Final
 import msgspec
 
 from kvmesh.engines.hints import hint_in, marks_warm_up
-from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest
+from kvmesh.engines.sglang.reports import EngineLoad, FinishedRequest, Prompt, Reporter, StartedRequest, TaggedRequest
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.prompt_tags import RESPONSE_ID_PREFIX, SGLANG_0_HEADER, split_tag
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -36,12 +37,29 @@ class StepWatcher:
         self.is_active = False
         """The hooks are in place and work."""
         self._reporter = reporter
+        self._tag_header = _routing_key_header()
+        self._queued: weakref.WeakSet[Any] = weakref.WeakSet()
         self._started: weakref.WeakSet[Any] = weakref.WeakSet()
         self._hinted: list[tuple[Any, FinishedRequest]] = []
         self._prefilled = (0, 0)
         self._was_prefill = self._is_idle = False
         self._report_at = 0.0
         self._waiting_since: dict[str, float] = {}
+
+    def queue(self, scheduler: Any, request: Any) -> None:
+        """`request` is about to enter the queue. If a router has tagged it, it gets its client's routing key back
+        before the scheduling policy reads that."""
+        if not self.is_active or request in self._queued:  # it enters again after a retraction
+            return
+        try:
+            self._queued.add(request)
+            request.routing_key, tag = split_tag(request.routing_key)
+            if tag is None and request.rid.startswith(RESPONSE_ID_PREFIX):
+                _, tag = split_tag(request.rid)
+            if tag is not None:
+                self._reporter.send(TaggedRequest(_prompt_of(scheduler, request, request.origin_input_ids), tag))
+        except Exception as error:  # noqa: BLE001 - other releases may fail in any way
+            self._give_up(error)
 
     def step(self, scheduler: Any, batch: Any) -> None:
         """`batch` is about to run. None: the scheduler has nothing to run."""
@@ -58,9 +76,12 @@ class StepWatcher:
                 self._report_load(scheduler, batch, batch.extend_num_tokens if is_prefill else 0)
                 self._report_finished(scheduler)
         except Exception as error:  # noqa: BLE001 - other releases may fail in any way
-            self.is_active = False
-            self._reporter.send(EngineLoad())
-            log.warning("kvmesh cannot follow this engine's scheduler, so routers do not know its load (%r)", error)
+            self._give_up(error)
+
+    def _give_up(self, error: Exception) -> None:
+        self.is_active = False
+        self._reporter.send(EngineLoad())
+        log.warning("kvmesh cannot follow this engine's scheduler, so routers do not know its load (%r)", error)
 
     def _start(self, scheduler: Any, request: Any) -> None:
         self._started.add(request)
@@ -84,6 +105,7 @@ class StepWatcher:
             open_requests=len(scheduler.waiting_queue) + len(running),
             slots=scheduler.max_running_requests,
             oldest_wait_s=now - min(self._waiting_since.values(), default=now),
+            tag_header=self._tag_header,
         )
         with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # hybrid caches have no single size
             free = scheduler.token_to_kv_pool_allocator.available_size() + scheduler.tree_cache.evictable_size()
@@ -107,6 +129,15 @@ def _prompt_of(scheduler: Any, request: Any, tokens: Any) -> Prompt:
     return Prompt(tokens[:], request.extra_key or "", request.cache_salt or "", _is_bigram(scheduler))
 
 
+def _routing_key_header() -> str:
+    """The request header that SGLang passes on to its scheduler."""
+    try:
+        from sglang.srt.constants import ROUTING_KEY_HEADER
+    except ImportError:
+        return SGLANG_0_HEADER
+    return str(ROUTING_KEY_HEADER)
+
+
 def _is_bigram(scheduler: Any) -> bool:
     return bool(getattr(scheduler.tree_cache, "tree_core", scheduler.tree_cache).is_eagle)
 
@@ -121,7 +152,11 @@ def watch(watcher: StepWatcher) -> None:
         return
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
-    hooks = {"run_batch": (_before_batch, HookType.BEFORE), "on_idle": (_when_idle, HookType.AFTER)}
+    hooks = {
+        "_add_request_to_queue": (_before_queue, HookType.BEFORE),
+        "run_batch": (_before_batch, HookType.BEFORE),
+        "on_idle": (_when_idle, HookType.AFTER),
+    }
     try:
         for name in hooks.keys() - _hooked:
             pkgutil.resolve_name(target := f"{_MODULE}.Scheduler.{name}")
@@ -133,6 +168,11 @@ def watch(watcher: StepWatcher) -> None:
     else:
         watcher.is_active = True
         _watchers.add(watcher)
+
+
+def _before_queue(scheduler: Any, req: Any, *_: Any, **__: Any) -> None:
+    for watcher in _watchers:
+        watcher.queue(scheduler, req)
 
 
 def _before_batch(scheduler: Any, batch: Any, *_: Any, **__: Any) -> None:

@@ -37,7 +37,7 @@ from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata, MeshWorkerMetadata
 from kvmesh.engines.vllm.reports import Serving
-from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
+from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS, take_tag
 from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
 from kvmesh.engines.vllm.sharing_rules import is_shareable, isolate_if_unshareable
 from kvmesh.engines.vllm.spaces import CacheSpaces
@@ -45,6 +45,7 @@ from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.prompt_tags import VLLM_HEADER, PromptTag
 from kvmesh.transport.errors import KVMeshError
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
@@ -336,6 +337,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             free_blocks=blocks,
             block_tokens=caches[0].block_tokens if is_uniform else 0,
             rank=rank,
+            tag_header=VLLM_HEADER,
         )
         models = functools.partial(self._spaces.served, identity.served_names(config))
         return Serving(
@@ -379,6 +381,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: None)
     def on_new_request(self, request: Any) -> None:
         """Start the request's lookup before vLLM schedules it."""
+        tag = take_tag(request)
         self._weights.check_cache()
         if self._is_refused:
             return
@@ -393,15 +396,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         if self._waits_for_caches:
             self._early[request.request_id] = request
         else:
-            self._track(request)
+            self._track(request, tag)
 
-    def _track(self, request: Any) -> None:
+    def _track(self, request: Any, tag: PromptTag | None = None) -> None:
         if self._connector_scheduler is None:
             return
         # vLLM may still cache encoder outputs of older weights, so a request with media uses a private revision.
         change = self._weights.own_name if request.mm_features else None
         spaces = self._spaces.of(request.cache_salt, request.lora_request, change)
-        self._connector_scheduler.on_new_request(request, identity.media_marks(request.mm_features), spaces)
+        self._connector_scheduler.on_new_request(request, identity.media_marks(request.mm_features), spaces, tag)
 
     @safe(lambda: (0, False))
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:

@@ -68,6 +68,8 @@ class PrefixLookup:
     """Set if another engine prefills the prompt: the lookup completes only after this wait."""
     tail_tokens: int = 0
     """The length of the short chunks of a tail (`chains`). 0: no tail is looked for."""
+    on_keys: Callable[[PrefixLookup], None] | None = None
+    """Called once, when `by_cache` and its `chains` are known."""
     done: threading.Event = field(default_factory=threading.Event)
     # The result, complete once `done` is set:
     by_cache: dict[CacheId, Namespace] = field(default_factory=dict)
@@ -159,6 +161,10 @@ class LookupClient:
         is_new, spaces = not lookup.by_cache, lookup.by_cache or lookup.spaces()
         length = min((len(_chain(lookup, space)) for space in spaces.values()), default=0)
         lookup.by_cache = spaces  # set last: the scheduler takes it to mean that all keys are known
+        on_keys, lookup.on_keys = lookup.on_keys, None
+        if on_keys is not None:
+            on_keys(lookup)
+
         if not lookup.wants_load or not (length or lookup.wait):
             return True
         if lookup.wait is not None and is_new and self._park(lookup, lookup.wait):

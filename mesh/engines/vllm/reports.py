@@ -23,13 +23,14 @@ from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.handover.params import handover_of
 from kvmesh.engines.vllm.hints import hint_of, is_warm_up
-from kvmesh.engines.vllm.lookups import LookupClient
+from kvmesh.engines.vllm.lookups import LookupClient, PrefixLookup
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import PrefillEnd, Role
+from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.supervisor import supervised_thread
@@ -77,6 +78,15 @@ class ScheduledRequest(NamedTuple):
     label: str = ""
 
 
+class TaggedRequest(NamedTuple):
+    """The keys of a prompt that a router has tagged. See `PromptReport`."""
+
+    tag: PromptTag
+    tokens: int
+    chains: dict[bytes, Sequence[bytes]]
+    is_prefill: bool
+
+
 class EndedPrefill(NamedTuple):
     """No more chunks of a handover will be saved. Its decode engine listens to the agents `nodes`."""
 
@@ -85,7 +95,7 @@ class EndedPrefill(NamedTuple):
     end: PrefillEnd
 
 
-Report = EngineReport | Keeping | ScheduledRequest | EndedPrefill
+Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefill
 
 
 def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handovers: bool) -> ScheduledRequest:
@@ -103,6 +113,16 @@ def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handover
         is_handover=handovers and handover_of(request) is not None,
         label=tracker.label,
     )
+
+
+def tagged_report(tag: PromptTag, tracker: RequestTracker, lookup: PrefixLookup) -> TaggedRequest:
+    """The keys under which this engine saves a prompt, whatever tensor-parallel size it loads from."""
+    tokens = tracker.request.num_prompt_tokens
+    spaces = [space for _, space in sorted(lookup.by_cache.items())]
+    chains: dict[bytes, Sequence[bytes]] = {
+        space.id_bytes: lookup.chains[space.digest][: tokens // space.chunk_tokens] for space in spaces
+    }
+    return TaggedRequest(tag, tokens, chains, tracker.hands_over)
 
 
 def keeping_report(tracker: RequestTracker) -> Keeping | None:
@@ -183,6 +203,8 @@ class Reporter:
                     hint, chains = Hint(label=hint.label), chains if hint.label else ()
             for chain in chains:
                 mesh.keep(chain, hint.keep_s, until_used=hint.until_used, label=hint.label)
+        elif isinstance(report, TaggedRequest):
+            mesh._report_prompt(report.tag, report.tokens, report.chains, is_prefill=report.is_prefill)  # noqa: SLF001
         elif isinstance(report, EndedPrefill):
             for node in report.nodes:
                 mesh._end_handover(node, report.id, report.end)  # noqa: SLF001 - no public API

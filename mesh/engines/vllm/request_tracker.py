@@ -8,12 +8,21 @@ from typing import Any, Final
 from kvmesh.engines.vllm.chains import Media
 from kvmesh.engines.vllm.lookups import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.messages import CacheId
+from kvmesh.protocol.prompt_tags import PromptTag, split_tag
 
 REQUEST_FIELDS: Final = (
     "request_id", "all_token_ids", "num_tokens", "num_computed_tokens", "num_in_flight_tokens", "num_preemptions",
-    "resumable", "prompt_embeds", "cache_salt", "lora_request", "mm_features", "sampling_params",
+    "resumable", "prompt_embeds", "cache_salt", "lora_request", "mm_features", "sampling_params", "num_prompt_tokens",
 )  # fmt: skip
 """The fields of vLLM's requests that we read. The connector checks that this release has them."""
+
+
+def take_tag(request: Any) -> PromptTag | None:
+    """A router's tag in a new request. The request gets its client's session id back, which KV events carry."""
+    if not getattr(request, "session_id", None):
+        return None
+    request.session_id, tag = split_tag(request.session_id)
+    return tag
 
 
 @dataclass(eq=False)
@@ -28,6 +37,8 @@ class RequestTracker:
     """The current lookup. None after an error, and after the weights may have changed: nothing more is saved."""
     newer: PrefixLookup | None = None
     """A repeated lookup that has not replaced `lookup` yet (`refresher`)."""
+    tag: PromptTag | None = None
+    """A router's, until the prompt's keys have been reported under it."""
     arrived_at: float = 0.0
     considered_at: float = 0.0
     """When vLLM last called `get_num_new_matched_tokens` for the request."""

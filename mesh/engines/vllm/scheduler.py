@@ -45,10 +45,11 @@ from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import QUEUE_HEAD_REQUESTS, LookupRefresher
-from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report
+from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report, tagged_report
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
 from kvmesh.engines.vllm.step_timer import StepTimer
+from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport import supervisor
 
@@ -171,10 +172,10 @@ class MeshConnectorScheduler:
         tracker = self._requests.get(request.request_id)
         return self._settings.loads and (tracker is None or not tracker.bypass)
 
-    def on_new_request(self, request: Any, media: Media, spaces: FindSpaces) -> None:
+    def on_new_request(self, request: Any, media: Media, spaces: FindSpaces, tag: PromptTag | None = None) -> None:
         """Track a new request and start its lookup. A lookup thread calls `spaces`."""
         self._stepped_at = self._clock()
-        tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces)
+        tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces, tag=tag)
         tracker.arrived_at = self._stepped_at
         tracker.hands_over = self._settings.handovers and self._settings.saves and is_for_decoder(request)
         hint = hint_of(request) or Hint()
@@ -295,7 +296,15 @@ class MeshConnectorScheduler:
             wait=None if handover is None else HandoverWait(handover, time.monotonic()),
             tail_tokens=self._tail_tokens if has_tail else 0,
         )
+        if tracker.tag is not None:
+            tracker.lookup.on_keys = functools.partial(self._report_keys, tracker)
         self._lookups.submit(tracker.lookup)
+
+    def _report_keys(self, tracker: RequestTracker, lookup: PrefixLookup) -> None:
+        """Called by a lookup thread. So routers learn the keys while the request still waits in the queue."""
+        tag, tracker.tag = tracker.tag, None
+        if tag is not None:
+            self._reporter.send(tagged_report(tag, tracker, lookup))
 
     def _wait_for(self, lookup: PrefixLookup) -> bool:
         return self._lookup_wait.wait_for(lookup, running=len(self._requests) - len(self._waiting))

@@ -75,8 +75,8 @@ export function drawTenants({ tenants }) {
 export function drawBreaks({ breaks }) {
   $("broken").hidden = !breaks.length;
   fit($("breaks").tBodies[0], breaks.length, "tr").forEach((line, y) => {
-    const { model, cause, requests, lost_tokens, advice } = breaks[y];
-    const cells = [model, cause, count(requests), count(lost_tokens), advice];
-    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x === 2 || x === 3 ? "n" : ""));
+    const { model, cause, clients, requests, lost_tokens, advice } = breaks[y];
+    const cells = [model, cause, clients.join(", ") || "–", count(requests), count(lost_tokens), advice];
+    fit(line, cells.length, "td").forEach((cell, x) => put(cell, cells[x], x === 3 || x === 4 ? "n" : ""));
   });
 }

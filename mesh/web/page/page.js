@@ -79,7 +79,7 @@ function labels(names) {
   return short.map((name) => cut(rest(name), LABEL_CHARS));
 }
 
-function drawFigures({ nodes, nodes_total, moves, prompt_tokens, history }) {
+function drawFigures({ nodes, nodes_total, moves, prompt_tokens, history, routing }) {
   const tokens = prompted({ prompt_tokens });
   const sum = (value) => nodes.reduce((total, node) => total + (value(node) || 0), 0);
   const silent = nodes.filter(isSilent).length;
@@ -96,6 +96,13 @@ function drawFigures({ nodes, nodes_total, moves, prompt_tokens, history }) {
     ["Prefill saved", time(sum((node) => node.saved_prefill_s)), "across all engines"],
     ["Transfer rate", `${bytes(rate)}/s`, "between nodes"],
   ];
+  if (routing) {
+    const [blind, wrong] = [routing.blind_share, routing.mispredicted_share].map((share) => percent(share, 1));
+    figures.push(["Routed blind", `${blind} %`, `${wrong} % mispredicted`]);
+  }
+  const warnings = routing?.warnings ?? [];
+  $("warnings").hidden = !warnings.length;
+  fit($("warnings"), warnings.length, "p").forEach((line, n) => put(line, `Router: ${warnings[n]}`, "bad"));
   fit($("figures"), figures.length, "div").forEach((group, n) => {
     if (!group.children.length) group.append(...["dt", "dd", "small"].map((tag) => document.createElement(tag)));
     [...group.children].forEach((element, part) => put(element, figures[n][part]));

@@ -13,10 +13,9 @@ import pytest
 
 from kvmesh.breaks import detector
 from kvmesh.breaks.parts import parts_of
-from kvmesh.router import prompt_reader
+from kvmesh.prompts.body import Body
 from kvmesh.router.breaks import with_sorted_tools
 from kvmesh.router.process import open_router
-from kvmesh.routing.body import Body
 from kvmesh.settings import RouterSettings
 from kvmesh.web.metrics import exposition_text
 from tests.mesh.breaks.clients import PATHS, in_api, log, said, text
@@ -38,7 +37,7 @@ def lines(bodies):
 
 
 def add(known, body):
-    return known.add(b"", parts_of(msgspec.convert(body, Body)))
+    return known.add(b"", parts_of(PATHS[0], msgspec.convert(body, Body)))
 
 
 @contextmanager
@@ -76,7 +75,6 @@ def test_a_log_gives_every_cause_and_no_other(breaks, seed, path):
 
 @pytest.mark.parametrize("path", PATHS)
 def test_a_router_counts_and_logs_the_same(agents, capsys, monkeypatch, caplog, path):
-    monkeypatch.setattr(prompt_reader, "TEXT_BYTES_MIN", 1 << 30)  # every turn's tokens are compared, at any speed
     with router(agents) as (node, post):
         for body, _ in log(1):
             post(path, in_api(path, body))
@@ -122,14 +120,6 @@ def test_branches_regenerated_answers_and_few_shot_examples_are_no_breaks(breaks
     bodies = [{"model": model, "messages": chat} for chat in chats if rng.random() < seen_share for model in "ab"]
     found = json.loads(breaks(bodies, "--json").out)
     assert (found["breaks"], found["continued"] > 50) == ([], True)
-
-
-@pytest.mark.parametrize(("same", "lost"), [(1990, None), (1024, 976)])
-def test_tokens_that_leave_those_of_an_intact_history_blame_the_template(same, lost):
-    known, ((first, _), (second, _), *_) = detector.BreakDetector(), log(1, ["harmless"])
-    assert known.tokenized(add(known, first)[0], range(2000)) is None
-    found = known.tokenized(add(known, second)[0], [*range(same), *[0] * 2000])
-    assert found == (lost and (2, "template_changed", "template", 1, lost))
 
 
 def test_memory_is_bounded_and_has_no_text(monkeypatch):

@@ -83,7 +83,7 @@ def test_a_cache_node_answers_for_a_request_with_a_salt(cli, agents, tmp_path, m
     (mesh := agents.mesh("a")).tell_load(0, serves={"tiny": CHAT}, url="http://127.0.0.1:1")
     store(mesh, with_salt(CHAT, "s"))
     agents.wait(cache, lambda: cache.node.discovery.map.entries == 8)
-    monkeypatch.setattr("kvmesh.client.warm.Engine.ask", lambda *_: json.dumps({"tokens": TOKENS}))
+    monkeypatch.setattr("kvmesh.client.engine_api.Engine.ask", lambda *_: json.dumps({"token_ids": TOKENS}))
     (request := tmp_path / "r.json").write_text('{"messages": [{"role": "user", "content": "hi"}], "cache_salt": "s"}')
     ran = cli(command, "--request", request, *at(agents, "c"))
     expected = {"locate": "a 4 4 ram", "route": "a: 4 of 4 chunks cached", "explain": "4 of 4 chunks"}[command]

@@ -104,7 +104,7 @@ def test_the_last_gets_and_the_top(cli: Cli, agents: LocalAgents) -> None:
     for columns in (80, 120):
         for command in (last, top, (*top, "--by", "saved")):
             ran = cli(*command, *node, env={"COLUMNS": str(columns)})
-            assert (ran.code, ran.err) == (0, "")
+            assert (ran.code, "engines on a-node-with-a-long-name" in ran.err) == (0, command is last)
             assert max(map(len, ran.out.splitlines())) <= columns
             if command is not last:
                 assert "3m" in ran.out  # of prefill, less what the get took

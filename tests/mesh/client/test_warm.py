@@ -20,6 +20,7 @@ from kvmesh import aio
 from kvmesh.client import warm as warming
 from kvmesh.client.mesh import Mesh
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.prompts.body import PATHS
 from kvmesh.routing.loads import ProcessId
 from tests.mesh.cli.fakes import Cli
 from tests.support.agents import LocalAgents
@@ -53,7 +54,7 @@ class Engine(StubEngine):
         return web.json_response({"usage": {"prompt_tokens": len(tokens)}})
 
     def requests(self) -> list[dict[str, Any]]:
-        return [document for path, document, _ in self.asked if path.startswith("/v1/") and path != "/v1/models"]
+        return [document for path, document, _ in self.asked if path in PATHS]
 
 
 @pytest.fixture(autouse=True)
@@ -292,7 +293,7 @@ def test_closing_an_asyncio_client_ends_its_warming(
     engine.waiting, go_on, ask = int(engine_is == "busy"), threading.Event(), warming.Engine.ask
 
     def slow(self: warming.Engine, path: str, *arguments: Any, **more: Any) -> bytes:
-        if path.startswith("/v1/chat"):
+        if path in PATHS:
             go_on.wait(20)
         return ask(self, path, *arguments, **more)
 

@@ -47,7 +47,7 @@ READ = {
         Read("MambaSpec", "shapes"),
         Read("MambaSpec", "mamba_cache_mode", before=(0, 35)),
         Read("MambaManager.Params", "enable_prefix_caching", since=(0, 35)),
-        Read("Request", "kv_transfer_params shared_prefix_boundary"),
+        Read("Request", "kv_transfer_params shared_prefix_boundary session_id"),
         Read("SchedulerOutput", "kv_connector_block_state"),
         Read("ProcessorInputs", "mm_uuid_items"),
         Read("EngineCore", "set_weight_version scheduler preprocess_add_request"),

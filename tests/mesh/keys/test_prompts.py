@@ -7,6 +7,7 @@ import pytest
 from kvmesh.keys.namespace import Namespace, salted
 from kvmesh.keys.prompts import extend, page_names, prompt_chain, start_of
 from kvmesh.transport.errors import NamespaceError
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 PLAIN = Namespace(model="m", revision="1", dtype="float32", layers=1, kv_heads=1, head_dim=8, chunk_tokens=4)
 SGLANG = replace(PLAIN, layout="sglang 1.0.1 kv")
@@ -34,7 +35,12 @@ def test_a_chain_can_be_made_in_pieces(space, ahead):
     assert (len(whole), prompt_chain(space, [])[1]) == (3, [])
 
 
-@pytest.mark.parametrize("tokens", [[-1] * 8, [0] * 70_000], ids=["no token", "too long"])
-def test_bad_prompts_are_refused(tokens):
+def test_a_prompt_with_more_chunks_than_a_chain_may_have_is_cut():
+    tokens = [0] * (CHAIN_CHUNKS_MAX + 9) * SGLANG.chunk_tokens
+    chain = prompt_chain(SGLANG, tokens)[1]
+    assert (len(chain), chain[:2]) == (CHAIN_CHUNKS_MAX, prompt_chain(SGLANG, tokens[: 2 * SGLANG.chunk_tokens])[1])
+
+
+def test_bad_prompts_are_refused():
     with pytest.raises(NamespaceError):
-        prompt_chain(SGLANG, tokens)
+        prompt_chain(SGLANG, [-1] * 8)

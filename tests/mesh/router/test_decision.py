@@ -16,6 +16,8 @@ from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.keys import descriptions
 from kvmesh.keys.namespace import salted
+from kvmesh.prompts.body import Body
+from kvmesh.prompts.hashes import hashes_of
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
@@ -58,6 +60,7 @@ class Decider:
         pool = self._proxy.selector._engines = EnginePool(None, [(node, f"http://{node}") for node in running])
         pool.loads = self.loads
         for engine in pool.all():
+            engine.tag_header, engine.reports_keys = "x-session-id", True
             occupy(engine, running[engine.node])
             for work in self.open[engine.node]:
                 Attempt(engine, "m", work)
@@ -145,12 +148,15 @@ def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing
 @pytest.mark.parametrize(("bytes_per_s", "has_output", "copies"), [(1.0, True, 1), (1e12, True, 0), (1.0, False, 0)])
 def test_a_served_session_that_is_slow_to_move_gets_a_second_copy(cluster, bytes_per_s, has_output, copies):
     router, asked = Decider(cluster, a=load(), b=load(10**6, a=bytes_per_s)), []
-    router._proxy.selector.copy_session = lambda *call: asked.append(call[:2])
-    found = router.decide(InferenceRequest("m", "", TOKENS), {"a": 0, "b": 0})
+    selector = router._proxy.selector
+    selector.copy_session = lambda *call: asked.append(call)
+    history = selector.histories.history_of(hashes_of(Body(prompt="text " * 300), b""))
+
+    found = router.decide(InferenceRequest("m", "", TOKENS, history=history), {"a": 0, "b": 0})
     with Attempt(found.engine, "m", found.work):
         found.work.begun_at = 0.0 if has_output else inf
         assert not asked
-    assert asked == [("a", "b")] * copies
+    assert asked == [("a", "b", history.hashes.tag)] * copies
 
 
 def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(

@@ -19,6 +19,7 @@ from grpc_health.v1 import health_pb2
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.keys import descriptions
+from kvmesh.protocol.prompt_tags import VLLM_HEADER, split_tag
 from kvmesh.router import bodies
 from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.router.gateway import EndpointPicker
@@ -278,3 +279,30 @@ def test_only_the_picker_names_the_prefill_engine(mode, tokens, allowed, prefill
             seen = {name: value for name, value in seen.items() if name not in change.remove_headers}
     assert seen == {"x-gateway-destination-endpoint": B, **({"x-prefiller-host-port": prefiller} if prefiller else {})}
     assert world.running() == [0, 0]
+
+
+@pytest.mark.parametrize("mode", [None, "BUFFERED"])
+@pytest.mark.parametrize("place", ["header", "body"])
+def test_a_request_gets_its_tag_in_the_header_or_in_its_body(mode, place):
+    world = World()
+    for engine in world.engines.all():
+        engine.tag_header = VLLM_HEADER
+
+    request = json.dumps(
+        {"model": "m", "prompt": [*range(999)]} | ({"session_id": "own"} if place == "body" else {})
+    ).encode()
+    first = headers()
+    own = {"content-length": str(len(request))} | ({VLLM_HEADER: "own"} if place == "header" else {})
+    first["request_headers"]["headers"]["headers"] += [{"key": name, "value": value} for name, value in own.items()]
+    pieces = [body(request)] if mode else [body(request[:9], end=False), body(request[9:])]
+    answers = [one for one in world.talk(first, *pieces, mode=mode) if not isinstance(one, str)]
+
+    changes = [getattr(one, one.WhichOneof("response")).response for one in answers]
+    given = own | {
+        one.header.key: one.header.raw_value.decode()
+        for change in changes
+        for one in change.header_mutation.set_headers
+    }
+    sent = b"".join(one.body_mutation.body or one.body_mutation.streamed_response.body for one in changes) or request
+    value, tag = split_tag(json.loads(sent).get("session_id") or given[VLLM_HEADER])
+    assert (value, tag is not None, given["content-length"]) == ("own", True, str(len(sent)))

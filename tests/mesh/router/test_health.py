@@ -10,13 +10,14 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from kvmesh.prompts.body import COMPLETIONS, Body
+from kvmesh.prompts.tokenizer_client import TokenizerClient
+from kvmesh.prompts.tokenizing import TokenPlan
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router import pool as module
 from kvmesh.router.engine import Attempt, Engine
 from kvmesh.router.engine_state import FAILURES_MAX, STALL_S, EngineState
 from kvmesh.router.pool import EnginePool
-from kvmesh.routing.body import Body
-from kvmesh.routing.tokenizer import TokenizerClient
 from tests.support.engine import StubEngine
 
 KEY = {"Authorization": "Bearer sk-1"}
@@ -105,10 +106,11 @@ def test_one_clients_key_changes_nothing_for_others(status) -> None:
         stub, engine, client = stubs[0], pool.all()[0], TokenizerClient(pool.session, 10)
         stub.handler = lambda *_: web.Response(status=status) if "Authorization" in stub.asked[-1][2] else None
         await pool.check_now(engine, KEY)
+        plan = TokenPlan(COMPLETIONS, Body(prompt="a"), b'{"prompt": "a"}')
         with contextlib.suppress(aiohttp.ClientError):
-            await client.tokenize(stub.url, Body(prompt="a"), KEY)
+            await client.tokens(stub.url, plan, KEY)
         assert (engine.state.name, engine.models) == ("up", {"m", "a"})
-        assert await client.tokenize(stub.url, Body(prompt="a"), {}) == [97]
+        assert (await client.tokens(stub.url, plan, {})).token_ids == [97]
 
     checked(work)
 

@@ -1,10 +1,15 @@
 """The engine pool's health check ends when the router stops."""
 
 import asyncio
+import time
 
+import msgspec
 import pytest
 
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router import pool
+from kvmesh.router.pool import EnginePool
+from kvmesh.routing.loads import EngineLoads, ProcessId
 
 
 async def turns(count):
@@ -27,3 +32,18 @@ def test_the_health_check_stops_though_an_engine_has_just_failed(monkeypatch, ga
         assert watch.cancelled()
 
     asyncio.run(scene())
+
+
+def test_an_engine_gets_tags_while_its_agent_is_silent_but_not_after_its_restart():
+    table, engines = EngineLoads(), EnginePool(None, [])
+    report = msgspec.json.encode(EngineReport(tag_header="x-session-id"))
+    table.tell(ProcessId(1, "id"), time.monotonic(), queue_tokens=0, url="http://1", report=report)
+
+    def after_poll(loads):
+        engines.update_from_agents(loads)
+        return engines.all()[0].tag_header, engines.all()[0].reports_keys
+
+    assert after_poll({"a": table.load(time.monotonic(), {})}) == ("x-session-id", True)
+    assert after_poll({}) == ("x-session-id", False)
+    engines.all()[0].unreachable("gone")
+    assert after_poll({}) == ("", False)

@@ -10,10 +10,14 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvmesh.router.engine import Engine
+from kvmesh.router.learner import KeyLearner, ask_nobody
+from kvmesh.router.pool import EnginePool
 from kvmesh.router.prompt_reader import PromptReader
+from kvmesh.router.self_check import SelfCheck
+from kvmesh.routing.history import PromptHistories
+from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
-from tests.support.engine import StubEngine
+from tests.support.engine import StubEngine, occupy
 from tests.support.ports import free_port
 
 CHAT = "/v1/chat/completions"
@@ -27,15 +31,15 @@ def read(
 
     async def ask() -> tuple[list[InferenceRequest], StubEngine]:
         async with StubEngine(routes=routes) as engine, aiohttp.ClientSession() as session:
-            prompts = PromptReader(session)
-            key = {"Authorization": "Bearer x"}
+            engines = EnginePool(session, [("gone", f"http://127.0.0.1:{free_port()}"), ("there", engine.url)])
+            engines.loads = {"there": NodeLoad()}
+            engines.all()[1].reports_keys = True
+            occupy(engines.all()[1])  # so the other one is tried first
+
+            histories = PromptHistories()
+            prompts = PromptReader(engines, histories, KeyLearner(engines, histories, SelfCheck(), ask_nobody))
             bodies = [(path, body if isinstance(body, bytes) else json.dumps(body).encode()) for path, body in requests]
-            engines = [Engine("gone", f"http://127.0.0.1:{free_port()}"), Engine("there", engine.url)]
-
-            def find(_: str) -> Engine | None:
-                return next((one for one in engines if one.is_up), None)
-
-            return [await prompts.read(path, body, find, key) for path, body in bodies], engine
+            return [await prompts.read(path, body, {"Authorization": "Bearer x"}) for path, body in bodies], engine
 
     return asyncio.run(ask())
 
@@ -86,7 +90,9 @@ def test_responses_become_messages() -> None:
     (short, long), engine = read(("/v1/responses", document), ("/v1/responses", {"input": [HELLO, HELLO]}))
     assert text(short) == "<system>be brief<user>hi<assistant>"
     assert text(long) == "<user>hi<user>hi<assistant>"
-    assert engine.asked[1][1]["tools"] == [{"type": "function", "function": {"name": "f", "parameters": {}}}]
+    assert engine.asked[1][1]["tools"] == [
+        {"type": "function", "function": {"name": "f", "description": None, "parameters": {}}}
+    ]
 
 
 def test_messages_of_claude_code() -> None:
@@ -122,7 +128,7 @@ ANSWER = {"role": "assistant", "content": "x" * 9999}
         (CHAT, {"messages": [IMAGE]}, 0, 1000),
         (CHAT, {"messages": [HELLO, IMAGE, ANSWER, IMAGE, IMAGE]}, 8, 2000),  # what was answered is in the engine
         (CHAT, {"messages": [HELLO]}, 19, 0),
-        ("/v1/responses", {"input": [HELLO, {"type": "custom_tool_call", "input": "x" * 9999},
+        ("/v1/responses", {"input": [HELLO, {"type": "computer_call", "input": "x" * 9999},
                                      {"type": "function_call_output", "output": "x" * 8000}]}, 8, 2000),
     ],
 )  # fmt: skip
@@ -137,7 +143,7 @@ def test_an_engine_without_such_a_route_is_not_asked_each_time(caplog: pytest.Lo
         requests, engine = read(*[(CHAT, {"model": "m", "messages": [HELLO]})] * 3, routes=())
     assert [(one.tokens, one.fallback) for one in requests] == [(None, "no_tokenizer")] * 3
     assert engine.paths() == [f"{CHAT}/render", "/tokenize"]
-    assert [record.getMessage() for record in caplog.records] == [
+    assert [record.getMessage() for record in caplog.records if "is down" not in record.message] == [
         f"{engine.url} has no /tokenize endpoint: such requests are routed by load only"
     ]
 
@@ -161,7 +167,7 @@ def test_a_long_prompt_gets_more_time_and_a_timeout_is_logged(monkeypatch, caplo
 
     monkeypatch.setattr(StubEngine, "_handle", slowly)
     monkeypatch.setattr("kvmesh.router.prompt_reader.ANSWER_TIMEOUT_S", 0.02)
-    monkeypatch.setattr("kvmesh.routing.tokenizer.BYTES_PER_S_MIN", 1e4)
+    monkeypatch.setattr("kvmesh.prompts.tokenizer_client.BYTES_PER_S_MIN", 1e4)
     requests, _ = read(*[("/v1/completions", {"prompt": "x" * size}) for size in (1, 1, 100_000)])
     assert [one.fallback for one in requests] == ["tokenizer_timeout", "tokenizer_timeout", ""]
     assert caplog.text.count("did not tokenize a prompt in time") == 1

@@ -252,7 +252,6 @@ def test_an_engine_outlives_its_agent() -> None:
     assert {(engine.node, engine.url[-1]) for engine in engines.all()} == {("a", "1"), ("a", "2"), ("b", "3")}
     busy = engines.all()[1]
     occupy(busy, 1)
-    assert engines.least_busy("").url == "http://1"
     engines.update_from_agents({"a": NodeLoad()})  # it may have started again, and b does not answer
     assert [engine.url[-1] for engine in engines.all()] == ["1", "2", "3"]
     busy.unreachable("gone")

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 import pytest
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
@@ -21,8 +22,7 @@ from kvmesh.web import metrics
 from kvmesh.web.dynamo.workers import AgentEndpoints
 from kvmesh.web.openapi import ABOUT_PROMPTS, ANSWERS
 from kvmesh.web.overview import RATE_PERIOD_MAX_S, bytes_per_s
-from kvmesh.web.prompt import Prompt
-from kvmesh.web.prompt import resolve_prompt as chain_of_prompt
+from kvmesh.web.prompt import Prompt, resolve_prompt
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put, range_of
 from tests.support.crowd import SPACES, Crowd, controller_of
@@ -135,6 +135,10 @@ def test_a_prompt_may_be_a_request_that_an_engine_counts(agents: LocalAgents) ->
         assert (status, document["chunks"]) == (200, len(chain)), document
         assert document["holders"] == [{"node": "a", "run_chunks": 1, "tier": "ram"}]
     agents.run(engine.stop())
+
+
+def chain_of_prompt(prompt, agents):
+    return resolve_prompt(prompt, msgspec.json.encode(prompt), agents)
 
 
 def test_the_next_engine_counts_a_prompt_where_one_cannot() -> None:

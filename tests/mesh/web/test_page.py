@@ -14,9 +14,12 @@ import pytest
 
 from kvmesh.discovery.gossip.wire.keyring import generate_key
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.prompts.body import CHAT
 from kvmesh.web import port, server
 from kvmesh.web.api import Api
 from kvmesh.web.guard import Guard, token
+from tests.mesh.router.site import Site
+from tests.support import sessions
 from tests.support.agents import MIB, LocalAgents
 from tests.support.browser import CHROMIUM, Page, browser
 from tests.support.chunks import SPACE, chain_of, put, range_of
@@ -139,6 +142,27 @@ def test_page_shows_disk_and_memory_usage_separately(tmp_path: Path, agents: Loc
             assert [int(part.split()[0]) <= 100 for part in parts] == [True] * 2, "memory and disk"
 
     asyncio.run(scene())
+
+
+@pytest.mark.long  # a browser
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+def test_page_shows_how_well_the_router_knows_its_prompts(tmp_path, agents, monkeypatch):
+    async def scene(url):
+        async with browser(tmp_path / "browser") as page:
+            await page.open(url)
+            await page.until("document.querySelector('#warnings')?.textContent.includes('routed by load only')")
+            assert "Routed blind100 %0 % mispredicted" in await page.run("figures.textContent")
+            await page.until("breaks.textContent.includes('system_changedcodex_cli')")
+
+    with Site(agents, monkeypatch, "a") as site:
+        viewer = agents.start("viewer", join=("a",), http_port=0)
+        site.nodes.append("viewer")
+        router = site.router()
+        site.engines["a"].refuses_to_tokenize = True
+        for turn, body in enumerate(sessions.chat(turns=12)):
+            body["messages"][0] = {"role": "system", "content": f"It is 9:{turn:02}."}
+            router.send(CHAT, body, **{"User-Agent": "codex_cli/1"})
+        asyncio.run(scene(f"http://127.0.0.1:{agents.do(viewer.facts)['http_address'].rpartition(':')[2]}/"))
 
 
 def renamed(document: Any) -> Any:

@@ -19,6 +19,7 @@ import torch
 
 import kvmesh.engines.vllm
 from kvmesh.engines.vllm.messages import StepPlan
+from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.test_link import no_answers
 from tests.mesh.engines.vllm.configs import attention, cache_config_of, config_of, state
@@ -179,7 +180,7 @@ def request_of(name: str) -> Any:
     return Fields(
         request_id=name, all_token_ids=tokens, num_tokens=100, num_computed_tokens=0, num_in_flight_tokens=0,
         num_preemptions=0, resumable=False, prompt_embeds=None, cache_salt=None, lora_request=None, mm_features=None,
-        sampling_params=None,
+        sampling_params=None, num_prompt_tokens=100, session_id=None,
     )  # fmt: skip
 
 
@@ -388,3 +389,18 @@ def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) ->
         engine.worker._connector_worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
     engine.worker.restore_kv_caches()
     engine.worker._connector_worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
+
+
+@pytest.mark.parametrize("own", ["", "ses_1"])
+def test_a_tagged_request_gets_its_session_id_back_and_its_keys_are_reported(start, agents, own):
+    engine, request, tag = start(), request_of("first"), PromptTag(b"t" * 12)
+    engine.step({})
+    request.session_id = with_tag(own, tag)
+    engine.scheduler.on_new_request(request)
+    assert request.session_id == (own or None)
+
+    table = agents.entered["a"].prompts
+    agents.wait_for(lambda: table.tags() == [tag.prompt])
+    lookup = engine.scheduler._connector_scheduler._requests["first"].lookup
+    [space] = lookup.by_cache.values()
+    assert [*map(list, table.chains(tag.prompt))] == [space.chain(request.all_token_ids)]

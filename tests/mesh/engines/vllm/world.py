@@ -63,8 +63,10 @@ class Request:
     """Those that have arrived and were used, over its whole life."""
     load_from: int = 0
     offers: int = 0
+    session_id: str | None = None
 
     def __post_init__(self) -> None:
+        self.num_prompt_tokens = len(self.all_token_ids)
         self.end = len(self.all_token_ids) + self.answer_tokens
 
     @property

@@ -1,4 +1,4 @@
-"""The HTTP client of an engine's ``/tokenize`` and ``/render``, for the router and the HTTP API. Runs on the loop."""
+"""Sends the queries of a `TokenPlan` to an engine, for the router and the HTTP API. Runs on the loop."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import aiohttp
-import msgspec
 
-from kvmesh.routing.body import Body, Tokenized
+from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan, is_missing_route
 
 MISSING_ROUTE_S: Final = 60.0
 """If an engine does not have a route, we try it again after this time."""
@@ -17,7 +16,7 @@ MISSING_ROUTES_MAX: Final = 65_536
 BYTES_PER_S_MIN: Final = 1e6
 """An engine tokenizes 100,000 tokens, about 0.5 MB, in 0.2 s. One that takes much longer is busy."""
 TIMEOUT_S_MAX: Final = 30.0
-NO_TOKENS: Final = (aiohttp.ClientError, msgspec.DecodeError, TimeoutError, ValueError, RecursionError, IndexError)
+NO_TOKENS: Final = (aiohttp.ClientError, TimeoutError, ValueError, RecursionError)
 """Errors of an engine or of a request, after which the tokens stay unknown."""
 
 
@@ -32,12 +31,29 @@ class TokenizerClient:
         self._missing_routes: dict[str | int, float] = {}
         """When to try a route again: by URL if the engine lacks it, by a hash with the API key if it is forbidden."""
 
-    async def tokenize(self, engine: str, question: Body, headers: Mapping[str, str]) -> list[int] | None:
-        """The tokens of a request that `to_tokenize` made, or None if the engine does not have this route."""
-        answer = await self.post(f"{engine}/tokenize", msgspec.json.encode(question), headers)
-        return None if answer is None else msgspec.json.decode(answer, type=Tokenized).tokens
+    async def tokens(self, engine: str, plan: TokenPlan, headers: Mapping[str, str]) -> PromptTokens | None:
+        """The tokens of a prompt, or None if the engine has no route for them. Raises one of `NO_TOKENS`."""
+        if (given := plan.given_tokens()) is not None:
+            return given
 
-    async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
+        refusal = None
+        for query in plan.queries():
+            try:
+                response = await self._post(engine + query.path, query.body, headers)
+            except aiohttp.ClientResponseError as error:
+                refusal = error
+                continue
+            if response is not None:
+                return plan.read(query, response)
+
+        if refusal is not None:
+            try:
+                raise refusal
+            finally:
+                refusal = None  # its traceback refers to this frame, and the cycle would keep the request's body
+        return None
+
+    async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> bytes | None:
         """The answer, or None if the engine does not have this route."""
         now, for_key = time.monotonic(), hash((url, *headers.values()))
         if max(self._missing_routes.get(one, now) for one in (url, for_key)) > now:
@@ -46,8 +62,7 @@ class TokenizerClient:
         timeout = aiohttp.ClientTimeout(total=min(self._timeout_s + len(body) / BYTES_PER_S_MIN, TIMEOUT_S_MAX))
         async with self._session.post(url, data=body, headers=headers, timeout=timeout, **self._options) as response:
             answer = await response.read()
-            # vLLM also answers 404 for an unknown model, but then its message contains "model".
-            if response.status in (403, 404, 405, 501) and b"model" not in answer:
+            if is_missing_route(response.status, answer):
                 if len(self._missing_routes) >= MISSING_ROUTES_MAX:
                     self._missing_routes.clear()
                 self._missing_routes[for_key if response.status == 403 else url] = now + MISSING_ROUTE_S

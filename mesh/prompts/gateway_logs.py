@@ -1,0 +1,125 @@
+"""Finds the requests in LiteLLM's standard logging payloads, and in HAR files such as mitmproxy writes.
+
+Such logs have more than requests, and some leave parts of a request out. Calls without a prompt and failed ones are
+skipped. What is missing of the others is named, so that no analysis takes it for unchanged. No I/O.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final, Literal, NamedTuple
+from urllib.parse import urlsplit
+
+from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, PATHS, RESPONSES
+
+Request = dict[str, Any]
+Gap = Literal["no_body", "redacted", "no_tools", "no_system", "no_settings"]
+"""The log lacks the whole request, its texts, its tools, its system prompt, or its salt and template arguments."""
+
+_LITELLM_PATHS: Final = {
+    "completion": CHAT,
+    "text_completion": COMPLETIONS,
+    "responses": RESPONSES,
+    "anthropic_messages": MESSAGES,
+}
+"""By ``call_type``. That of an asynchronous call begins with an "a"."""
+_LITELLM_REDACTED: Final = "redacted-by-litellm"
+_LITELLM_SETTINGS: Final = ("tools", "instructions", "reasoning", "reasoning_effort", "previous_response_id")
+
+
+class Logged(NamedTuple):
+    """One request of a log."""
+
+    where: str
+    request: Request | None
+    """None: it cannot be read, and `gap` says why."""
+    path: str = ""
+    """Its API, if the log says that."""
+    gap: Gap | None = None
+
+
+def gateway_requests(where: str, item: Any) -> list[Logged] | None:
+    """The requests in one JSON value of a log. None: it is in no gateway's form."""
+    if not isinstance(item, dict):
+        return None
+    if "call_type" in item and "messages" in item:
+        return list(_from_litellm(where, item))
+
+    entries = _object(item, "log").get("entries")
+    if isinstance(entries, list) and all(isinstance(entry, dict) and "request" in entry for entry in entries):
+        return list(_from_har(where, entries))
+    return None
+
+
+def _from_litellm(where: str, payload: dict[str, Any]) -> Iterator[Logged]:
+    call_type = str(payload["call_type"])
+    path = _LITELLM_PATHS.get(call_type) or _LITELLM_PATHS.get(call_type.removeprefix("a"))
+    if path is None or payload.get("status") == "failure" or payload.get("cache_hit") is True:
+        return
+
+    messages = payload.get("messages")
+    if not (messages and isinstance(messages, list | str)):
+        yield Logged(where, None, path, "no_body")
+        return
+    if _is_redacted(messages):
+        yield Logged(where, None, path, "redacted")
+        return
+
+    parameters = _object(payload, "model_parameters")
+    request = {name: parameters[name] for name in _LITELLM_SETTINGS if parameters.get(name) is not None}
+    request["model"] = payload.get("model_group") or payload.get("model")
+    if path == MESSAGES and isinstance(tools := request.get("tools"), list):
+        request["tools"] = [_anthropic_tool(tool) for tool in tools]
+
+    field = {RESPONSES: "input", COMPLETIONS: "prompt"}.get(path, "messages")
+    if path == COMPLETIONS and isinstance(messages, list) and isinstance(messages[0], dict):
+        messages = messages[0].get("content")
+
+    gap: Gap = "no_system" if path == MESSAGES else "no_settings"
+    yield Logged(where, request | {field: messages}, path, gap if "model_parameters" in payload else "no_tools")
+
+
+def _is_redacted(messages: list[Any] | str) -> bool:
+    first = messages[0] if isinstance(messages, list) else messages
+    return bool((first.get("content") if isinstance(first, dict) else first) == _LITELLM_REDACTED)
+
+
+def _anthropic_tool(tool: Any) -> Any:
+    """LiteLLM logs the tools of ``/v1/messages`` in the form in which it passes them on."""
+    if not (isinstance(tool, dict) and (function := _object(tool, "function"))):
+        return tool
+    rest = {name: value for name, value in function.items() if name != "parameters"}
+    return rest | {"input_schema": function.get("parameters")}
+
+
+def _from_har(where: str, entries: list[dict[str, Any]]) -> Iterator[Logged]:
+    """A HAR file need not be in order (http://www.softwareishard.com/blog/har-12-spec/#entries)."""
+    numbered = sorted(enumerate(entries, 1), key=lambda pair: str(pair[1].get("startedDateTime", "")))
+    for number, entry in numbered:
+        request, status = _object(entry, "request"), _object(entry, "response").get("status")
+        path = _api_of(str(request.get("url")))
+        if request.get("method") != "POST" or path is None or (isinstance(status, int) and status >= 400):
+            continue
+
+        try:
+            body = json.loads(_object(request, "postData")["text"])
+        except (KeyError, TypeError, ValueError, RecursionError):
+            body = None
+
+        place = f"{where.removesuffix(', line 1')}, entry {number}"
+        yield Logged(place, body, path) if isinstance(body, dict) else Logged(place, None, path, "no_body")
+
+
+def _api_of(url: str) -> str | None:
+    """Gateways serve the APIs under other prefixes, too."""
+    try:
+        given = urlsplit(url).path
+    except ValueError:
+        return None
+    return next((path for path in PATHS if given.endswith(path.removeprefix("/v1"))), None)
+
+
+def _object(parent: dict[str, Any], name: str) -> dict[str, Any]:
+    value = parent.get(name)
+    return value if isinstance(value, dict) else {}

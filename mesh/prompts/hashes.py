@@ -1,0 +1,200 @@
+"""Hashes of a request's prefixes, by which a router recognizes earlier prompts without their tokens.
+
+Each hash covers all before it: the scope (API, salt and API key), the model, the template's settings, the tools, and
+the messages as the client sent them. Nothing is converted, so unknown kinds of items and tools count too. Left out is
+what clients change between turns without changing the prompt: ``cache_control`` and Claude Code's billing line.
+
+There is a hash after each message. Texts, token ids and the messages before the first answer also have one after each
+`BLOCK_BYTES`, since different prompts share documents and system prompts there. The last hash is the request's *tag*
+(`kvmesh.protocol.prompt_tags`). The hashes are keyed, because a tag would confirm a guessed prompt. No I/O.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from array import array
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from xxhash import xxh3_128_digest
+
+from kvmesh.prompts.body import Body, first_prompt
+from kvmesh.prompts.content import (
+    CHARS_PER_TOKEN,
+    SYSTEM_ROLES,
+    Message,
+    estimated_tokens,
+    has_media,
+    is_answer,
+    parts_in,
+    without_billing_line,
+)
+
+BLOCK_BYTES: Final = 1024
+"""About one chunk. A shorter prompt gets no hashes: it has nothing to find, and is tokenized quickly."""
+HASH_BYTES: Final = 12
+
+_sorted: Final = msgspec.json.Encoder(order="sorted")
+
+
+class PromptHashes(NamedTuple):
+    """Of one request. Sizes are bytes of JSON; an image counts as a text of its assumed tokens."""
+
+    prefixes: list[bytes]
+    prefix_bytes: list[int]
+    """The size of each prefix."""
+    size_bytes: int
+    conversation: bytes = b""
+    """The hash before the first answer, which all turns of a chat have. Empty for a text."""
+    opening_bytes: int = 0
+    """The size of that prefix."""
+    answered_bytes: int = 0
+    """The size of the previous turn's prompt, which ends before the last answer; 0 without an answer."""
+    appends_user: bool = False
+    """A user's message follows the last answer. Many templates then drop earlier thinking."""
+    appends_system: bool = False
+    """The same for a system message, which vLLM may move to the front."""
+
+    @property
+    def tag(self) -> bytes:
+        """The hash of the whole prompt, but for a text's last partial block."""
+        return self.prefixes[-1]
+
+
+class _Chain:
+    def __init__(self, key: bytes, scope: bytes) -> None:
+        self.prefixes: list[bytes] = []
+        self.prefix_bytes: list[int] = []
+        self.size_bytes = 0
+        self._state = hashlib.blake2b(key=key, digest_size=HASH_BYTES, person=b"kvmesh-tag")
+        self._state.update(hashlib.blake2b(scope).digest())
+
+    def add(self, text: bytes | memoryview, size_bytes: int, *, ends_prefix: bool = True) -> None:
+        self._state.update(xxh3_128_digest(text))
+        self.size_bytes += size_bytes
+        if ends_prefix:
+            self.prefixes.append(self._state.digest())
+            self.prefix_bytes.append(self.size_bytes)
+
+    def add_blocks(self, text: bytes | memoryview) -> None:
+        view = memoryview(text)
+        for start in range(0, len(view), BLOCK_BYTES):
+            block = view[start : start + BLOCK_BYTES]
+            self.add(block, len(block))
+
+
+def hashes_of(request: Body, scope: bytes, key: bytes = b"") -> PromptHashes | None:
+    """The hashes of a request's first prompt; None if it is short, or has invalid token ids. Only requests of one
+    `scope` share hashes. Raises `RecursionError` for JSON that is nested too deeply."""
+    chain = _Chain(key, scope)
+    head = msgspec.json.encode(_head(request))
+    if request.prompt is not None:
+        chain.add(head, 0, ends_prefix=False)
+        hashes = _of_text(chain, first_prompt(request.prompt))
+    else:
+        chain.add(head, len(head), ends_prefix=False)
+        hashes = _of_messages(chain, request)
+    return hashes if hashes.prefixes and hashes.size_bytes >= BLOCK_BYTES else None
+
+
+def _head(request: Body) -> Body:
+    """All that precedes the messages."""
+    return msgspec.structs.replace(
+        request,
+        prompt=None,
+        messages=None,
+        input=None,
+        tools=_plain_content(request.tools),
+        system=_plain_content(without_billing_line(request.system)),
+        thinking=request.thinking.get("type") if isinstance(request.thinking, dict) else None,
+    )
+
+
+def _of_text(chain: _Chain, prompt: Any) -> PromptHashes:
+    try:
+        text = prompt.encode() if isinstance(prompt, str) else array("I", prompt).tobytes()
+    except (OverflowError, TypeError):
+        text = b""
+
+    whole_bytes = len(text) // BLOCK_BYTES * BLOCK_BYTES
+    chain.add_blocks(memoryview(text)[:whole_bytes])
+    return PromptHashes(chain.prefixes, chain.prefix_bytes, len(text))
+
+
+def _of_messages(chain: _Chain, request: Body) -> PromptHashes:
+    given = request.input if request.messages is None else request.messages
+    messages = [{"role": "user", "content": given}] if isinstance(given, str) else given or []
+    opening = next((index for index, message in enumerate(messages) if is_answer(message)), len(messages))
+
+    # Templates put the tools before or after the system prompt, so with tools no prefix ends inside that.
+    is_in_system = bool(request.tools)
+    for index, message in enumerate(messages[:opening]):
+        text, size_bytes = _encoded(message)
+        is_in_system = is_in_system and message.get("role") in SYSTEM_ROLES
+        if not is_in_system and index == 0:
+            chain.add(b"", 0)
+        if is_in_system or size_bytes != len(text):
+            chain.add(text, size_bytes)
+        else:
+            chain.add_blocks(text)
+
+    conversation = chain.prefixes[-1] if chain.prefixes else b""
+    opening_bytes = chain.size_bytes
+
+    answered_bytes = 0
+    appended: list[Message] = []
+    for index, message in enumerate(messages[opening:]):
+        if not is_answer(message):
+            appended.append(message)
+        elif appended or index == 0:
+            answered_bytes = chain.size_bytes
+            appended = []
+        chain.add(*_encoded(message))
+
+    return PromptHashes(
+        chain.prefixes,
+        chain.prefix_bytes,
+        chain.size_bytes,
+        conversation,
+        opening_bytes,
+        answered_bytes,
+        appends_user=any(map(_is_from_user, appended)),
+        appends_system=any(message.get("role") in SYSTEM_ROLES for message in appended),
+    )
+
+
+def _encoded(message: Message) -> tuple[bytes, int]:
+    """A message as JSON that is the same in each turn, and its size."""
+    if message.get("role") == "system":
+        message = message | {"content": without_billing_line(message.get("content"))}
+
+    is_text = not isinstance(message.get("content") or message.get("output"), list)
+    text = _sorted.encode(message if is_text and "cache_control" not in message else _plain(message))
+    if not is_text and has_media(message):
+        return text, CHARS_PER_TOKEN * estimated_tokens(message)
+    return text, len(text)
+
+
+def _plain(part: Message) -> Message:
+    plain = {name: value for name, value in part.items() if name != "cache_control"}
+    if "content" in plain:
+        plain["content"] = _plain_content(plain["content"])
+    return plain
+
+
+def _plain_content(content: Any) -> Any:
+    """Without ``cache_control``. Clients turn a text into a list of one part to give it that field."""
+    if not isinstance(content, list):
+        return content
+
+    parts = [_plain(part) if isinstance(part, dict) else part for part in content]
+    if len(parts) == 1 and isinstance(parts[0], dict) and parts[0].get("type") == "text":
+        return parts[0].get("text")
+    return parts
+
+
+def _is_from_user(message: Message) -> bool:
+    """In ``/v1/messages``, the results of tools have the user's role too."""
+    parts = parts_in(message.get("content"))
+    has_only_results = bool(parts) and all(part.get("type") == "tool_result" for part in parts)
+    return message.get("role") == "user" and not has_only_results

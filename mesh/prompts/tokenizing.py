@@ -1,0 +1,141 @@
+"""How to get the tokens of a prompt from an engine: the one way, for the router, the CLI, the HTTP API and ``warm``.
+
+Only an engine knows its tokenizer and its chat template. A caller sends the queries of a `TokenPlan` in their order,
+until one succeeds:
+
+1. ``PATH/render``, with the request itself. This is exact, but vLLM has it only with ``--enable-scale-out``.
+2. ``/tokenize``, with the request converted as vLLM converts it (`conversation`).
+3. The same with the later system messages of ``/v1/messages`` merged into the first. vLLM does that for templates that
+   refuse them, so the second query has failed.
+
+A request with media is not rendered, and only the messages before the first media are tokenized. Otherwise the engine
+would load each image twice. No I/O: `tokenizer_client` sends the queries on a loop, and `kvmesh.client.engine_api`
+from a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvmesh.prompts.body import COMPLETIONS, MESSAGES, Body, first_prompt
+from kvmesh.prompts.content import Message, estimated_tokens, has_media, is_answer
+from kvmesh.prompts.conversation import Conversation, conversation_of
+
+TOKENIZE: Final = "/tokenize"
+
+
+class PromptTokens(NamedTuple):
+    """The tokens of a prompt, or of its prefix."""
+
+    token_ids: list[int]
+    more_tokens: int = 0
+    """About how many more the engine has to prefill. With a short text before each image, all engines would seem idle
+    without them."""
+    is_whole: bool = True
+
+
+class TokenQuery(NamedTuple):
+    """A POST request to an engine."""
+
+    path: str
+    body: bytes
+
+
+class _Tokenized(msgspec.Struct):
+    tokens: list[int]
+
+
+class _Rendered(msgspec.Struct):
+    token_ids: list[int]
+
+
+_tokenized: Final = msgspec.json.Decoder(_Tokenized)
+_rendered: Final = msgspec.json.Decoder(_Rendered | list[_Rendered])
+
+
+class TokenPlan:
+    """For one request to `path`. `body`: the request as JSON, with all of its fields."""
+
+    def __init__(self, path: str, request: Body, body: bytes) -> None:
+        self._path = path
+        self._request = request
+        self._body = body
+        self._prompt = first_prompt(request.prompt) if path == COMPLETIONS else None
+        self._conversation = conversation_of(path, request)
+        self._texts = _leading_texts(self._conversation)
+        self.has_media = any(map(has_media, self._conversation.messages))
+        self.size_bytes = len(body)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the request has no prompt at all."""
+        return not (self._prompt or self._conversation.messages)
+
+    def given_tokens(self) -> PromptTokens | None:
+        """The result if it needs no engine: the prompt is token ids, or begins with media."""
+        if isinstance(self._prompt, list):
+            return PromptTokens(self._prompt)
+        if self.has_media and not self._texts:
+            return self._prefix([])
+        return None
+
+    def queries(self) -> Iterator[TokenQuery]:
+        """The ways to get the tokens, the best first."""
+        if not self.has_media:
+            yield TokenQuery(f"{self._path}/render", self._body)
+
+        request = self._request
+        if self._prompt:
+            text = Body(request.model, self._prompt, add_special_tokens=request.add_special_tokens)
+            yield TokenQuery(TOKENIZE, msgspec.json.encode(text))
+        elif self._texts:
+            yield self._tokenize(self._conversation)
+
+        if self._path == MESSAGES and any(one.get("role") == "system" for one in self._conversation.messages[1:]):
+            yield self._tokenize(conversation_of(MESSAGES, request, merges_system=True))
+
+    def read(self, query: TokenQuery, response: bytes) -> PromptTokens:
+        """The tokens in an engine's response to `query`. Raises `ValueError` if it has none."""
+        try:
+            if query.path == TOKENIZE:
+                return self._prefix(_tokenized.decode(response).tokens)
+            rendered = _rendered.decode(response)
+            return PromptTokens((rendered[0] if isinstance(rendered, list) else rendered).token_ids)
+        except (msgspec.DecodeError, IndexError, RecursionError) as error:
+            raise ValueError(f"the response of {query.path} has no tokens: {error}") from None
+
+    def _tokenize(self, conversation: Conversation) -> TokenQuery:
+        texts = _leading_texts(conversation)
+        is_whole = len(texts) == len(conversation.messages)
+        question = Body(
+            self._request.model,
+            messages=texts,
+            tools=conversation.tools or None,
+            add_generation_prompt=conversation.add_generation_prompt if is_whole else False,
+            continue_final_message=conversation.continue_final_message if is_whole else None,
+            add_special_tokens=self._request.add_special_tokens,
+            chat_template=self._request.chat_template,
+            chat_template_kwargs=conversation.keywords or None,
+        )
+        return TokenQuery(TOKENIZE, msgspec.json.encode(question))
+
+    def _prefix(self, token_ids: list[int]) -> PromptTokens:
+        """What precedes the model's last answer was prefilled for that, so it does not count as more tokens."""
+        left_out = self._conversation.messages[len(self._texts) :]
+        new = takewhile(lambda message: not is_answer(message), reversed(left_out))
+        return PromptTokens(token_ids, sum(map(estimated_tokens, new)), is_whole=not left_out)
+
+
+def is_missing_route(status: int, response: bytes) -> bool:
+    """Whether an engine lacks the path of a query, or forbids it. vLLM also answers 404 for an unknown model, but then
+    its message contains "model"."""
+    return status in (403, 404, 405, 501) and b"model" not in response
+
+
+def _leading_texts(conversation: Conversation) -> list[Message]:
+    """The messages before the first one with media, or of an unknown type."""
+    return list(takewhile(lambda message: "role" in message and not has_media(message), conversation.messages))

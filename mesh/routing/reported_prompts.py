@@ -1,0 +1,144 @@
+"""An agent's table of the chunk keys that its engines have computed for tagged requests (`prompt_tags`).
+
+Routers follow its list of tags, and query the keys of the prompts that their requests continue. No I/O, no clock.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.messages import PromptReport
+from kvmesh.protocol.prompt_tags import CHAINS_BYTES_MAX, ListedPrompt, PromptKeys, PromptList, ReportedChain
+from kvmesh.protocol.queries import PromptKeysQuery
+from kvmesh.routing.turn_table import TurnTable
+from kvmesh.transport.limits import KEY_BYTES, MIB
+
+TABLE_BYTES_MAX: Final = 64 * MIB
+"""About 580 conversations of 100,000 tokens at TP 8. A host of the largest deployment has 30 live ones."""
+LISTED_MAX: Final = 2048
+"""A router that starts, or has fallen behind, learns so many of the newest tags."""
+LOSSES_MAX: Final = 4096
+"""More than the requests that ``explain --last`` shows."""
+_ENTRY_BYTES: Final = 600
+_CHAIN_BYTES: Final = 150
+
+
+class PrefixLoss(NamedTuple):
+    """What a prompt has lost of its conversation's previous turn. The rest of its missing tokens are new."""
+
+    cause: str = ""
+    tokens: int = 0
+
+
+@dataclass(slots=True)
+class _Reported:
+    tag: bytes
+    previous: bytes
+    tokens: int
+    url: str
+    rank: int
+    is_prefill: bool
+    seq: int
+    reported_at: float
+    chains: dict[bytes, bytes]
+    """Packed keys, by the id of their namespace."""
+    routed_by: dict[bytes, None]
+    """The namespace of each engine that routers compare: the first shard of its first kind of layers."""
+
+    def listed(self, now: float) -> ListedPrompt:
+        age_s = max(now - self.reported_at, 0.0)
+        return ListedPrompt(self.tag, self.previous, self.tokens, self.url, self.rank, age_s, self.is_prefill)
+
+
+class ReportedPrompts:
+    """`epoch`: the agent's. Sequence numbers begin with it, so that they grow across restarts."""
+
+    def __init__(self, epoch: int) -> None:
+        self._table = TurnTable[_Reported](TABLE_BYTES_MAX)
+        self._losses: OrderedDict[bytes, PrefixLoss] = OrderedDict()
+        """By the last key of a prompt's first chain."""
+        self._first_seq = 1000 * epoch
+        self.seq = 0
+        """Of the newest prompt; 0 before the first. Load reports have it, so routers know when to list."""
+
+    def add(self, report: PromptReport, url: str, rank: int, now: float) -> None:
+        """Take the report of the engine at `url`. It has at least one chain."""
+        self.seq = (self.seq or self._first_seq) + 1
+        chains = dict(report.chains)
+        routed_by = dict.fromkeys(islice(chains, 1))
+        new = _Reported(
+            report.tag, report.previous, report.tokens, url, rank, report.is_prefill, self.seq, now, chains, routed_by
+        )
+
+        earlier = self._table.get(report.tag)
+        if earlier is not None and earlier.is_prefill != new.is_prefill:  # both engines of a handover are here
+            decoder = earlier if new.is_prefill else new
+            new.url, new.rank, new.is_prefill = decoder.url, decoder.rank, False
+            new.chains = earlier.chains | new.chains
+            new.routed_by = earlier.routed_by | new.routed_by
+
+        size_bytes = _ENTRY_BYTES + sum(_CHAIN_BYTES + len(keys) for keys in new.chains.values())
+        self._table.put(new.tag, new, size_bytes, new.previous)
+        if new.previous:
+            self.note_break(new.tag, PrefixLoss())
+
+    def note_break(self, tag: bytes, loss: PrefixLoss) -> None:
+        """A router has compared a prompt with its previous turn."""
+        if (prompt := self._table.get(tag)) is None:
+            return
+
+        for space_id in prompt.routed_by:
+            self._losses[prompt.chains[space_id][-KEY_BYTES:]] = loss
+        while len(self._losses) > LOSSES_MAX:
+            self._losses.popitem(last=False)
+
+    def loss_of(self, last_key: bytes) -> PrefixLoss | None:
+        """For the prompt whose first chain ends so; None unless a router knows its previous turn."""
+        return self._losses.get(last_key) if last_key else None
+
+    def listed_since(self, seq: int, now: float) -> PromptList:
+        """The prompts after the one with this number that no later turn has continued."""
+        newer = takewhile(lambda prompt: prompt.seq > seq, self._table.latest_turns())
+        newest = list(islice(newer, LISTED_MAX))
+        return PromptList(self.seq, [prompt.listed(now) for prompt in reversed(newest)])
+
+    def keys(self, query: PromptKeysQuery, now: float) -> PromptKeys | None:
+        """The answer to a router; None if no engine has reported the prompt."""
+        if (prompt := self._table.get(query.tag)) is None:
+            return None
+
+        space_ids = prompt.chains if query.all_chains else prompt.routed_by
+        bytes_max = CHAINS_BYTES_MAX // len(space_ids) // KEY_BYTES * KEY_BYTES
+        known_bytes = query.known_chunks * KEY_BYTES
+        chains = []
+        for space_id in space_ids:
+            keys = prompt.chains[space_id][:bytes_max]
+            is_known = query.known_chunks > 0 and keys[known_bytes - KEY_BYTES : known_bytes] == query.last_known_key
+            start = query.known_chunks if is_known else 0
+            chains.append(ReportedChain(space_id, start, keys[start * KEY_BYTES :]))
+        return PromptKeys(prompt.listed(now), chains)
+
+    def chains(self, tag: bytes) -> list[Sequence[bytes]]:
+        """The keys of a prompt in all of its namespaces; none if it is unknown."""
+        prompt = self._table.get(tag)
+        return [] if prompt is None else [unpack_keys(keys) for keys in prompt.chains.values()]
+
+    def tags(self) -> list[bytes]:
+        """All tags."""
+        return [prompt.tag for prompt in self._table]
+
+    def forget_if(self, tag: bytes, is_purged: Callable[[bytes, Sequence[bytes]], bool]) -> None:
+        """Delete a prompt if `is_purged` holds for a namespace's id and its keys there."""
+        if (prompt := self._table.get(tag)) is None:
+            return
+        if any(is_purged(space_id, unpack_keys(prompt.chains[space_id])) for space_id in prompt.routed_by):
+            self._table.remove(tag)
+
+    def stats(self) -> dict[str, int]:
+        """For *stats*."""
+        return {"prompts": len(self._table), "bytes": self._table.size_bytes}

@@ -1,0 +1,82 @@
+"""A table of prompts by their tags, within a memory bound, for agents and routers.
+
+Each turn of a conversation adds a prompt, and makes the previous one nearly useless. If both stayed equally long, busy
+conversations would push the idle ones out. So a prompt that has been continued moves to a small share of the table. It
+stays there for a while, because a retry or a side request may continue it once more. No I/O, no clock.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from typing import Final, Generic, TypeVar
+
+CONTINUED_SHARE: Final = 1 / 8
+
+T = TypeVar("T")
+
+
+class _Queue(Generic[T]):
+    """Values with their sizes, the oldest first."""
+
+    def __init__(self, bytes_max: float) -> None:
+        self.entries: OrderedDict[bytes, tuple[T, int]] = OrderedDict()
+        self.size_bytes = 0
+        self.bytes_max = bytes_max
+
+    def pop(self, tag: bytes) -> tuple[T, int]:
+        value, size_bytes = self.entries.pop(tag)
+        self.size_bytes -= size_bytes
+        return value, size_bytes
+
+
+class TurnTable(Generic[T]):
+    """`on_evict` gets each value that leaves for lack of room."""
+
+    def __init__(self, bytes_max: int, on_evict: Callable[[T], object] = bool) -> None:
+        self._latest = _Queue[T]((1 - CONTINUED_SHARE) * bytes_max)
+        self._continued = _Queue[T](CONTINUED_SHARE * bytes_max)
+        self._on_evict = on_evict
+
+    def __len__(self) -> int:
+        return len(self._latest.entries) + len(self._continued.entries)
+
+    def __iter__(self) -> Iterator[T]:
+        """All values, in any order."""
+        return (value for queue in (self._latest, self._continued) for value, _ in queue.entries.values())
+
+    @property
+    def size_bytes(self) -> int:
+        """Of all values."""
+        return self._latest.size_bytes + self._continued.size_bytes
+
+    def get(self, tag: bytes) -> T | None:
+        """The value of a tag."""
+        entry = self._latest.entries.get(tag) or self._continued.entries.get(tag)
+        return None if entry is None else entry[0]
+
+    def latest_turns(self) -> Iterator[T]:
+        """The values that have not been continued, the newest first."""
+        return (value for value, _ in reversed(self._latest.entries.values()))
+
+    def put(self, tag: bytes, value: T, size_bytes: int, previous: bytes = b"") -> None:
+        """Add or replace a value, as the newest. It continues the prompt with the tag `previous`."""
+        if previous != tag and previous in self._latest.entries:
+            self._append(self._continued, previous, *self._latest.pop(previous))
+
+        queue = self._continued if tag in self._continued.entries else self._latest
+        self.remove(tag)
+        self._append(queue, tag, value, size_bytes)
+
+    def remove(self, tag: bytes) -> None:
+        """Remove a value, if there is one."""
+        for queue in (self._latest, self._continued):
+            if tag in queue.entries:
+                queue.pop(tag)
+
+    def _append(self, queue: _Queue[T], tag: bytes, value: T, size_bytes: int) -> None:
+        queue.entries[tag] = value, size_bytes
+        queue.size_bytes += size_bytes
+        while queue.size_bytes > queue.bytes_max:
+            evicted, _ = queue.pop(next(iter(queue.entries)))
+            self._on_evict(evicted)

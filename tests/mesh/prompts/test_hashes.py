@@ -1,0 +1,68 @@
+"""The hashes by which routers recognize earlier prompts."""
+
+import msgspec
+import pytest
+
+from kvmesh.prompts.body import PATHS, Body
+from kvmesh.prompts.hashes import hashes_of
+from tests.support import sessions
+from tests.support.sessions import BY_PATH
+
+
+def hashes(body, scope=b"", key=b""):
+    return hashes_of(msgspec.convert(body, Body), scope, key)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_each_turn_has_the_tags_of_the_earlier_ones(path):
+    *earlier, last = map(hashes, BY_PATH[path]())
+    assert [one.tag in last.prefixes for one in earlier] == [True] * 4
+    assert len({one.tag for one in (*earlier, last)}) == 5
+    assert len({one.conversation for one in (*earlier, last)}) == 1
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_other_conversations_have_other_tags(path):
+    one, other = (hashes(next(BY_PATH[path](seed))) for seed in (1, 2))
+    assert one.tag not in other.prefixes
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"model": "adapter"},
+        {"tools": []},
+        {"reasoning_effort": "low"},
+        {"chat_template_kwargs": {"enable_thinking": False}},
+        {"documents": [{"text": "x"}]},
+    ],
+)
+def test_what_reaches_the_template_changes_every_hash(change):
+    body = next(sessions.chat())
+    assert set(hashes(body).prefixes).isdisjoint(hashes(body | change).prefixes)
+
+
+@pytest.mark.parametrize("other", [{"scope": b"salt"}, {"key": b"cluster"}])
+def test_so_do_the_scope_and_the_key(other):
+    body = next(sessions.chat())
+    assert set(hashes(body).prefixes).isdisjoint(hashes(body, **other).prefixes)
+
+
+def test_sampling_settings_and_the_order_of_keys_change_nothing():
+    *_, body = sessions.chat()
+    reordered = [dict(reversed(message.items())) for message in body["messages"]]
+    assert hashes(body | {"messages": reordered, "temperature": 0.3, "stream": True}) == hashes(body)
+
+
+def test_two_questions_about_one_document_share_most_hashes():
+    document = "a long document " * 1000
+    one, other = (hashes({"messages": [{"role": "user", "content": document + end}]}) for end in ("why?", "how?"))
+    assert (one.prefixes[:-1] == other.prefixes[:-1], one.tag == other.tag) == (True, False)
+    assert len(one.prefixes) > 10
+
+
+@pytest.mark.parametrize(
+    "body", [{"prompt": "short"}, {"messages": []}, {"prompt": [-1] * 999}, {"prompt": [0.5] * 999}]
+)
+def test_short_and_invalid_prompts_have_none(body):
+    assert hashes(body) is None

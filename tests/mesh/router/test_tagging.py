@@ -1,0 +1,46 @@
+"""Where a request gets its tag, and that the engine can take it out again."""
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvmesh.prompts.body import CHAT, RESPONSES
+from kvmesh.protocol.prompt_tags import SGLANG_HEADER, VLLM_HEADER, PromptTag, split_tag, with_tag
+from kvmesh.router.tagging import tagged
+
+TAG = PromptTag(b"p" * 12, b"e" * 12)
+PIECES = st.sampled_from(["a", "-kvmesh-", "0" * 24, "-", "0" * 23])
+
+
+@given(st.lists(PIECES).map("".join), st.sampled_from([None, TAG, PromptTag(TAG.prompt)]))
+def test_any_value_of_a_client_is_restored_and_never_taken_for_a_tag(value, tag):
+    assert split_tag(with_tag(value, tag)) == (value or None, tag)
+
+
+def test_an_engine_that_takes_no_tags_gets_the_request_as_it_came():
+    assert tagged("", TAG, CHAT, {VLLM_HEADER: "x-kvmesh-"}, b'{"session_id": "s"}') == ({}, b'{"session_id": "s"}')
+
+
+@pytest.mark.parametrize("header", [VLLM_HEADER, SGLANG_HEADER])
+def test_the_header_carries_it_and_the_body_keeps_its_bytes(header):
+    headers, body = tagged(header, TAG, CHAT, {header: "own"}, b'{"seed": 1e400}')
+    assert (split_tag(headers[header]), body) == (("own", TAG), b'{"seed": 1e400}')
+
+
+def test_a_session_id_in_the_body_carries_it_since_vllm_prefers_that():
+    headers, body = tagged(VLLM_HEADER, TAG, CHAT, {VLLM_HEADER: "header"}, b'{"seed":1.10,"session_id":"own"}')
+    assert (headers, split_tag(json.loads(body)["session_id"]), b"1.10" in body) == ({}, ("own", TAG), True)
+
+
+@pytest.mark.parametrize(("own", "expected"), [("own", ("own", TAG)), ("two\nlines", (None, None))])
+def test_a_session_id_in_vllm_xargs_is_not_hidden(own, expected):
+    headers, _ = tagged(VLLM_HEADER, TAG, CHAT, {}, json.dumps({"vllm_xargs": {"session_id": own}}).encode())
+    assert split_tag(headers.get(VLLM_HEADER)) == expected
+
+
+def test_sglangs_responses_get_it_in_a_new_request_id():
+    ids = [json.loads(tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"input": "x"}').body)["request_id"] for _ in "12"]
+    assert (ids[0] != ids[1], ids[0].startswith("resp_"), split_tag(ids[0])[1]) == (True, True, TAG)
+    assert tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"request_id": "own"}') == ({}, b'{"request_id": "own"}')

@@ -1,0 +1,44 @@
+"""A logits processor, in vLLM's workers, that forces the answers of `scripted_model`."""
+
+import re
+from pathlib import Path
+
+from tokenizers import Tokenizer
+from vllm.v1.sample.logits_processor import AdapterLogitsProcessor
+
+TASK = re.compile(r"\[\[(\d+) (\{.*?\})\]\]")
+
+
+def answer_to(prompt):
+    tasks = list(TASK.finditer(prompt))
+    if not (tasks and "<tools>" in prompt):
+        return "There is no task.</think>A title<|im_end|>"
+
+    times, call = tasks[-1].groups()
+    done = prompt[tasks[-1].end() :].count("<tool>")
+    if done >= int(times):
+        return "That was all.</think>Done.<|im_end|>"
+    call = call.replace('\\"', '"').replace("NUMBER", str(done))  # a client may have quoted the task
+    return f"Step {done} is next.</think><tool_call>{call}</tool_call><|im_end|>"
+
+
+class ScriptedAnswers(AdapterLogitsProcessor):
+    def __init__(self, vllm_config, device, is_pin_memory):
+        super().__init__(vllm_config, device, is_pin_memory)
+        self._tokenizer = Tokenizer.from_file(str(Path(vllm_config.model_config.model, "tokenizer.json")))
+
+    def is_argmax_invariant(self):
+        return False
+
+    def new_req_logits_processor(self, params):
+        answer = []
+
+        def force(prompt_ids, output_ids, logits):
+            if not answer:
+                prompt = self._tokenizer.decode(prompt_ids, skip_special_tokens=False)
+                answer.extend(self._tokenizer.encode(answer_to(prompt)).ids)
+            logits.fill_(float("-inf"))
+            logits[answer[min(len(output_ids), len(answer) - 1)]] = 0.0
+            return logits
+
+        return force
