@@ -26,7 +26,7 @@ SECTIONS = {
     "Engines": ("engines", "encoder", "crossover", "state"),
     "Transfers": ("wire", "wide"),
     "Disk": ("disk",),
-    "Router": ("router",),
+    "Router": ("router", "conversations"),
     "Agent and cluster index": ("local", "keys", "map", "watching"),
 }
 SPLICING = ("matching next tokens", "KL", "of ", "TTFT of MeshModel")
