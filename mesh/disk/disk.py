@@ -17,7 +17,6 @@ import asyncio
 import heapq
 import itertools
 import logging
-import mmap
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
@@ -26,6 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvmesh.disk import loading
+from kvmesh.disk.batches import Found, read_chunks, write_chunks
 from kvmesh.disk.eraser import Eraser
 from kvmesh.disk.record import Record, pack
 from kvmesh.disk.spaces import SpaceDescriptions
@@ -34,15 +34,13 @@ from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk, ReserveRefusal
-from kvmesh.store.eviction import Eviction, lineage
+from kvmesh.store.eviction import Eviction
 from kvmesh.store.quotas import TenantShares
 from kvmesh.store.retention import RetentionTable
 from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
-from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Outcome, Want
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
-from kvmesh.transport.slices import extract_slice
 
 DISK_READ_THREADS: Final = 4
 DISK_REST_S: Final = 60.0
@@ -94,7 +92,7 @@ class Disk:
         self._unpinned: set[bytes] = set()
         """Deletes and unpins that came before the disk was loaded, and are applied then."""
         self._used: list[bytes] = []
-        """Chunks read or written since the last `touch`. Touching walks each chunk's chain, so it is batched."""
+        """Chunks read or written since the last `touch`."""
         self._unsaved: dict[bytes, None] = {}
         """Chunks whose records on disk are out of date."""
         self._hangs = False
@@ -196,83 +194,66 @@ class Disk:
         days = max(1.0, (time.monotonic() - self._began_s) / 86_400)
         return round(self.counts["written_bytes"] / days / self.size_bytes, 3)
 
-    async def write(self, chunk: Chunk, view: memoryview) -> bool:
-        """Store a chunk, whose bytes are in `view` until this returns. Returns whether it is on the disk. Do not cancel
-        it: the thread would still use `view`."""
+    async def write(self, writes: Sequence[tuple[Chunk, memoryview]]) -> set[bytes]:
+        """Store a batch of chunks, whose bytes are in their views until this returns. Returns the keys of those that
+        are on the disk. Do not cancel it: the thread would still use the views."""
         while self.eraser.task is not None:
             await asyncio.wait([self.eraser.task])
-        if chunk.doomed:
-            return False
-        key, table = chunk.key, self._retention
-        is_retained = key in table.pinned or key in table.kept  # only such a chunk may displace retained ones
-        prefix = lineage(self.index.order.chunks, chunk.parent, set()) if chunk.place else ()
-        offset = self.index.reserve(
-            self,
-            key,
-            chunk.space_id,
-            chunk.size_bytes,
-            parent=chunk.parent,
-            speculative=True,
-            evicts_kept=is_retained,
-            place=chunk.place,
-            places={one.place for one in (chunk, *prefix)},
-        )
-        if offset < 0:
-            if offset == ReserveRefusal.FULL and not self._has_refused:
-                self._has_refused, held = True, self.index.stats()
-                warning = "--disk %s has no room for a chunk of %d bytes; %d of its %d chunks are pinned"
-                log.warning(warning, self.path, chunk.size_bytes, held.pinned_chunks, held.chunks)
-            return offset == ReserveRefusal.EXISTS
-        is_written = await self._do(self.volume.write, offset, view)
-        if self._is_closed:  # the disk was hanging when the agent stopped
-            return False
-        if not is_written or chunk.doomed:  # it was deleted meanwhile, or is corrupt
-            self.index.abandon(self, chunk.key)
-        if (held_chunk := self.index.commit(self, chunk.key, chunk.checksum, chunk.made_s, chunk.maker)) is None:
-            self.eraser.add(offset, chunk.size_bytes)
-            return False
-        number = self._records[chunk.key] = heapq.heappop(self._free) if self._free else self._next
-        self._next = max(self._next, number + 1)
-        self.index.retain([chunk.key], pins=True)
-        if chunk.key in self._retention.finished:
-            self.index.order.demote([chunk.key])
-        else:
-            self._used.append(chunk.key)  # a prompt's prefix is written first, but must be evicted last
-        await self._do(self.volume.write_record, number, pack(record_of(held_chunk, self._retention)))
-        self.counts["written"] += 1
-        self.counts["written_bytes"] += chunk.size_bytes
-        return True
 
-    def read(self, want: Want, done: Callable[[Outcome, int], None]) -> Future[None]:
-        """Read a chunk, or a part of it, in a thread. Then `done` is called on the loop, with the checksum of what was
-        read. The result can be cancelled until a thread begins; `done` is not called then."""
+        places: set[int] = set()
+        offsets = [(chunk, view, self._reserve(chunk, places)) for chunk, view in writes if not chunk.doomed]
+        existing = {chunk.key for chunk, _, offset in offsets if offset == ReserveRefusal.EXISTS}
+        reserved = [(chunk, view, offset) for chunk, view, offset in offsets if offset >= 0]
+        if not reserved:
+            return existing
+
+        loop, ranges = asyncio.get_running_loop(), [(offset, view) for _, view, offset in reserved]
+        count, error = await loop.run_in_executor(self.writer, write_chunks, self.volume, ranges)
+        if error is not None:
+            self._failed(error)
+        if self._is_closed:  # the disk was hanging when the agent stopped
+            return set()
+
+        committed = [
+            self._commit(chunk, offset, is_written=index < count) for index, (chunk, _, offset) in enumerate(reserved)
+        ]
+        written = [chunk for chunk in committed if chunk is not None]
+        records = [(self._records[one.key], record_of(one, self._retention)) for one in written]
+        if (error := await loop.run_in_executor(self.writer, self._write_records, records)) is not None:
+            self._failed(error)
+
+        self.counts["written"] += len(written)
+        self.counts["written_bytes"] += sum(chunk.size_bytes for chunk in written)
+        return existing | {chunk.key for chunk in written}
+
+    def read(self, wants: Sequence[Want], done: Callable[[list[tuple[Outcome, int]]], None]) -> Future[None]:
+        """Read a batch of chunks, or parts of them, in a thread. Then `done` is called on the loop, with the outcome of
+        each and the checksum of what was read. The result can be cancelled until a thread begins; `done` is not called
+        then."""
         loop = asyncio.get_running_loop()
-        chunk = self.index.lease(self, want.key, time.monotonic())
-        if chunk is None or chunk.size_bytes != want.whole_bytes:
-            if chunk is not None:
-                self.index.release(self, chunk)
-            future = Future[None]()
-            future.set_result(None)
-            loop.call_soon(done, Outcome.NOT_HELD if chunk is None else Outcome.WRONG_SIZE, 0)
-            return future
+        leased = [self._lease(want) for want in wants]
+        reads = [(chunk, want) for chunk, want in zip(leased, wants, strict=True) if isinstance(chunk, Chunk)]
 
         def read() -> None:
-            try:
-                found: int | OSError | None = self._read(chunk, want)
-            except OSError as error:
-                found = error.with_traceback(None)
-            loop.call_soon_threadsafe(end, found)
+            loop.call_soon_threadsafe(end, read_chunks(self.volume, reads))
 
-        def end(found: int | OSError | None) -> None:
-            self._end_read(chunk, found)
-            if isinstance(found, int):
-                done(Outcome.LANDED, found)
-            else:
-                done(Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0)
+        def end(found: list[Found]) -> None:
+            results = iter(found)
+            done([self._end_read(one, next(results)) if isinstance(one, Chunk) else (one, 0) for one in leased])
+
+        def release() -> None:
+            for chunk, _ in reads:
+                self.index.release(self, chunk)
 
         def forget(future: Future[None]) -> None:
             if future.cancelled():
-                loop.call_soon_threadsafe(self.index.release, self, chunk)
+                loop.call_soon_threadsafe(release)
+
+        if not reads:  # the threads may hang
+            future = Future[None]()
+            future.set_result(None)
+            loop.call_soon(end, [])
+            return future
 
         future = self._readers.submit(read)
         future.add_done_callback(forget)
@@ -296,10 +277,10 @@ class Disk:
             self._unpinned.update(keys)
 
     def touch(self, keys: Sequence[bytes]) -> None:
-        """As `Store.touch`. The next sweeps save the new times in the records."""
+        """As `Store.touch_piece`. The next sweeps save the new times in the records."""
         used, self._used = self._used, []
         keys = [*keys, *(key for key in reversed(used) if key not in self._retention.finished)]
-        self.index.touch(keys)
+        self.index.touch_piece(keys)
         self._unsaved.update(dict.fromkeys(key for key in keys if self.index.get(key) is not None))
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
@@ -402,19 +383,56 @@ class Disk:
         log.error("%s; the agent runs without this disk", reason)
         self.on_change(self.index.hottest(), False)
 
-    def _read(self, chunk: Chunk, want: Want) -> int | None:
-        """In a reader's thread: the checksum of the bytes read; None if the chunk is corrupt on disk."""
-        part = want.part
-        whole = want.into if part is None else memoryview(mmap.mmap(-1, chunk.size_bytes))
-        for _ in range(2):  # a second read tells corruption on disk from a transient read error
-            self.volume.read(chunk.offset, whole)
-            if checksum(whole) != chunk.checksum:
-                continue
-            if part is None:
-                return chunk.checksum
-            want.into[:] = extract_slice(whole, part)
-            return checksum(want.into)
-        return None
+    def _reserve(self, chunk: Chunk, places: set[int]) -> int:
+        """An extent for a chunk, or a `ReserveRefusal`. `places`: those of its batch so far."""
+        key, table = chunk.key, self._retention
+        places.add(chunk.place)
+        offset = self.index.reserve(
+            self,
+            key,
+            chunk.space_id,
+            chunk.size_bytes,
+            parent=chunk.parent,
+            speculative=True,
+            evicts_kept=key in table.pinned or key in table.kept,  # only such a chunk may displace retained ones
+            place=chunk.place,
+            places=places,
+        )
+
+        if offset == ReserveRefusal.FULL and not self._has_refused:
+            self._has_refused, held = True, self.index.stats()
+            warning = "--disk %s has no room for a chunk of %d bytes; %d of its %d chunks are pinned"
+            log.warning(warning, self.path, chunk.size_bytes, held.pinned_chunks, held.chunks)
+        return offset
+
+    def _commit(self, chunk: Chunk, offset: int, *, is_written: bool) -> Chunk | None:
+        """End the reservation of a chunk in memory. Returns its copy on the disk, which still needs its record."""
+        key = chunk.key
+        if not is_written or chunk.doomed:  # it was deleted meanwhile, or is corrupt
+            self.index.abandon(self, key)
+        if (copy := self.index.commit(self, key, chunk.checksum, chunk.made_s, chunk.maker)) is None:
+            self.eraser.add(offset, chunk.size_bytes)
+            return None
+
+        number = self._records[key] = heapq.heappop(self._free) if self._free else self._next
+        self._next = max(self._next, number + 1)
+
+        self.index.retain([key], pins=True)
+        if key in self._retention.finished:
+            self.index.order.demote([key])
+        else:
+            self._used.append(key)  # a prompt's prefix is written first, but must be evicted last
+        return copy
+
+    def _lease(self, want: Want) -> Chunk | Outcome:
+        """Lease the chunk that is wanted, or say why it cannot be read."""
+        chunk = self.index.lease(self, want.key, time.monotonic())
+        if chunk is None:
+            return Outcome.NOT_HELD
+        if chunk.size_bytes != want.whole_bytes:
+            self.index.release(self, chunk)
+            return Outcome.WRONG_SIZE
+        return chunk
 
     def _evicted(self, chunk: Chunk) -> None:
         number = self._records.pop(chunk.key)
@@ -436,13 +454,6 @@ class Disk:
         heapq.heappush(self._free, number)
         self.writer.submit(self._try, self.volume.clear_record, number)
 
-    async def _do(self, write: Callable[..., None], *arguments: Any) -> bool:
-        """Have the writer's thread make a call. Returns whether it succeeded."""
-        error = await asyncio.get_running_loop().run_in_executor(self.writer, self._try, write, *arguments)
-        if error is not None:
-            self._failed(error)
-        return error is None
-
     def _save_records(self, keys: Sequence[bytes]) -> None:
         """Rewrite the records of these chunks. While the disk hangs, they are only marked as out of date."""
         chunks = [chunk for chunk in map(self.index.get, keys) if chunk is not None]
@@ -453,12 +464,12 @@ class Disk:
             self._unsaved.pop(key, None)
         records = [(self._records[one.key], record_of(one, self._retention)) for one in chunks]
         if records:
-            self.writer.submit(self._try, self._write_records, records)
+            self.writer.submit(self._write_records, records)
 
-    def _write_records(self, records: Sequence[tuple[int, Record]]) -> None:
-        """In the writer's thread."""
-        for number, record in records:
-            self._try(self.volume.write_record, number, pack(record))
+    def _write_records(self, records: Sequence[tuple[int, Record]]) -> OSError | None:
+        """In the writer's thread. Returns the first error."""
+        errors = [self._try(self.volume.write_record, number, pack(record)) for number, record in records]
+        return next(filter(None, errors), None)
 
     def _try(self, write: Callable[..., None], *arguments: Any) -> OSError | None:
         """In the writer's thread: a record that cannot be written costs a chunk at most."""
@@ -469,13 +480,14 @@ class Disk:
             return error.with_traceback(None)  # the traceback would keep a view of the arena alive
         return None
 
-    def _end_read(self, chunk: Chunk, found: int | OSError | None) -> None:
+    def _end_read(self, chunk: Chunk, found: Found) -> tuple[Outcome, int]:
         self.index.release(self, chunk)
         if isinstance(found, int):
             self.counts["read"] += 1
             self.counts["read_bytes"] += chunk.size_bytes
             self._used.append(chunk.key)
-            return
+            return Outcome.LANDED, found
+
         if found is not None:
             self._failed(found)
         if self.index.quarantine(chunk) and found is None:
@@ -488,6 +500,7 @@ class Disk:
                     f"--disk {self.path} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
                     "then restart the agent"
                 )
+        return Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0
 
     def _failed(self, error: OSError) -> None:
         self.counts["errors"] += 1

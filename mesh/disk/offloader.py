@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from kvmesh.disk.batches import WRITE_BYTES_MAX, WRITE_CHUNKS_MAX, WRITE_SHARE_MAX, batched
 from kvmesh.disk.disk import DISK_END_S, Disk
 from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
@@ -25,6 +26,8 @@ from kvmesh.store.eviction import lineage
 from kvmesh.store.store import Store
 
 COLDEST_LOOKED_AT: Final = 64
+RETAINED_AT_ONCE: Final = 4096
+"""After so many retained chunks at the latest, their prefixes are put in order again."""
 RETRY_S: Final = 0.1
 """How often waiting chunks are retried on the writable disks."""
 
@@ -41,7 +44,7 @@ class Offloader:
         self._store = store
         self._unplaced: dict[bytes, None] = {}
         self._queues: dict[Disk, dict[bytes, None]] = {disk: {} for disk in disks}
-        self._writing: dict[Disk, bytes] = {}
+        self._writing: dict[Disk, set[bytes]] = {}
         self._refused_by: dict[bytes, set[Disk]] = {}
         self._given_bytes: Counter[Disk] = Counter()
         self._workers: dict[Disk, asyncio.Task[None]] = {}
@@ -52,7 +55,7 @@ class Offloader:
     @property
     def unwritten(self) -> int:
         """Chunks that wait or are being written. Once there are none, a crash loses no chunk that was due."""
-        return self._waiting + len(self._writing)
+        return self._waiting + sum(map(len, self._writing.values()))
 
     @property
     def _waiting(self) -> int:
@@ -63,7 +66,7 @@ class Offloader:
 
     def add(self, key: bytes) -> None:
         """Queue a chunk in memory for writing, unless a disk has it."""
-        if key not in self and not self._is_written(key) and self._store.get(key) is not None:
+        if not self._is_written(key) and self._store.get(key) is not None and key not in self:
             self._unplaced[key] = None
             if self._timer is None:
                 self._timer = asyncio.get_running_loop().call_soon(self._place_all)
@@ -102,7 +105,7 @@ class Offloader:
         # A loading disk may already hold these chunks, so wait for it, except at shutdown.
         is_loading = self._ends_s is None and any(disk.is_loading for disk in self._disks)
         for key in list(self._unplaced) if usable and not is_loading else ():
-            for chunk in self._front_first(key, self._unplaced):
+            for chunk in self._front_first(key, self._unplaced, set()):
                 del self._unplaced[chunk.key]
                 self._place(chunk, [disk for disk in usable if disk not in self._refused_by.get(chunk.key, ())])
         for disk in usable:
@@ -138,55 +141,84 @@ class Offloader:
 
     async def _work(self, disk: Disk) -> None:
         queue = self._queues[disk]
+        share_bytes = WRITE_SHARE_MAX * min(self._arena.size_bytes, disk.size_bytes)
+        retained: list[Chunk] = []
         try:
             while queue and self._may_write(disk):
-                coldest = itertools.islice(
-                    self._store.order.victims(), COLDEST_LOOKED_AT if self._ends_s is None else 0
-                )
-                key = next((chunk.key for chunk in coldest if chunk.key in queue), None) or next(iter(queue))
-                for chunk in self._front_first(key, queue):
-                    if chunk.key in queue and self._may_write(disk):
-                        await self._write(chunk.key, disk)
-                if key in self._store.retention.kept:  # over --keep-share, last chunks lose retention first
-                    line = [chunk.key for chunk in lineage(disk.index.order.chunks, key, set())]
-                    disk.index.retain(line[::-1])
+                due = self._most_urgent(queue)
+                for batch in batched(due, _size_of, WRITE_CHUNKS_MAX, min(WRITE_BYTES_MAX, share_bytes)):
+                    if self._may_write(disk):
+                        await self._write([chunk.key for chunk in batch if chunk.key in queue], disk)
+
+                retained += [chunk for chunk in due if chunk.key in self._store.retention.kept]
+                if not queue or len(retained) >= RETAINED_AT_ONCE:
+                    _retain_prefixes(disk, retained)
+                    retained = []
         except Exception:
             log.exception("internal error: a write to --disk %s failed", disk.path)
         finally:
             del self._workers[disk]
 
-    async def _write(self, key: bytes, disk: Disk) -> None:
-        chunk = self._store.begin_copy(key)
-        assert chunk is not None
-        del self._queues[disk][key]
-        self._writing[disk] = key
+    def _most_urgent(self, queue: dict[bytes, None]) -> list[Chunk]:
+        """The next chunks to write, each after its prefix: those that memory evicts soon, else the longest waiting."""
+        coldest = itertools.islice(self._store.order.victims(), COLDEST_LOOKED_AT if self._ends_s is None else 0)
+        keys = [chunk.key for chunk in coldest if chunk.key in queue] or itertools.islice(queue, WRITE_CHUNKS_MAX)
+
+        met: set[bytes] = set()
+        return [chunk for key in keys for chunk in self._front_first(key, queue, met)]
+
+    async def _write(self, keys: Sequence[bytes], disk: Disk) -> None:
+        chunks = [chunk for chunk in map(self._store.begin_copy, keys) if chunk is not None]
+        for key in keys:
+            del self._queues[disk][key]
+
+        self._writing[disk] = set(keys)
         try:
-            is_written = await disk.write(chunk, self._arena.view(chunk.offset, chunk.size_bytes))
+            written = await disk.write([(one, self._arena.view(one.offset, one.size_bytes)) for one in chunks])
         finally:
             del self._writing[disk]
-            self._store.end_copy(chunk)
-        if is_written or chunk.doomed:
-            self._refused_by.pop(key, None)
-            if self._ends_s is not None:
-                disk.index.begin_copy(key)
-            return
-        if disk.takes_chunks:  # the disk is full, so skip it; one that had an I/O error is tried again later
-            self._refused_by.setdefault(key, set()).add(disk)
-        self.add(key)
+            for chunk in chunks:
+                self._store.end_copy(chunk)
 
-    def _front_first(self, key: bytes, among: dict[bytes, None]) -> list[Chunk]:
-        """The chunk `key` in memory and its prefix, as far as they are in `among`, in prompt order."""
-        line = itertools.takewhile(lambda chunk: chunk.key in among, lineage(self._store.order.chunks, key, set()))
+        for chunk in chunks:
+            if chunk.key in written or chunk.doomed:
+                self._refused_by.pop(chunk.key, None)
+                if self._ends_s is not None:
+                    disk.index.begin_copy(chunk.key)
+                continue
+
+            if disk.takes_chunks:  # the disk is full, so skip it; one that had an I/O error is tried again later
+                self._refused_by.setdefault(chunk.key, set()).add(disk)
+            self.add(chunk.key)
+
+    def _front_first(self, key: bytes, among: dict[bytes, None], met: set[bytes]) -> list[Chunk]:
+        """The chunk `key` in memory and its prefix, as far as they are in `among` and not in `met`, in prompt order."""
+        line = itertools.takewhile(lambda chunk: chunk.key in among, lineage(self._store.order.chunks, key, met))
         return list(line)[::-1]
 
     def _may_write(self, disk: Disk) -> bool:
         return disk.takes_chunks and (self._ends_s is None or time.monotonic() < self._ends_s)
 
     def _is_due(self, key: bytes, disk: Disk) -> bool:
-        return key in self._queues[disk] or self._writing.get(disk) == key
+        return key in self._queues[disk] or key in self._writing.get(disk, ())
 
     def _has(self, key: bytes, disk: Disk) -> bool:
         return disk.has(key) or self._is_due(key, disk)
 
     def _is_written(self, key: bytes) -> bool:
-        return any(disk.has(key) for disk in self._disks)
+        for disk in self._disks:  # noqa: SIM110 - a generator takes three times as long, for each key of each request
+            if disk.has(key):
+                return True
+        return False
+
+
+def _size_of(chunk: Chunk) -> int:
+    return chunk.size_bytes
+
+
+def _retain_prefixes(disk: Disk, written: Sequence[Chunk]) -> None:
+    """Renew the retention of the prefixes of new chunks: over --keep-share, a prompt's last chunks lose it first."""
+    parents = {chunk.parent for chunk in written}
+    for end in (chunk.key for chunk in written if chunk.key not in parents):
+        line = [chunk.key for chunk in lineage(disk.index.order.chunks, end, set())]
+        disk.index.retain(line[::-1])

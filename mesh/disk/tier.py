@@ -16,17 +16,19 @@ import asyncio
 import functools
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
 
 from kvmesh.disk import OWN_DISK
-from kvmesh.disk.asked import AskedKeys
-from kvmesh.disk.disk import Disk
+from kvmesh.disk.asked import PROVING_RUN, AskedKeys
+from kvmesh.disk.batches import READ_BYTES_MAX, READ_CHUNKS_MAX, batched
+from kvmesh.disk.disk import DISK_READ_THREADS, Disk
 from kvmesh.disk.offloader import Offloader
 from kvmesh.keys.namespace import part_key
 from kvmesh.store.arena import Arena
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import lineage
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Transport, Want
 
@@ -50,25 +52,28 @@ class _Read:
         self._landed = landed
         self._ended = ended
         self._pending: dict[int, Future[None]] = {}
+        """The batches, by the index of their first chunk."""
         self._is_cancelled = False
 
-    def begin(self, index: int, want: Want, disk: Disk) -> None:
-        """Read one chunk."""
-        self._pending[index] = disk.read(want, functools.partial(self._land, index, want))
+    def begin(self, disk: Disk, batch: Sequence[tuple[int, Want]]) -> None:
+        """Read a batch of chunks, each with its index in the read."""
+        self._pending[batch[0][0]] = disk.read([want for _, want in batch], functools.partial(self._land, batch))
 
     def cancel(self) -> None:
-        """Cancel the chunks that no thread has begun to read. Running reads finish."""
+        """Cancel the batches that no thread has begun to read. Running reads finish."""
         self._is_cancelled = True
         for index in [index for index, future in self._pending.items() if future.cancel()]:
             del self._pending[index]
             if not self._pending:
                 asyncio.get_running_loop().call_soon(self._ended)
 
-    def _land(self, index: int, want: Want, outcome: Outcome, sum_: int) -> None:
-        del self._pending[index]
+    def _land(self, batch: Sequence[tuple[int, Want]], results: Sequence[tuple[Outcome, int]]) -> None:
+        del self._pending[batch[0][0]]
         if not self._is_cancelled:
-            self._landed([Landing(index, outcome, sum_)])
-            self._on_chunk(want)
+            self._landed([Landing(index, *result) for (index, _), result in zip(batch, results, strict=True)])
+            for _, want in batch:
+                self._on_chunk(want)
+
         if not self._pending:
             self._ended()
 
@@ -123,7 +128,7 @@ class DiskTier:
 
     def prefix_length(self, keys: Sequence[bytes], start: int) -> int:
         """How many chunks of `keys` are on disk, from `start` on."""
-        return sum(1 for _ in itertools.takewhile(self._disk_of, itertools.islice(keys, start, None)))
+        return sum(1 for _ in itertools.takewhile(self._disk_of, map(keys.__getitem__, range(start, len(keys)))))
 
     def backend(self, address: str) -> str:
         """See `Transport.backend`."""
@@ -134,17 +139,22 @@ class DiskTier:
     ) -> CancelRead:
         """See `Transport.start`."""
         read = _Read(landed, ended, self._take_over)
-        for index, want in enumerate(wants):
-            read.begin(index, want, self._disk_of(want.key) or self.disks[0])
+        for disk, batch in self._batches([want.key for want in wants]):
+            read.begin(disk, [(index, wants[index]) for index in batch])
         return read.cancel
 
     def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """See `BringingSource.bring`."""
-        tasks = [task for key in keys if (task := self._bring_soon(key)) is not None] if self.disks else []
-        if not tasks:
+        missing = [key for key in keys if self._store.get(key) is None and self._disk_of(key)] if self.disks else []
+        if not missing:
             return None
-        self._store.touch(keys)  # so that loading the missing chunks does not evict the others
-        return asyncio.gather(*tasks, return_exceptions=True)
+
+        new = [key for key in dict.fromkeys(missing) if key not in self._bringing]
+        for disk, batch in self._batches(new):
+            self._bring_soon([new[index] for index in batch], disk)
+
+        self._store.touch_piece(keys)  # so that loading the missing chunks does not evict the others
+        return asyncio.gather(*{self._bringing[key] for key in missing}, return_exceptions=True)
 
     def describe(self, space_id: str, description: Any, known: Container[bytes]) -> None:
         """Save a namespace's description on each disk, so that it can be published after a restart."""
@@ -162,9 +172,23 @@ class DiskTier:
         if self.disks and self.offloader.discard(chunk.key) and not (chunk.doomed or chunk.is_duplicate):
             self.offloader.lost += self._disk_of(chunk.key) is None
 
-    def asked(self, keys: Iterable[bytes]) -> None:
-        """Count one request for these chunks, and offload those that were requested before."""
-        for key in self._asked.add(keys) if self._asked is not None else ():
+    def asked(self, chain: Sequence[bytes]) -> None:
+        """Count one request for a chain or a piece of it, and offload the prefix that was requested before."""
+        if self._asked is None or not (proven := self._asked.add(chain)):
+            return
+
+        # The last keys of the piece before this one may have been too few to prove anything.
+        before = itertools.islice(lineage(self._store.order.chunks, proven[0], set()), 1, 2 * PROVING_RUN)
+        self.want([*reversed([chunk.key for chunk in before]), *proven])
+
+    def want(self, keys: Sequence[bytes]) -> None:
+        """Offload chunks that two requests have needed: at once, or when they enter memory."""
+        if self._asked is None:
+            return
+
+        unwritten = [key for key in keys if self._disk_of(key) is None]
+        self._asked.want(key for key in unwritten if self._store.get(key) is None)
+        for key in unwritten:
             self.offloader.add(key)
 
     def touch(self, chain: Sequence[bytes]) -> None:
@@ -238,39 +262,59 @@ class DiskTier:
             return True
         return key not in table.finished and (self._asked is None or self._asked.is_wanted(key))
 
-    def _bring_soon(self, key: bytes) -> asyncio.Task[None] | None:
-        """Read a chunk into memory for a peer. None if it is in memory already, or on no disk."""
-        disk = self._disk_of(key) if self._store.get(key) is None else None
-        if disk is None:
-            return None
-        task = self._bringing.get(key)
-        if task is None:
-            task = self._bringing[key] = asyncio.create_task(self._bring(key, disk))
-            task.add_done_callback(lambda _: self._bringing.pop(key))
-        return task
+    def _batches(self, keys: Sequence[bytes]) -> Iterator[tuple[Disk, list[int]]]:
+        """The indexes of `keys` in batches for the disks' threads. A short read is spread over all threads."""
+        chunks_max = min(READ_CHUNKS_MAX, -(-len(keys) // DISK_READ_THREADS))
+        by_disk: dict[Disk, dict[int, int]] = {}
+        for index, key in enumerate(keys):
+            disk = self._disk_of(key) or self.disks[0]
+            chunk = disk.index.get(key)
+            by_disk.setdefault(disk, {})[index] = 0 if chunk is None else chunk.size_bytes
 
-    async def _bring(self, key: bytes, disk: Disk) -> None:
-        chunk, owner = disk.index.get(key), object()
-        if chunk is None:
-            return
+        for disk, sizes in by_disk.items():
+            for batch in batched(sizes, sizes.__getitem__, chunks_max, READ_BYTES_MAX):
+                yield disk, batch
+
+    def _bring_soon(self, keys: Sequence[bytes], disk: Disk) -> None:
+        """Read a batch of chunks into memory for a peer."""
+
+        def forget(_task: object) -> None:
+            for key in keys:
+                del self._bringing[key]
+
+        task = asyncio.create_task(self._bring(keys, disk))
+        task.add_done_callback(forget)
+        self._bringing.update(dict.fromkeys(keys, task))
+
+    async def _bring(self, keys: Sequence[bytes], disk: Disk) -> None:
+        owner = object()
         self._store.add_owner(owner)
         try:
-            # The peer needs each chunk only while it is sent, so a long prompt's later chunks may evict its prefix.
-            offset = self._store.reserve(
-                owner, key, chunk.space_id, chunk.size_bytes, parent=chunk.parent, speculative=True, spares_prefix=False
-            )
-            if offset < 0:
+            wants = [want for key in keys if (want := self._room_for(owner, disk.index.get(key))) is not None]
+            if not wants:
                 await asyncio.sleep(ROOM_WAIT_S)
                 return
-            landed: asyncio.Future[tuple[Outcome, int]] = asyncio.get_running_loop().create_future()
-            want = Want(key, self._arena.view(offset, chunk.size_bytes))
-            disk.read(want, lambda outcome, sum_: landed.set_result((outcome, sum_)))
-            outcome, sum_ = await landed
-            if outcome is Outcome.LANDED:
-                self._store.commit(owner, key, sum_)
-                self._take_over(want)
+
+            landed: asyncio.Future[list[tuple[Outcome, int]]] = asyncio.get_running_loop().create_future()
+            disk.read(wants, landed.set_result)
+            for want, (outcome, sum_) in zip(wants, await landed, strict=True):
+                if outcome is Outcome.LANDED:
+                    self._store.commit(owner, want.key, sum_)
+                    self._take_over(want)
         finally:
             self._store.drop_owner(owner)
+
+    def _room_for(self, owner: object, chunk: Chunk | None) -> Want | None:
+        """Reserve memory for a chunk on disk. None if the chunk is gone, or memory has no room."""
+        if chunk is None:
+            return None
+
+        # The peer needs each chunk only while it is sent, so a long prompt's later chunks may evict its prefix.
+        key, size_bytes = chunk.key, chunk.size_bytes
+        offset = self._store.reserve(
+            owner, key, chunk.space_id, size_bytes, parent=chunk.parent, speculative=True, spares_prefix=False
+        )
+        return None if offset < 0 else Want(key, self._arena.view(offset, size_bytes))
 
     def _take_over(self, want: Want) -> None:
         """Copy a chunk's creation time and creator from its disk copy to the one just read into memory."""
@@ -280,7 +324,10 @@ class DiskTier:
             chunk.made_s, chunk.maker = held.made_s, held.maker
 
     def _disk_of(self, key: bytes) -> Disk | None:
-        return next((disk for disk in self.disks if disk.has(key)), None)
+        for disk in self.disks:
+            if disk.has(key):
+                return disk
+        return None
 
 
 class WithDisk:

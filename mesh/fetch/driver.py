@@ -263,6 +263,6 @@ class FetchDriver:
         self._reads.counts["reassigned"] += self._plan.reassigned
         # A get touches the chunks that it waited for. Nobody does that for prefetched ones, and they, too, are to be
         # evicted in order.
-        self._reads.store.touch([flight.key for flight in self._flights if flight.is_prefetch])
+        self._reads.store.touch_piece([flight.key for flight in self._flights if flight.is_prefetch])
         self._open.clear()  # each of these reads refers to this fetch
         self._on_end(self)

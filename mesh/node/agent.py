@@ -372,21 +372,27 @@ class Agent:
 
     def _write_journal(self) -> None:
         changes, self._unwritten = self._unwritten, []
-        for chunk, admitted in changes:
+        for admitted, alike in itertools.groupby(changes, lambda change: change[1]):
+            chunks = [chunk for chunk, _ in alike]
             if admitted:
-                self.journal.admit(chunk.key, chunk.space_id, chunk.size_bytes, TIER)
-            else:
+                self._journal_admissions(chunks, TIER)
+                continue
+
+            for chunk in chunks:
                 self.journal.evict(chunk.key, TIER)
                 if chunk.corrupt:
                     self.node.discovery.map.damaged(self.settings.name, chunk.key)
+
+    def _journal_admissions(self, chunks: Sequence[Chunk], tier: str) -> None:
+        for (space_id, size_bytes), alike in itertools.groupby(chunks, lambda one: (one.space_id, one.size_bytes)):
+            self.journal.admit_all([chunk.key for chunk in alike], space_id, size_bytes, tier)
 
     def _on_disk(self, chunks: Sequence[Chunk], admitted: bool) -> None:
         """Journal that chunks were added to a disk or removed from it."""
         for space_id in {chunk.space_id for chunk in chunks}:
             self.tenants.recount(space_id)
         if admitted:
-            for (space_id, size_bytes), alike in itertools.groupby(chunks, lambda one: (one.space_id, one.size_bytes)):
-                self.journal.admit_all([chunk.key for chunk in alike], space_id, size_bytes, "disk")
+            self._journal_admissions(chunks, "disk")
             return
         for chunk in chunks:
             if self.disk.get(chunk.key) is None:  # two disks may have it

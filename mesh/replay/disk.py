@@ -27,7 +27,7 @@ class SimulatedDisk:
     def asked(self, keys: Sequence[bytes]) -> None:
         """A request asks for these chunks. Those in front are the last to go."""
         if self._asked is not None:
-            self._asked.add(keys)
+            self._asked.want(key for key in self._asked.add(keys) if key not in self._keys)
         for key in reversed(keys):
             if key in self._keys:
                 self._keys.move_to_end(key)

@@ -283,7 +283,7 @@ class Session(asyncio.Protocol):
             raise ProtocolError(f"got {len(keys)} chunk keys but {len(parents)} parents")
         store, now = self._context.store, time.monotonic()
         expires_s = None if request.ttl_s is None else now + request.ttl_s
-        store.touch((*keys, *parents))  # so that the front of a chain is not evicted to make room for its end
+        store.touch_piece((*keys, *parents))  # so that the front of a chain is not evicted to make room for its end
         reserve = functools.partial(
             store.reserve,
             self,
@@ -305,7 +305,7 @@ class Session(asyncio.Protocol):
         sums = unpack_checksums(request.checksums, len(keys))
         store, made = self._context.store, (time.time(), f"process {self._engine.pid}")
         stored = sum(store.commit(self, key, sum_, *made) is not None for key, sum_ in zip(keys, sums, strict=True))
-        store.touch(keys)
+        store.touch_piece(keys)
         return stored
 
     def _scratch(self, size_bytes: int) -> int | None:

@@ -6,6 +6,10 @@
 4. chunks of tenants over their quota (`quotas`);
 5. all others, by the policy (`order`).
 
+A use of a chunk is a use of its prefix, which so is evicted after it. A long prompt is saved and loaded in hundreds of
+pieces, and walking its prefix for each would be quadratic. So `piece_used` defers the walk, at most until a search for
+victims meets a chunk that is colder than its continuation.
+
 Knows no memory or owners. Runs on the agent's loop, and in `kvmesh replay`.
 """
 
@@ -16,11 +20,17 @@ import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
+from typing import Final
 
 from kvmesh.store import order
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.duplicates import DuplicatesFirst
 from kvmesh.store.quotas import IDLE_S, QuotaOrder, TenantShares
+
+WALKED_MAX: Final = 32
+"""How many chunks before a piece are marked as used at once."""
+DEFERRED_S_MAX: Final = 30.0
+"""How long the rest of its prefix may go on showing an earlier last use."""
 
 
 class Eviction:
@@ -34,6 +44,8 @@ class Eviction:
         self.second_copies: OrderedDict[Chunk, None] = OrderedDict()
         """A use ends this state."""
         self._demoted: OrderedDict[Chunk, None] = OrderedDict()
+        self._deferred: dict[bytes, float] = {}
+        """The ends of chains whose prefixes have yet to be marked as used, and since when; the last used last."""
         self._clock, self._policy = clock, order.new_order()
         self.duplicates = DuplicatesFirst(self._policy, self.chunks, self.followers, holders, clock)
 
@@ -60,27 +72,52 @@ class Eviction:
 
     def used(self, keys: Iterable[bytes]) -> None:
         """These chunks were used, and so their prefixes. Some may not be held."""
-        met: set[bytes] = set()
-        self._use([chunk for line in reversed([[*lineage(self.chunks, key, met)] for key in keys]) for chunk in line])
+        chunks = self._with_prefixes(keys)
+        self._use(chunks)
+        self._take_deferred(chunks)
+
+    def piece_used(self, keys: Sequence[bytes]) -> None:
+        """As `used`, for a piece of a chain, in a time that does not depend on the length of its prefix."""
+        cut: list[Chunk] = []
+        chunks = self._with_prefixes(keys, set(keys), cut)
+        self._use(chunks)
+
+        since_s = self._take_deferred(chunks)
+        if cut:
+            parents = {chunk.parent for chunk in chunks}
+            self._deferred.update((chunk.key, since_s) for chunk in chunks if chunk.key not in parents)
 
     def read(self, chain: Sequence[Chunk]) -> None:
-        """As `used`, for the chunks of one get in prompt order. This is on the path of every local hit."""
+        """As `piece_used`, for the chunks of one get in prompt order. This is on the path of every local hit."""
         self._use([chunk for chunk in reversed(chain) if not chunk.doomed])
         if chain and chain[0].parent in self.chunks:
-            self.used([chain[0].parent])
+            self.piece_used([chain[0].parent])
+
+    def settle(self, age_s: float = 0.0) -> None:
+        """Mark the prefixes that `piece_used` has deferred as used, if the first of them has waited for `age_s`."""
+        if not self._deferred or self._clock() - min(self._deferred.values()) < age_s:
+            return
+
+        ends, self._deferred = self._deferred, {}
+        chunks = self._with_prefixes(reversed(ends))
+        self._mark_used(chunks)
+        self.duplicates.inner.used(chunks)  # a peer's read since then still counts
 
     def demote(self, keys: Sequence[bytes]) -> None:
         """Evict these held chunks before all others, in the given order."""
+        self.settle()
         for chunk in map(self.chunks.__getitem__, reversed(keys)):
             self._demoted[chunk], chunk.used_s = None, -math.inf
             self._demoted.move_to_end(chunk, last=False)
 
     def sort(self) -> None:
         """Replay the last use of each chunk to the policy, after `Chunk.used_s` was set from outside."""
+        self.settle()
         self.duplicates.inner.used(sorted(self._policy.victims(), key=attrgetter("used_s")))
 
     def hottest(self) -> list[Chunk]:
         """All chunks, the most valuable first, regardless of duplicates and quotas."""
+        self.settle()
         return [*dict.fromkeys((*self._demoted, *self.second_copies, *self._policy.victims()))][::-1]
 
     def is_idle(self, chunk: Chunk) -> bool:
@@ -92,14 +129,13 @@ class Eviction:
     ) -> Iterator[Chunk]:
         """The coming victims. Chunks that are leased, pinned or kept stay, as do `prefix_end`, those at `places`
         (`Chunk.place`), and the prefixes of all these. `spared` gets the keys that were passed over."""
-        idle = itertools.takewhile(self.is_idle, self._policy.victims()) if self.second_copies else ()
         spared, needed, listed = [] if spared is None else spared, set[bytes](), set[Chunk]()
 
         def spare(key: bytes) -> None:
             spared.append(key)
             list(lineage(self.chunks, key, needed))
 
-        for chunk in itertools.chain(self._demoted, idle, self.second_copies, self.duplicates.victims()):
+        for chunk in self._coldest_first():
             if chunk.copies or chunk.key in needed or chunk in listed:  # being copied is no use
                 continue
             if not chunk.is_evictable or (chunk.place and chunk.place in places):
@@ -120,14 +156,68 @@ class Eviction:
                 self.used(spared[::-1])
         return chunk
 
+    def _coldest_first(self) -> Iterator[Chunk]:
+        """All chunks in the order of their eviction, some more than once."""
+        followers_met: Counter[bytes] = Counter()
+        for chunk in self._in_order():
+            if self._deferred and self.followers[chunk.key] > followers_met[chunk.key]:
+                break
+            followers_met[chunk.parent] += 1
+            yield chunk
+        else:
+            return
+
+        self.settle()
+        yield from self._in_order()
+
+    def _in_order(self) -> Iterator[Chunk]:
+        idle = itertools.takewhile(self.is_idle, self._policy.victims()) if self.second_copies else ()
+        return itertools.chain(self._demoted, idle, self.second_copies, self.duplicates.victims())
+
+    def _take_deferred(self, chunks: Sequence[Chunk]) -> float:
+        """Forget the deferred uses of these chunks. Returns the time of the oldest, or else the current time."""
+        now = self._clock()
+        times = [self._deferred.pop(chunk.key, now) for chunk in chunks] if self._deferred else []
+        return min(times, default=now)
+
+    def _with_prefixes(
+        self, keys: Iterable[bytes], piece: Container[bytes] = (), cut: list[Chunk] | None = None
+    ) -> list[Chunk]:
+        """The held chunks of `keys` and their prefixes, each before its parent. If `cut` is given, a walk along a
+        prefix ends after `WALKED_MAX` chunks that are not in `piece`, and `cut` gets its last chunk."""
+        met: set[bytes] = set()
+        found: list[Chunk] = []
+        for key in keys:
+            if key in met or (chunk := self.chunks.get(key)) is None:
+                continue
+            if chunk.parent in met:  # the usual case, for keys in prompt order
+                met.add(key)
+                found.append(chunk)
+                continue
+
+            line, walked = [], 0
+            for before in lineage(self.chunks, key, met):
+                line.append(before)
+                walked += before.key not in piece
+                if cut is not None and walked > WALKED_MAX:
+                    cut.append(before)
+                    break
+            found += reversed(line)
+
+        found.reverse()
+        return found
+
     def _use(self, chunks: Sequence[Chunk]) -> None:
+        self._mark_used(chunks)
+        self.duplicates.used(chunks)
+
+    def _mark_used(self, chunks: Sequence[Chunk]) -> None:
         now = self._clock()
         for chunk in chunks:
             chunk.used_s = now
         for early in filter(None, (self._demoted, self.second_copies)):
             for chunk in chunks:
                 early.pop(chunk, None)
-        self.duplicates.used(chunks)
 
 
 def lineage(chunks: Mapping[bytes, Chunk], key: bytes, met: set[bytes]) -> Iterator[Chunk]:

@@ -26,7 +26,7 @@ touches the bytes. Runs on the agent's loop.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
 from kvmesh.store.chunk import Chunk, ReserveRefusal, StoreStats
@@ -34,6 +34,7 @@ from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 from kvmesh.store.keeps import KeptChunks
 from kvmesh.store.owners import OwnerState, Reservation
+from kvmesh.store.places import PrefixPlaces
 from kvmesh.store.retention import RetentionTable, later
 from kvmesh.store.room import RoomMaker
 
@@ -83,6 +84,7 @@ class Store:
         """Called when a chunk makes room for another, while it still has its retention."""
         self._copy = copy
         self._chunks = self.order.chunks
+        self._places = PrefixPlaces(self._chunks)
         self._slices: dict[bytes, set[bytes]] = {}  # by the keys of their chunks
         self._doomed: set[Chunk] = set()
         self._reserved: dict[tuple[bytes, Owner], Reservation] = {}
@@ -138,7 +140,7 @@ class Store:
         evicts_kept: bool = True,
         now: float = 0.0,
         place: int = 0,
-        places: Container[int] = (),
+        places: Collection[int] = (),
     ) -> int:
         """The offset of an extent that `owner` may write, or a `ReserveRefusal`. Evicts other chunks if necessary.
 
@@ -147,8 +149,10 @@ class Store:
         and others may write the same chunk concurrently; the first commit wins. A fetch reserves in this way: it may
         fail, so it must not block other writers. `whole`: see `Chunk`. Without `spares_prefix` the chunk may evict its
         own prefix. Without `evicts_kept` it is refused rather than evict a retained chunk. `place`: see `Chunk`.
-        `places`: those of its prompt up to there, whose chunks it does not evict.
+        It evicts no chunk at a place of its prefix. `places`: those that held chunks of its own chain may not show.
         """
+        if place:
+            self._places.extend(parent, key, place)
         if self.retention.expiring:
             self.retention.expire([whole or key], now)
         if not speculative and self.retention.holds(key):
@@ -170,7 +174,8 @@ class Store:
             and prefix_end not in self._refused
             and self._may_have_room(size_bytes)
         ):
-            offset = self._room.allocate(size_bytes, prefix_end, self._taken, places=places, evicts_kept=evicts_kept)
+            spared = self._places.up_to(key, prefix_end, places) if place else ()
+            offset = self._room.allocate(size_bytes, prefix_end, self._taken, places=spared, evicts_kept=evicts_kept)
         if belongings is None or offset is None:
             self._counts["refused"] += 1
             if spares_prefix:
@@ -254,6 +259,10 @@ class Store:
     def touch(self, keys: Iterable[bytes]) -> None:
         """The chunks `keys` were used."""
         self.order.used(keys)
+
+    def touch_piece(self, keys: Sequence[bytes]) -> None:
+        """As `touch`, for one of the many pieces in which a long prompt is saved or loaded."""
+        self.order.piece_used(keys)
 
     def release(self, owner: Owner, chunk: Chunk) -> bool:
         """Return one lease of `chunk`. False if `owner` has none."""
@@ -385,7 +394,7 @@ class Store:
         """All leases of one owner, each counted. An unknown owner has none."""
         belongings = self._owners.get(owner)
         if belongings is not None and belongings.together:
-            self.touch([chunk.key for chunk in belongings.together])
+            self.touch_piece([chunk.key for chunk in belongings.together])
             belongings.count()
         return {} if belongings is None else belongings.counted
 

@@ -19,6 +19,7 @@ from kvmesh.protocol.messages import KeepRequest
 from kvmesh.provenance.facts import Provenance
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.chunk import Chunk
+from kvmesh.store.eviction import DEFERRED_S_MAX
 from kvmesh.store.label_table import UNREADABLE_LABEL, label_set
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
@@ -131,7 +132,7 @@ class HeldChunks:
         if (purpose := self.peer_reads.purpose_of(key)) != "second copy":
             self._store.order.duplicates.read_by_peer(key)
         if purpose == "request":
-            self._disk.asked((key, key))  # the first request has saved it
+            self._disk.want([key])  # the first request has saved it
 
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
         """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
@@ -183,6 +184,8 @@ class HeldChunks:
             self._awaited.popitem(last=False)
         self.retention.sweep(now)
         self.retention.labels.sweep(now, self._store.is_written)
+        for store in self.indexes():
+            store.order.settle(DEFERRED_S_MAX)
         for disk in self._disk.disks:
             disk.sweep()
 

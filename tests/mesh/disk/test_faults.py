@@ -149,12 +149,12 @@ def test_no_flipped_bit_gets_through(folder: Path, rng: Any) -> None:
         page[:] = rng.randbytes(size)
         for number in range(500):
             key = number.to_bytes(32, "little")
-            assert await disk.write(Chunk(key, b"s" * 16, 0, size, checksum(page)), page)
+            assert await disk.write([(Chunk(key, b"s" * 16, 0, size, checksum(page)), page)])
             at = disk.index.get(key).offset + rng.randrange(size)
             flip(folder / "kvmesh/data", at, rng.randrange(8))
             landed = asyncio.get_running_loop().create_future()
-            disk.read(Want(key, room), lambda outcome, _, landed=landed: landed.set_result(outcome))
-            assert await landed is Outcome.CORRUPT
+            disk.read([Want(key, room)], landed.set_result)
+            assert await landed == [(Outcome.CORRUPT, 0)]
             assert disk.index.get(key) is None
         assert disk.counts["corrupt"] == 500
         await disk.close()

@@ -7,9 +7,7 @@ import json
 import mmap
 import shutil
 from pathlib import Path
-from typing import Any
 
-from kvmesh.disk.asked import AskedKeys
 from kvmesh.disk.disk import Disk
 from kvmesh.disk.record import HEAD, Record, pack, unpack_all
 from kvmesh.store.chunk import Chunk
@@ -52,15 +50,6 @@ def test_a_disk_of_the_first_format_opens(agents: LocalAgents, folder: Path) -> 
     assert agents.do(lambda: [chunk.pinned for chunk in node.agent.disk.disks[0].index.hottest()]) == [True, True]
 
 
-def test_keys_are_counted_to_two(rng: Any) -> None:
-    asked = AskedKeys()
-    keys = [rng.randbytes(32) for _ in range(1000)]
-    assert len(asked.add(keys)) < 10
-    assert not any(map(asked.is_wanted, keys[:10]))
-    assert len(asked.add(keys)) > 990
-    assert all(map(asked.is_wanted, keys[:10]))
-
-
 def test_a_copy_is_no_use_of_a_chunk() -> None:
     evicted: list[bytes] = []
     store = Store(4 * 4096, on_admit=lambda _: None, on_evict=lambda chunk: evicted.append(chunk.key))
@@ -93,7 +82,7 @@ def test_the_end_of_a_prompt_is_evicted_first_although_it_was_written_last(folde
                 chunk = Chunk(
                     name.ljust(32).encode(), b"s" * 16, 0, 4096, checksum(page), parent=parent.ljust(32).encode()
                 )
-                assert await disk.write(chunk, page)
+                assert await disk.write([(chunk, page)])
             disk.sweep()
         held = {chunk.key.decode().strip() for chunk in disk.index.hottest()}
         await disk.close()

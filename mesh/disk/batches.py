@@ -1,0 +1,79 @@
+"""What a disk's threads do in one call. Handing work to a thread and back costs the agent's loop more than the
+bookkeeping of a chunk, so each call takes several chunks."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from kvmesh.disk.volume import Volume
+from kvmesh.store.chunk import Chunk
+from kvmesh.transport.checksum import checksum
+from kvmesh.transport.interface import Want
+from kvmesh.transport.limits import MIB
+from kvmesh.transport.slices import extract_slice
+
+WRITE_CHUNKS_MAX: Final = 64
+WRITE_BYTES_MAX: Final = 64 * MIB
+WRITE_SHARE_MAX: Final = 1 / 16
+"""A batch of writes blocks its extents in memory and on the disk, so it takes at most this share of either."""
+READ_CHUNKS_MAX: Final = 16
+READ_BYTES_MAX: Final = 32 * MIB
+"""A batch of reads lands as a whole, and cannot be cancelled once it has begun."""
+
+T = TypeVar("T")
+Found = int | OSError | None
+"""The checksum of the bytes read; None if the chunk is corrupt on disk."""
+
+
+def batched(items: Iterable[T], size_of: Callable[[T], int], items_max: int, bytes_max: float) -> Iterator[list[T]]:
+    """`items` in order, in batches within both bounds. An item larger than `bytes_max` is a batch of its own."""
+    batch: list[T] = []
+    batch_bytes = 0
+    for item in items:
+        if batch and (len(batch) >= items_max or batch_bytes + size_of(item) > bytes_max):
+            yield batch
+            batch, batch_bytes = [], 0
+
+        batch.append(item)
+        batch_bytes += size_of(item)
+
+    if batch:
+        yield batch
+
+
+def write_chunks(volume: Volume, writes: Sequence[tuple[int, memoryview]]) -> tuple[int, OSError | None]:
+    """Write each view to its offset. Returns how many were written, and the error that the next one had."""
+    for count, (offset, view) in enumerate(writes):
+        try:
+            volume.write(offset, view)
+        except OSError as error:
+            return count, error.with_traceback(None)  # the traceback would keep a view of the arena alive
+    return len(writes), None
+
+
+def read_chunks(volume: Volume, reads: Sequence[tuple[Chunk, Want]]) -> list[Found]:
+    """Read each chunk, or its wanted part, into the want's buffer."""
+    found: list[Found] = []
+    for chunk, want in reads:
+        try:
+            found.append(_read(volume, chunk, want))
+        except OSError as error:
+            found.append(error.with_traceback(None))
+    return found
+
+
+def _read(volume: Volume, chunk: Chunk, want: Want) -> int | None:
+    part = want.part
+    whole = want.into if part is None else memoryview(mmap.mmap(-1, chunk.size_bytes))
+    for _ in range(2):  # a second read tells corruption on disk from a transient read error
+        volume.read(chunk.offset, whole)
+        if checksum(whole) != chunk.checksum:
+            continue
+        if part is None:
+            return chunk.checksum
+
+        want.into[:] = extract_slice(whole, part)
+        return checksum(want.into)
+    return None

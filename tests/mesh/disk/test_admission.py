@@ -1,0 +1,121 @@
+"""``--disk-write asked`` with long prompts: a hit ends at the first chunk that is missing."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from kvmesh.disk import asked
+from kvmesh.disk.asked import PROVING_RUN, AskedKeys
+from kvmesh.disk.threads import DiskThreads
+from tests.support import long_prompts
+from tests.support.agents import MIB
+from tests.support.long_prompts import chains, report, save, shard
+
+
+class Node:
+    def __init__(self, agents, folder):
+        self._agents = agents
+        self.agent = agents.start("a", memory=48 * MIB, disks=(f"{folder}:48MiB",))
+        self.mesh = agents.mesh("a")
+        agents.wait_for(lambda: self.agent.disk.usable)
+
+    def on_disk(self, prompt):
+        """The chunks that all shards have on disk, from the front, once nothing waits to be written."""
+        end = time.monotonic() + 120
+        while self._agents.do(lambda: self.agent.disk.offloader.unwritten):
+            assert time.monotonic() < end
+            time.sleep(0.02)
+        return self._agents.do(lambda: min(self.agent.disk.prefix_length(chain, 0) for chain in prompt))
+
+
+@pytest.fixture
+def node(agents, tmp_path):
+    return Node(agents, tmp_path)
+
+
+@pytest.mark.parametrize("tokens", [100_000, 250_000, 1_000_000])
+def test_the_second_request_admits_all_shards_of_a_prompt(tokens):
+    for seed in range(5):
+        keys, prompt = AskedKeys(), chains(tokens, seed)
+        assert sum(len(keys.add(chain)) for chain in prompt) == 0
+        assert min(len(keys.add(chain)) for chain in prompt) >= len(prompt[0]) - PROVING_RUN
+
+
+def test_a_prompt_is_admitted_after_other_requests_took_a_fifth_of_its_slots(monkeypatch):
+    monkeypatch.setattr(asked, "PLACES", 1 << 20)
+    keys, prompt = AskedKeys(), chains(1_000_000)
+    for seed in range(8):
+        for chain in chains(1_000_000, seed):
+            keys.add(chain)
+
+    assert min(len(keys.add(chain)) for chain in prompt) > 0.99 * len(prompt[0])
+
+
+def test_new_prompts_are_not_admitted_by_a_full_table(monkeypatch):
+    monkeypatch.setattr(asked, "PLACES", 1 << 16)
+    keys = AskedKeys()
+    admitted = sum(len(keys.add(chain)) for seed in range(20) for chain in chains(1_000_000, seed))
+
+    assert admitted <= 3  # of 625,000; only the first key of a chain is taken for known on its own
+
+
+def test_only_the_shared_prefix_of_two_prompts_is_admitted():
+    keys, (first, second, *_) = AskedKeys(), chains(100_000)
+    keys.add(first)
+
+    assert keys.add([*first[:100], *second[100:]]) == first[:100]
+
+
+def test_the_keys_that_wait_for_their_chunks_are_bounded(monkeypatch):
+    monkeypatch.setattr(asked, "WANTED_MAX", 100)
+    keys, chain = AskedKeys(), chains(100_000)[0]
+    keys.want(chain)
+
+    assert list(filter(keys.is_wanted, chain)) == chain[-100:]
+
+
+def test_a_long_prompt_reaches_the_disk_with_its_second_request_and_in_batches(node, monkeypatch):
+    prompt, calls, submit = chains(250_000), [], DiskThreads.submit
+    monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: calls.append(1) or submit(*arguments))
+    report(node.mesh, prompt)
+    save(node.mesh, prompt)
+    assert node.on_disk(prompt) == node.mesh.stats()["disk"]["written"] == 0
+
+    report(node.mesh, prompt)
+    assert node.on_disk(prompt) == len(prompt[0])
+    assert len(calls) < long_prompts.TP * len(prompt[0]) / 10
+
+
+def test_a_long_prompt_is_read_from_disk_in_batches(node, agents, monkeypatch):
+    prompt, calls, submit = chains(100_000, ranks=1), [], DiskThreads.submit
+    report(node.mesh, prompt)
+    report(node.mesh, prompt)
+    save(node.mesh, prompt)
+    assert node.on_disk(prompt) == 390
+    agents.do(lambda: node.agent.store.delete(set(prompt[0])))
+
+    monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: calls.append(1) or submit(*arguments))
+    with node.mesh.get(shard(0, 1), prompt[0], deadline_s=60) as hit:
+        assert hit.count == node.mesh.stats()["disk"]["read"] == 390
+    assert len(calls) < 390 / 4
+
+
+def test_a_prompt_that_is_saved_only_after_its_second_request_has_no_hole(node):
+    prompt = chains(250_000)
+    for requested in (prompt, prompt, chains(1_000_000, seed=1)):
+        report(node.mesh, requested)
+    save(node.mesh, prompt)
+
+    assert node.on_disk(prompt) == len(prompt[0])
+
+
+def test_a_prompt_that_is_requested_in_pieces_has_no_hole(node, agents):
+    (chain,) = prompt = chains(100_000, ranks=1)
+    save(node.mesh, prompt)
+    agents.do(lambda: node.agent.disk.asked(chain[:126] + chain[127:]))  # one key was forgotten
+
+    for first in range(0, len(chain), 128):
+        node.mesh.get(shard(0, 1), chain[first : first + 128]).close()
+    assert node.on_disk(prompt) == len(chain)

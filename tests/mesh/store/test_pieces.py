@@ -1,0 +1,119 @@
+"""A long prompt is saved in pieces. No piece walks its prefix, and yet the prefix is evicted last."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvmesh.store import eviction, places
+from kvmesh.store.chunk import ReserveRefusal
+from kvmesh.store.eviction import DEFERRED_S_MAX, WALKED_MAX, Eviction
+from kvmesh.store.store import Store
+from tests.support.long_prompts import PAGE, chains
+
+PIECE = 8
+
+
+class Memory:
+    def __init__(self, chunks):
+        self.evicted, self.now = [], 0.0
+        self.store = Store(
+            chunks * PAGE,
+            on_admit=lambda _: None,
+            on_evict=lambda chunk: self.evicted.append(chunk.key),
+            order=Eviction(lambda: self.now),
+        )
+        self.store.add_owner("writer")
+
+    def save(self, chain, first=0, end=None, *, has_places=False):
+        """As a session does for the puts of an engine. Returns how many chunks were refused."""
+        store, refused = self.store, 0
+        for at in range(first, len(chain) if end is None else end, PIECE):
+            keys, parents = chain[at : at + PIECE], [b"", *chain[: at + PIECE]][at : at + PIECE]
+            store.touch_piece((*keys, *parents))
+            for index, (key, parent) in enumerate(zip(keys, parents, strict=False), at + 1):
+                terms = {"place": index, "places": range(at + 1, index + 1)} if has_places else {}
+                refused += store.reserve("writer", key, b"", PAGE, parent=parent, **terms) == ReserveRefusal.FULL
+            for key in keys:
+                store.commit("writer", key, 0)
+            store.touch_piece(keys)
+        return refused
+
+
+@pytest.fixture
+def walked(monkeypatch):
+    """The chunks that walks along prefixes have visited."""
+    visited, lineage = [], eviction.lineage
+
+    def counted(*arguments):
+        for chunk in lineage(*arguments):
+            visited.append(chunk)
+            yield chunk
+
+    for module in (eviction, places):
+        monkeypatch.setattr(module, "lineage", counted)
+    return visited
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_last_pieces_of_a_million_tokens_walk_no_further_than_the_first(walked, is_full):
+    memory, (chain, older, *_) = Memory(4000), chains(1_024_000)
+    memory.save(older if is_full else [])
+    memory.store.touch(older)
+    memory.save(chain, 0, 3600, has_places=True)
+
+    walked.clear()
+    assert memory.save(chain, 3600, has_places=True) == 0
+    assert len(walked) <= 2 * (WALKED_MAX + PIECE + 1) * 400 / PIECE
+
+
+def test_a_prefix_whose_use_was_deferred_is_evicted_after_its_continuation():
+    memory, (chain, other, new, *_) = Memory(600), chains(256 * 400)
+    memory.save(chain, 0, 200)
+    memory.save(other, 0, 200)
+    memory.save(chain, 200, 400)
+
+    memory.save(new)
+    assert memory.evicted == [*other[199::-1], *chain[:199:-1]]
+
+
+def test_spills_and_drains_see_a_deferred_prefix_as_hot():
+    for order_of in (lambda store: list(store.order.victims()), lambda store: store.hottest()[::-1]):
+        memory, (chain, other, *_) = Memory(600), chains(256 * 400)
+        memory.save(chain, 0, 200)
+        memory.save(other, 0, 200)
+        memory.store.touch(other)
+        memory.save(chain, 200, 400)
+
+        assert [chunk.key for chunk in order_of(memory.store)] == [*other[199::-1], *chain[::-1]]
+
+
+def test_a_deferred_use_shows_after_a_while():
+    memory, chain = Memory(400), chains(256 * 400)[0]
+    memory.save(chain, 0, 200)
+    memory.store.touch(chain)
+    memory.now = 100.0
+    memory.save(chain, 200, 208)
+
+    memory.store.order.settle(DEFERRED_S_MAX)
+    assert memory.store.get(chain[0]).used_s == 0
+    memory.now += DEFERRED_S_MAX
+    memory.store.order.settle(DEFERRED_S_MAX)
+    assert memory.store.get(chain[0]).used_s == memory.now
+
+
+def test_a_deferred_use_does_not_undo_a_later_demotion():
+    memory, (chain, other, *_) = Memory(400), chains(256 * 200)
+    memory.save(other)
+    memory.save(chain)
+    memory.store.order.demote(chain[::-1])
+
+    memory.store.order.settle()
+    assert [chunk.key for chunk in memory.store.order.victims()][:200] == chain[::-1]
+
+
+def test_a_shard_that_is_far_ahead_does_not_evict_the_prefix_of_another():
+    memory, (slow, fast, *_) = Memory(400), chains(256 * 400)
+    memory.save(slow, 0, 96, has_places=True)
+
+    assert memory.save(fast, has_places=True) == 96
+    assert not memory.evicted

@@ -1,0 +1,42 @@
+"""Prompts with the chunk counts of real deployments, in chunks of one page."""
+
+from __future__ import annotations
+
+import random
+
+import kvmesh
+
+CHUNK_TOKENS = 256
+PAGE = 4096
+TP = 8
+
+
+def shard(rank: int, ranks: int = TP) -> kvmesh.Namespace:
+    return kvmesh.Namespace(
+        model="m",
+        revision="1",
+        dtype="uint8",
+        layers=1,
+        kv_heads=ranks,
+        head_dim=1,
+        layout="pages",
+        chunk_tokens=CHUNK_TOKENS,
+        shard=(rank, ranks),
+        tensors={"pages": kvmesh.TensorSpec("uint8", (PAGE,))},
+    )
+
+
+def chains(tokens: int, seed: int = 0, ranks: int = TP) -> list[list[bytes]]:
+    """The keys of one prompt for each shard. They are random, which is faster than hashing tokens."""
+    rng = random.Random(seed)
+    return [[rng.randbytes(32) for _ in range(tokens // CHUNK_TOKENS)] for _ in range(ranks)]
+
+
+def save(mesh: kvmesh.Mesh, prompt: list[list[bytes]]) -> None:
+    for rank, chain in enumerate(prompt):
+        assert not mesh.put(shard(rank, len(prompt)), dict.fromkeys(chain, lambda _view: None)).refused
+
+
+def report(mesh: kvmesh.Mesh, prompt: list[list[bytes]]) -> None:
+    """Count one request, as an engine does."""
+    mesh.report_request(shard(0, len(prompt)), prompt, prompt_tokens=len(prompt[0]) * CHUNK_TOKENS + 1)
