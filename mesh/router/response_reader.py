@@ -63,6 +63,10 @@ class ResponseReader:
         return self.has_output and b"data:" in lines and b"event: ping" not in lines
 
     def _read(self, text: bytes) -> None:
+        if text.strip() == b"[DONE]":  # vLLM's /v1/completions sends no event for an abort before the first token
+            self.fault = "" if self.has_output else ABORTED
+            return
+
         try:
             event = msgspec.json.decode(text)
             response = event.get("response") or event

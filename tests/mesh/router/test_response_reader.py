@@ -38,3 +38,11 @@ def test_events_are_read_however_they_are_split(path, size):
 def test_a_whole_response(status, body, expected):
     (reader := ResponseReader(status, {})).feed(body)
     assert (reader.has_output, reader.fault) == expected
+
+
+@pytest.mark.parametrize(("events", "expected"), [([], (False, ABORTED)), ([{"choices": [{"text": "a"}]}], (True, ""))])
+def test_the_end_of_a_stream_is_no_output(events, expected):
+    reader = ResponseReader(200, {"content-type": "text/event-stream"})
+    reader.feed(b"".join(map(event, events)) + b"data: [DONE]\n\n")
+
+    assert (reader.has_output, reader.fault) == expected
