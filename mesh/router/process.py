@@ -41,6 +41,7 @@ from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq
 from kvmesh.transport.errors import KVMeshError, SettingsError
 from kvmesh.transport.supervisor import report_error, supervised_task
+from kvmesh.web.closing import close_server
 from kvmesh.web.malformed import new_protocol
 
 PREFETCH_TIMEOUT_S: Final = 1.0
@@ -250,5 +251,5 @@ async def _listen(stack: AsyncExitStack, settings: RouterSettings, app: web.Appl
         )
     except OSError as error:
         raise SettingsError(f"--port {settings.port}: {error.strerror}; use another port") from None
-    stack.callback(server.close)
+    stack.push_async_callback(close_server, server)
     return join_host_port(host, server.sockets[0].getsockname()[1])

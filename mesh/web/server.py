@@ -19,6 +19,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import MIB
+from kvmesh.web.closing import close_server
 from kvmesh.web.guard import READY_PATH, Guard
 from kvmesh.web.malformed import new_protocol
 
@@ -51,7 +52,7 @@ async def serve(
     server = await asyncio.get_running_loop().create_server(accept, sock=listening)
 
     async def close() -> None:
-        server.close()
+        await close_server(server)
         await runner.cleanup()
 
     return close

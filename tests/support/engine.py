@@ -18,6 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from kvmesh.router.engine import Attempt
+from kvmesh.web.closing import close_server
 from tests.support.ports import free_port
 
 
@@ -34,6 +35,12 @@ def tokens_of(document: dict[str, Any]) -> list[int]:
     else:
         text = document["prompt"]
     return list(text.encode())
+
+
+async def stop_sites(runner: web.BaseRunner) -> None:
+    """Stop listening, so that no connection is accepted while `runner` is cleaned up."""
+    for site in runner.sites:
+        await close_server(site._server)
 
 
 def occupy(engine, requests=1) -> None:
@@ -91,6 +98,8 @@ class StubEngine:
 
     async def stop(self) -> None:
         """Nobody answers any more."""
+        if self._server.runner:
+            await stop_sites(self._server.runner)
         await self._server.close()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:

@@ -24,6 +24,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
 from kvmesh.routing.route import PromptRouter
+from tests.support.engine import stop_sites
 from tests.support.ports import free_port
 
 CHAT, MESSAGES, RESPONSES = APIS = "/v1/chat/completions", "/v1/messages", "/v1/responses"
@@ -77,6 +78,7 @@ class Stub:
     async def stop(self):
         if runner := self.runner:
             self.runner = None
+            await stop_sites(runner)
             await runner.cleanup()
 
     def load(self):
