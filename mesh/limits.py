@@ -6,7 +6,7 @@ from kvmesh.transport.limits import GIB
 
 AGENT_PROTOCOL_VERSION_MIN: Final = 11
 """Clients and agents from this version on work with each other, in the lower one of their versions."""
-AGENT_PROTOCOL_VERSION: Final = 14
+AGENT_PROTOCOL_VERSION: Final = 15
 """Of the messages between a client and its agent, over the unix socket."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096
@@ -20,8 +20,8 @@ CLIENT_REPLY_GRACE_S: Final = 5.0
 GET_DEADLINE_DEFAULT_S: Final = 0.5
 ENGINE_DEADLINE_MIN_S: Final = 0.05
 """The shortest deadline that an engine derives. With less, a busy scheduler alone would turn a hit into a miss."""
-ENGINE_DEADLINE_MAX_S: Final = 30.0
-"""The longest deadline that an engine derives."""
+ENGINE_STALL_S_MAX: Final = 30.0
+"""How long an engine waits at most for a load that makes no progress."""
 SESSION_SPACES_MAX: Final = 256
 """Namespaces that are open on one connection. For a further one, client and agent both forget the oldest."""
 LEASE_S_DEFAULT: Final = 30.0

@@ -48,7 +48,7 @@ READ_WINDOW_BYTES_MAX: Final = 64 * MIB
 holder."""
 READS_PER_CONNECTION_MAX: Final = 64
 """Reads that a holder serves at the same time on one connection."""
-READS_SERVED_MAX: Final = 1024
+READS_SERVED_MAX: Final = 4096
 """Reads that one holder serves at the same time, for all readers."""
 CALLS_PER_PEER_MAX: Final = 256
 CALLS_SERVED_MAX: Final = 1024

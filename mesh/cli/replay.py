@@ -83,6 +83,15 @@ def replay(
     prefill: Annotated[
         float, typer.Option(metavar="TOKENS/S", help="Prefill throughput per node.")
     ] = PREFILL_TOKENS_PER_S,
+    prefill_halves_at: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="TOKENS",
+            help="The position in a prompt at which attention has halved --prefill; about 57000 for Llama 70B.",
+            show_default="one throughput at all positions",
+        ),
+    ] = None,
     output_token_ms: Annotated[
         float, typer.Option(min=0, metavar="MS", help="Time per output token (TPOT).")
     ] = OUTPUT_TOKEN_MS,
@@ -178,10 +187,11 @@ def replay(
         cache_nodes=cache_nodes,
         cache_chunks=cache_chunks or capacity_chunks,
         quotas=quotas,
+        prefill_slowdown=1 / prefill_halves_at if prefill_halves_at else 0.0,
     )
-    best_hit_rate, tokens = unbounded(requests, chunk_tokens)
+    best_hit_rate, work = unbounded(requests, chunk_tokens, machine.prefill_slowdown)
     span_s = (requests[-1].timestamp - requests[0].timestamp) / 1000
-    speed = 1.0 if load is None or not span_s else span_s * load * nodes * prefill / tokens
+    speed = 1.0 if load is None or not span_s else span_s * load * nodes * prefill / work
     random = Random(seed)  # noqa: S311 - it breaks ties, and draws hints
     keeps = hints(requests, chunk_tokens, keep, random) if keep else ()
     run = Replay(nodes, capacity_chunks, machine, POLICIES[policy], random)

@@ -125,6 +125,8 @@ class AgentSocket:
         """Set by the pool."""
         self.closed = False
         """It cannot be used for another call."""
+        self.is_lost = False
+        """The agent has disconnected, or did not respond."""
         self.welcome: protocol.Welcome
         self.arena_fd: int
         self._socket: socket.socket
@@ -289,6 +291,7 @@ class AgentSocket:
                 self._sending.release()
 
     def _lost(self, what: str) -> AgentUnavailableError:
+        self.is_lost = True
         self.close()
         return AgentUnavailableError(f"the agent at {self.path} {what}: is `kvmesh agent` running?")
 

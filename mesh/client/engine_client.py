@@ -7,7 +7,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -34,6 +34,9 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S, KEY_BYTES
 if TYPE_CHECKING:
     from kvmesh.client.cuda import CopyPath
     from kvmesh.protocol.reasons import Reason
+
+REPORT_KEYS_MAX: Final = 120_000
+"""The chunk keys in one message of a request's report: nearly all that a frame holds."""
 
 ReplyT = TypeVar("ReplyT", bound=protocol.Message)
 
@@ -112,11 +115,12 @@ class EngineClient(ClusterClient):
         `is_warm_up`: list the request, but do not count it. `is_handover`: another engine has prefilled and counted it,
         so count it only if chunks are missing. `label`: for `purge`; all of `chains` get it, also when stored later.
         """
+        first, *further = _in_frames([pack_keys(one) for one in chains])
         with self._connection(space) as connection:
             report = protocol.RequestReport(
                 connection.next_id(),
                 space_id=space.id_bytes if space else b"",
-                chains=[pack_keys(one) for one in chains],
+                chains=first,
                 part=None if part is None else slice_numbers(part.slice),
                 prompt_tokens=prompt_tokens,
                 engine_tokens=engine_tokens,
@@ -129,6 +133,13 @@ class EngineClient(ClusterClient):
                 label=checked_label(connection, label),
             )
             self._call(connection, report, protocol.CountReply)
+
+            if further and connection.welcome.version < protocol.STREAMS_VERSION:
+                _warn_of_long_reports(connection.welcome.node)
+                return
+            for some in further:
+                more = msgspec.structs.replace(report, id=connection.next_id(), chains=some, is_continued=True)
+                self._call(connection, more, protocol.CountReply)
 
     def _report_prompt(
         self, tag: PromptTag, tokens: int, chains: Mapping[bytes, Sequence[bytes]], *, is_prefill: bool = False
@@ -145,6 +156,11 @@ class EngineClient(ClusterClient):
         """The prefill throughput, in tokens per second, of peers that have chunks of `space`; None if unknown."""
         rate: float | None = self._ask(queries.PeersRateQuery(space.id_bytes))["prefill_tokens_per_s"]
         return rate
+
+    def _peers_prefill_cost(self, space: Namespace) -> tuple[float | None, float]:
+        """The same as the fields of a `PrefillCost`. Older agents know one rate for all positions."""
+        found = self._ask(queries.PeersRateQuery(space.id_bytes))
+        return found.get("start_tokens_per_s", found["prefill_tokens_per_s"]), found.get("prefill_slowdown", 0.0)
 
     def await_chunks(
         self, node: str, keys: Sequence[bytes], *, known: int = 0, wait_s: float = 0.0
@@ -264,10 +280,32 @@ def _warn_of_late_labels(node: str) -> None:
     )
 
 
-def check_terms(deadline_s: float, prefill_tokens_per_s: float | None) -> None:
+@functools.lru_cache(1)
+def _warn_of_long_reports(node: str) -> None:
+    log.warning(
+        "the agent %r takes only the first %d chunk keys of a request's report, so it does not offload or label all "
+        "layers of very long prompts: upgrade the agent",
+        node,
+        REPORT_KEYS_MAX,
+    )
+
+
+def _in_frames(chains: Sequence[bytes]) -> list[list[bytes]]:
+    """Packed chains in groups that each fit into one message. There is at least one group."""
+    groups: list[list[bytes]] = [[]]
+    for chain in chains:
+        if sum(map(len, groups[-1])) + len(chain) > REPORT_KEYS_MAX * KEY_BYTES:
+            groups.append([])
+        groups[-1].append(chain)
+    return groups
+
+
+def check_terms(deadline_s: float, prefill_tokens_per_s: float | None, stall_s: float | None = None) -> None:
     """Raises `CallerError` if these are no terms of a get."""
     if not isinstance(deadline_s, (int, float)) or not 0 <= deadline_s <= DEADLINE_MAX_S:
         raise CallerError(f"deadline_s is {deadline_s!r}: use seconds, from 0 to {DEADLINE_MAX_S:g}")
+    if stall_s is not None and not (isinstance(stall_s, (int, float)) and stall_s > 0):
+        raise CallerError(f"stall_s is {stall_s!r}: use seconds, more than 0")
     rate = prefill_tokens_per_s
     if rate is not None and (not isinstance(rate, (int, float)) or not rate > 0):
         raise CallerError(f"prefill_tokens_per_s is {rate!r}: use tokens per second, more than 0")

@@ -46,14 +46,15 @@ class Hit:
         arena: Arena,
         space: Namespace,
         chain: Sequence[bytes],
-        deadline_s: float,
+        report_s: float,
         on_settled: Callable[[AgentSocket], None],
         leases: HitLeases,
         *,
         part: Part | None = None,
         verify: bool = True,
     ) -> None:
-        """Made by `Mesh.get`. `on_settled` takes the connection back after the last report."""
+        """Made by `Mesh.get`. `report_s`: the longest time between two reports. `on_settled` takes the connection back
+        after the last report."""
         self.space = space
         self.part = part
         """The requested part of each chunk, or None for whole chunks."""
@@ -61,7 +62,7 @@ class Hit:
         self._connection = connection
         self._arena, self._pinned = arena, connection.arenas.pinned
         self._chunk_bytes = space.chunk_bytes
-        self._wait_s = deadline_s + CLIENT_REPLY_GRACE_S
+        self._wait_s = report_s + CLIENT_REPLY_GRACE_S
         self._on_settled = on_settled
         self._chain = chain
         self._offsets: list[int] = []

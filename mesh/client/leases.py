@@ -23,6 +23,8 @@ from kvmesh.transport.errors import AgentUnavailableError, LeaseError
 from kvmesh.transport.supervisor import supervised_thread
 
 RENEWALS_PER_LEASE = 3
+RETRIES_PER_LEASE = 30
+"""After a renewal without an answer, the next one comes sooner: a busy agent must not cost the leases."""
 
 
 class Renewable(Protocol):
@@ -93,9 +95,9 @@ class LeaseRenewer:
             thread.join()
 
     def _run(self) -> None:
-        idle = False
+        idle = has_failed = False
         while True:
-            self._wake.wait(self._lease_s / RENEWALS_PER_LEASE)
+            self._wake.wait(self._lease_s / (RETRIES_PER_LEASE if has_failed else RENEWALS_PER_LEASE))
             self._wake.clear()
             living = list(self._living.values())
             if not living and (idle or self._closed):
@@ -104,16 +106,16 @@ class LeaseRenewer:
                         self._thread = None
                         break
             idle = not living
-            if living:
-                self._renew(living)
+            has_failed = bool(living) and not self._renew(living)
         self._end()
 
-    def _renew(self, living: list[Renewable]) -> None:
+    def _renew(self, living: list[Renewable]) -> bool:
+        """Returns whether the agent has answered."""
         asked_s = time.monotonic()
         begun = [leases.begun for leases in living]
         answer = self._exchange([(leases.session, leases.get) for leases in living])
         if answer is None:
-            return  # the leases end by the clock, unless a later answer comes in time
+            return False  # the leases end by the clock, unless a later answer comes in time
         epoch, lasting = answer
         for leases, known, lasts in zip(living, begun, lasting, strict=True):
             if leases.epoch != epoch:
@@ -123,6 +125,7 @@ class LeaseRenewer:
                 leases.last_until(asked_s + self._lease_s)
             elif known:
                 leases.last_until(0.0)
+        return True
 
 
 class HitLeases:

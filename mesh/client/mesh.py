@@ -123,8 +123,7 @@ class Mesh(EngineClient):
         node; peers keep their copies. Both also apply to chunks that are already cached, and the longer time wins.
         `label`: for `purge`; it is stored with each chunk. With `is_whole`, the chunks end a prompt, and `label` is
         also that prompt's display name. `beside`: if a prompt has several chains, as with tensor parallelism, pass the
-        same one with each, from its start up to the position of the last of `chunks`. They then do not evict each
-        other's prefixes.
+        same one with each, up to the position of the last of `chunks`. They then do not evict each other's prefixes.
 
         Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
@@ -195,6 +194,9 @@ class Mesh(EngineClient):
         prefill_tokens_per_s: float | None = None,
         verify: bool = True,
         is_reported: bool = False,
+        stall_s: float | None = None,
+        parent: bytes = b"",
+        is_transient: bool = False,
     ) -> Hit:
         """Return the longest prefix of `chain` (chunk keys) that can be on this node within `deadline_s` seconds.
 
@@ -203,8 +205,14 @@ class Mesh(EngineClient):
         `prefill_tokens_per_s`: your prefill throughput. Chunks that are faster to recompute are not fetched.
         `verify`: check each chunk's checksum before returning its view (about 25 GB/s).
         `is_reported`: you will call `report_request` for this request, so the statistics do not count the get too.
+        `stall_s`: end earlier if the peers that have the next chunk send nothing for this many seconds.
+
+        To load a long prompt in pieces, pass the key before each piece as `parent`, so that the prefix is evicted last.
+        For pieces that will not fit into memory, pass `is_transient` instead: once released, they are evicted first.
         """
-        check_terms(deadline_s, prefill_tokens_per_s)
+        check_terms(deadline_s, prefill_tokens_per_s, stall_s)
+        if parent:
+            pack_keys([parent])
         self._check_size(space)
         blob = pack_keys(chain)
         asked_s = time.monotonic()
@@ -220,6 +228,7 @@ class Mesh(EngineClient):
             now = time.monotonic()
             lasts_until_s = now + self._lease_s
             deadline_s = max(0.0, deadline_s - (now - asked_s))  # other gets may have had all connections
+            deadline_s, stall_s = _times_for(connection, deadline_s, stall_s)
             connection.send(
                 protocol.GetRequest(
                     id_,
@@ -230,13 +239,16 @@ class Mesh(EngineClient):
                     prefill_tokens_per_s,
                     None if part is None else slice_numbers(part.slice),
                     is_reported,
+                    stall_s,
+                    bytes(parent),
+                    is_transient,
                 )
             )
             # The agent is working meanwhile.
             arena = connection.arenas.readable
             leases = HitLeases(connection, id_, lasts_until_s, self._renewals.discard)
-            give_back = self._pool.put_back
-            hit = Hit(connection, arena, space, tuple(chain), deadline_s, give_back, leases, part=part, verify=verify)
+            give_back, report_s = self._pool.put_back, stall_s or deadline_s
+            hit = Hit(connection, arena, space, tuple(chain), report_s, give_back, leases, part=part, verify=verify)
         except BaseException:
             connection.close()  # the reply may still come, and would be taken for that to the next request
             self._pool.put_back(connection)
@@ -295,15 +307,17 @@ class Mesh(EngineClient):
         *,
         deadline_s: float = PREFETCH_DEADLINE_DEFAULT_S,
         prefill_tokens_per_s: float | None = None,
+        stall_s: float | None = None,
     ) -> int:
         """Start fetching the cached prefix of `chain` from peers, without waiting. Returns how many chunks are in
-        transit. `deadline_s` and `prefill_tokens_per_s` are as for `get`."""
-        check_terms(deadline_s, prefill_tokens_per_s)
+        transit. The other arguments are as for `get`."""
+        check_terms(deadline_s, prefill_tokens_per_s, stall_s)
         self._check_size(space)
         with self._connection(space) as connection:
             blob = pack_keys(chain)
+            deadline_s, stall_s = _times_for(connection, deadline_s, stall_s)
             request = protocol.PrefetchRequest(
-                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s
+                connection.next_id(), space.id_bytes, blob, deadline_s, prefill_tokens_per_s, stall_s
             )
             return self._call(connection, request, protocol.CountReply).chunks
 
@@ -433,7 +447,7 @@ class Mesh(EngineClient):
         try:
             if self._renewing is None or self._renewing.gone():
                 self._end_renewing()
-                self._renewing = AgentSocket(self.socket, timeout_s=self._timeout_s)
+                self._renewing = AgentSocket(self.socket, timeout_s=max(self._timeout_s, CLIENT_REPLY_GRACE_S))
                 os.close(self._renewing.arena_fd)
             connection = self._renewing
             lasting: list[bool] = []
@@ -483,6 +497,13 @@ class Mesh(EngineClient):
             answer = self._call(connection, request, protocol.QueryReply)
         document: dict[str, Any] = msgspec.json.decode(answer.body)
         return document
+
+
+def _times_for(connection: AgentSocket, deadline_s: float, stall_s: float | None) -> tuple[float, float | None]:
+    """The deadline and stall time to send. An older agent does not watch progress, so it gets the shorter of both."""
+    if stall_s is None or stall_s >= deadline_s:
+        return deadline_s, None
+    return (deadline_s, stall_s) if connection.welcome.version >= protocol.STREAMS_VERSION else (stall_s, None)
 
 
 def _check_keep(keep_s: float | None) -> None:

@@ -34,6 +34,8 @@ class Pool:
         self._idle: deque[AgentSocket] = deque()
         self._socket = path
         self._timeout_s = timeout_s
+        self._is_responsive = False
+        """The agent has answered, and has not failed since. If it is slow to greet a connection, it is only busy."""
         self._mapping = threading.Lock()
         self._watch: Watchdog | None = None  # while an arena is mapped
         self._closed = False
@@ -57,7 +59,7 @@ class Pool:
                 if not connection.gone():
                     return connection
                 connection.close()
-            connection = AgentSocket(self._socket, timeout_s=self._timeout_s)
+            connection = self._connect()
             self._map(connection)
         except BaseException:
             self._slots.put(None)
@@ -68,6 +70,8 @@ class Pool:
         """The call is over. Safe in a finaliser."""
         if not connection.closed:
             self._idle.append(connection)
+        elif connection.is_lost:
+            self._is_responsive = False
         self._slots.put(None)
         if self._closed:
             self._retire_idle()
@@ -86,6 +90,17 @@ class Pool:
         """See `kvmesh.client.connection.forget_in_child`."""
         self._idle.clear()
         self._arenas = {}
+
+    def _connect(self) -> AgentSocket:
+        timeout_s = max(self._timeout_s, CLIENT_REPLY_GRACE_S) if self._is_responsive else self._timeout_s
+        try:
+            connection = AgentSocket(self._socket, timeout_s=timeout_s)
+        except AgentUnavailableError:
+            self._is_responsive = False
+            raise
+
+        self._is_responsive = True
+        return connection
 
     def _pop_idle(self) -> AgentSocket | None:
         try:

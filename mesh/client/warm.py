@@ -40,8 +40,8 @@ WARM_SETTLE_S: Final = 3.0
 WARM_DISK_WAIT_S: Final = 30.0
 """For retained chunks that are on their way to a disk."""
 COUNTED_KEYS_MAX: Final = 1024
-ENGINE_TIMEOUT_S: Final = 600.0
-"""For one document."""
+ENGINE_TIMEOUT_S: Final = 3600.0
+"""For one document. A million tokens take six minutes on eight H100s, and may queue behind others."""
 CHARS_PER_TOKEN: Final = 3
 """For engines that do not count the tokens of a text."""
 UNWANTED: Final = frozenset(

@@ -116,7 +116,7 @@ class Disk:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                index, contents, spaces = await loop.run_in_executor(self.writer, self._load)
+                index, contents, tables, spaces = await loop.run_in_executor(self.writer, self._load)
                 break
             except DiskInUseError as error:
                 if not self._waits:
@@ -126,7 +126,7 @@ class Disk:
             except SettingsError as error:
                 self._put_out(str(error))
                 return
-        self._adopt(index, contents)
+        self._adopt(index, contents, tables)
         self.spaces.loaded(spaces)
 
     @property
@@ -354,24 +354,29 @@ class Disk:
         index.add_owner(self)
         return index
 
-    def _load(self) -> tuple[Store, loading.Contents, dict[str, Any]]:
+    def _load(self) -> tuple[Store, loading.Contents, loading.Tables, dict[str, Any]]:
         """In the writer's thread: the index, the records, and the namespaces."""
         self._opened = Volume(self.path, self.size_bytes)
         contents, index = loading.load(self.volume), self._new_index()
         loading.restore(index, contents)
-        return index, contents, self.volume.load_spaces()
+        return index, contents, loading.tables_of(index, contents), self.volume.load_spaces()
 
-    def _adopt(self, index: Store, contents: loading.Contents) -> None:
+    def _adopt(self, index: Store, contents: loading.Contents, tables: loading.Tables) -> None:
         """Use the loaded index. The records' pins, hints and TTLs are merged with those set during loading."""
-        table, records = self._retention, (one for one in contents.live.values() if one.key not in self._deleted)
-        changed = restore_terms(records, table, self._unpinned)
+        table, numbers = self._retention, tables.numbers
+        changed_meanwhile = (*table.pinned, *table.kept, *table.expiring, *table.labels.sets, *self._unpinned)
+        records = {one.key: one for one in tables.with_terms}
+        records |= {key: contents.live[numbers[key]] for key in changed_meanwhile if key in numbers}
+        changed = restore_terms(
+            (one for key, one in records.items() if key not in self._deleted), table, self._unpinned
+        )
+
         self.index, self._next, self._is_loaded = index, contents.table_length, True
-        self._records = {one.key: number for number, one in contents.live.items()}
-        self._free = sorted(set(range(self._next)) - contents.live.keys() - contents.dead.keys())
-        self.counts["loaded"], self.loaded_bytes = len(self._records), index.stats().chunk_bytes
+        self._records, self._free = numbers, tables.free
+        self.counts["loaded"], self.loaded_bytes = len(numbers), sum(index.space_bytes.values())
         index.delete(self._deleted)
-        retained = [one.key for one in index.hottest() if one.key in table.pinned or one.key in table.kept]
-        index.retain(retained, pins=True)
+
+        index.retain([key for key in records if key in table.pinned or key in table.kept], pins=True)
         self._save_records(changed)
         for offset, size_bytes, number in loading.to_erase(contents, index.extents):
             self.eraser.add(offset, size_bytes, number)

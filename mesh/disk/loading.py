@@ -14,6 +14,7 @@ from kvmesh.disk.volume import Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import ExtentAllocator, page_aligned
+from kvmesh.store.label_table import unpack_labels
 from kvmesh.store.store import Store
 
 log = logging.getLogger(__name__)
@@ -26,6 +27,17 @@ class Contents(NamedTuple):
     dead: dict[int, Record]
     """Deleted or expired: their bytes are still to be erased."""
     table_length: int
+
+
+class Tables(NamedTuple):
+    """What a disk keeps of its records. With a million of them, making this would stall the loop for seconds."""
+
+    numbers: dict[bytes, int]
+    """The number of each chunk's record."""
+    free: list[int]
+    """The numbers that no record has, in order."""
+    with_terms: list[Record]
+    """The records with a pin, a retention hint, a TTL or a label, the most recently used first."""
 
 
 def load(volume: Volume) -> Contents:
@@ -61,6 +73,19 @@ def restore(index: Store, contents: Contents) -> None:
     index.restore(chunks, [one.key for one in sorted(records, key=lambda one: -one.used_s)])
     for chunk, one in zip(chunks, records, strict=True):
         chunk.used_s = min(chunk.used_s, one.used_s + offset_s) if chunk.used_s else 0.0  # 0: the order has no clock
+
+
+def tables_of(index: Store, contents: Contents) -> Tables:
+    """`index`: after `restore`."""
+    numbers = {one.key: number for number, one in contents.live.items()}
+    taken = contents.live.keys() | contents.dead.keys()
+    free = [number for number in range(contents.table_length) if number not in taken]
+
+    records = (contents.live[numbers[chunk.key]] for chunk in index.hottest())
+    with_terms = [
+        one for one in records if one.is_pinned or one.expires_s or one.kept_until_s or unpack_labels(one.labels)
+    ]
+    return Tables(numbers, free, with_terms)
 
 
 def to_erase(contents: Contents, extents: ExtentAllocator) -> Iterator[tuple[int, int, int]]:

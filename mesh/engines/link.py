@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from kvmesh.client.connection import forget_in_child
+from kvmesh.limits import ARENA_BYTES_DEFAULT
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
 
 if TYPE_CHECKING:
@@ -31,6 +32,8 @@ ENGINE_RECONNECT_INTERVAL_MIN_S: Final = 1.0
 """How long an engine goes without the mesh after the first failure."""
 ENGINE_RECONNECT_INTERVAL_MAX_S: Final = 4.0
 """So an engine soon uses an agent that was restarted. One that hangs costs an eighth of the time."""
+CACHED_SHARE: Final = 3 / 4
+"""Of a load that is larger than this share of the agent's memory, the rest is evicted as soon as it was copied."""
 
 
 @dataclass(slots=True)
@@ -81,22 +84,30 @@ class AgentLink:
         self._mesh = None
 
     @contextmanager
-    def use(self) -> Iterator[Mesh]:
+    def use(self, *, has_reply: bool = True) -> Iterator[Mesh]:
         """The connection, for one exchange with the agent. If that fails, the next one has to wait.
 
         Raises `AgentUnavailableError`: at once while it is too early to try again.
         """
         mesh = self._connected()
-        try:
+        with self.watching(has_reply=has_reply):
             if self._is_lost:
                 self._confirm_return(mesh)
             yield mesh
+
+    @contextmanager
+    def watching(self, *, has_reply: bool = True) -> Iterator[None]:
+        """Note whether the agent fails in this block. `has_reply`: else the block's end proves nothing."""
+        try:
+            yield
         except AgentUnavailableError as error:
             with self._lock:
                 self._postpone(str(error))
             raise
-        with self._lock:
-            self._interval_s = ENGINE_RECONNECT_INTERVAL_MIN_S
+
+        if has_reply:
+            with self._lock:
+                self._interval_s = ENGINE_RECONNECT_INTERVAL_MIN_S
 
     def load(
         self, space: Namespace, keys: Sequence[bytes], copy: Callable[[int, Any], None], **terms: Any
@@ -106,62 +117,21 @@ class AgentLink:
         `copy` may raise `KVMeshError` to end the load. Such errors are part of the result, and never raised here.
         """
 
-        def take(hit: Hit, loaded: LoadedChunks) -> None:
-            for view in hit:
-                copy(loaded.count, view)
-                loaded.count += 1
-                del view  # its lease ends with it
+        return self.open_load(space, keys, **terms).copy(copy)
 
-        return self._load(space, keys, take, terms)
-
-    def load_batches(
-        self,
-        space: Namespace,
-        keys: Sequence[bytes],
-        chunks_max: int,
-        copy: Callable[[int, Any], Callable[[], object]],
-        **terms: Any,
-    ) -> LoadedChunks:
-        """As `load`, but `copy` gets the flat bytes of up to `chunks_max` chunks. It returns a function that waits for
-        its copy, which is called only after the next copy has begun."""
-
-        def take(hit: Hit, loaded: LoadedChunks) -> None:
-            waits: list[Callable[[], object]] = []
-
-            def finish(wait: Callable[[], object]) -> None:
-                count, loaded.count = loaded.count, 0  # if it raises, no chunk counts
-                wait()
-                loaded.count = count
-
-            try:
-                for batch in hit._batches(chunks_max):  # noqa: SLF001 - its views have no leases of their own
-                    waits.append(copy(loaded.count, batch))
-                    loaded.count += len(batch)
-                    if waits[1:]:
-                        finish(waits.pop(0))
-            finally:
-                for wait in waits:
-                    finish(wait)
-
-        return self._load(space, keys, take, terms)
-
-    def _load(
-        self, space: Namespace, keys: Sequence[bytes], take: Callable[[Hit, LoadedChunks], None], terms: dict[str, Any]
-    ) -> LoadedChunks:
-        loaded = LoadedChunks()
+    def open_load(self, space: Namespace, keys: Sequence[bytes], **terms: Any) -> OpenLoad:
+        """Begin a get, whose chunks are copied later. Errors are kept for its result, and never raised here."""
         try:
-            with self.use() as mesh, mesh.get(space, keys, **terms) as hit:
-                take(hit, loaded)
-                loaded.fetched, loaded.bytes_moved, loaded.reason = hit.fetched, hit.bytes_moved, hit.reason
-                loaded.missing = next(iter(hit.missing), "")
-        except LeaseError as error:
-            # This process was stopped meanwhile, so other chunks may have been copied.
-            loaded = LoadedChunks(reason=str(error), error=error.with_traceback(None))
+            with self.use(has_reply=False) as mesh:
+                return OpenLoad(self, mesh.get(space, keys, **terms))
         except KVMeshError as error:
-            # The chunks that arrived before are whole and verified.
-            # Its traceback would keep the last view, and so its lease.
-            loaded.reason, loaded.error = str(error), error.with_traceback(None)
-        return loaded
+            return OpenLoad(self, error.with_traceback(None))
+
+    @property
+    def arena_bytes(self) -> int:
+        """The size of the agent's memory; the default size until it is known."""
+        mesh = self._mesh
+        return ARENA_BYTES_DEFAULT if mesh is None else mesh.arena_bytes
 
     def close(self) -> None:
         """Close the connection for good. Every later use raises `AgentUnavailableError`."""
@@ -207,6 +177,72 @@ class AgentLink:
         self._reason = reason
         self._retry_at = self._clock() + self._interval_s
         self._interval_s = min(self._interval_s * 2, ENGINE_RECONNECT_INTERVAL_MAX_S)
+
+
+class OpenLoad:
+    """A get that has begun, or the error that kept it from beginning. Copy its chunks once, or `close` it."""
+
+    def __init__(self, link: AgentLink, hit: Hit | KVMeshError) -> None:
+        self._link, self._hit = link, hit
+
+    def copy(self, copy: Callable[[int, Any], None]) -> LoadedChunks:
+        """See `AgentLink.load`."""
+
+        def take(hit: Hit, loaded: LoadedChunks) -> None:
+            for view in hit:
+                copy(loaded.count, view)
+                loaded.count += 1
+                del view  # its lease ends with it
+
+        return self._take(take)
+
+    def copy_batches(self, chunks_max: int, copy: Callable[[int, Any], Callable[[], object]]) -> LoadedChunks:
+        """As `copy`, but `copy` gets the flat bytes of up to `chunks_max` chunks. It returns a function that waits for
+        its copy, which is called only after the next copy has begun."""
+
+        def take(hit: Hit, loaded: LoadedChunks) -> None:
+            waits: list[Callable[[], object]] = []
+
+            def finish(wait: Callable[[], object]) -> None:
+                count, loaded.count = loaded.count, 0  # if it raises, no chunk counts
+                wait()
+                loaded.count = count
+
+            try:
+                for batch in hit._batches(chunks_max):  # noqa: SLF001 - its views have no leases of their own
+                    waits.append(copy(loaded.count, batch))
+                    loaded.count += len(batch)
+                    if waits[1:]:
+                        finish(waits.pop(0))
+            finally:
+                for wait in waits:
+                    finish(wait)
+
+        return self._take(take)
+
+    def close(self) -> None:
+        """Give up the chunks."""
+        if not isinstance(self._hit, KVMeshError):
+            self._hit.close()
+
+    def _take(self, take: Callable[[Hit, LoadedChunks], None]) -> LoadedChunks:
+        if isinstance(self._hit, KVMeshError):
+            return LoadedChunks(reason=str(self._hit), error=self._hit)
+
+        loaded = LoadedChunks()
+        try:
+            with self._link.watching(), self._hit as hit:
+                take(hit, loaded)
+                loaded.fetched, loaded.bytes_moved, loaded.reason = hit.fetched, hit.bytes_moved, hit.reason
+                loaded.missing = next(iter(hit.missing), "")
+        except LeaseError as error:
+            # This process was stopped meanwhile, so other chunks may have been copied.
+            loaded = LoadedChunks(reason=str(error), error=error.with_traceback(None))
+        except KVMeshError as error:
+            # The chunks that arrived before are whole and verified.
+            # Its traceback would keep the last view, and so its lease.
+            loaded.reason, loaded.error = str(error), error.with_traceback(None)
+        return loaded
 
 
 def connect_to(socket: str | os.PathLike[str] | None) -> Callable[[], Mesh]:

@@ -1,23 +1,34 @@
 """How fast an engine prefills, and so how long loading may take: at most as long as computing the same tokens.
 
-An engine measures its own prefills. No I/O, but for `probe_rate`.
+An engine measures its own prefills: their throughput as a moving average, and how it falls with the position
+(`prefill_fit`). No I/O, but for `probe_rate`.
 """
 
 from __future__ import annotations
 
+import copy
 import time
 from typing import Any, Final
 
 import msgspec
 import torch
 
-from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
+from kvmesh.engines.load_pace import LoadPace
+from kvmesh.engines.prefill_fit import SlowdownFit
+from kvmesh.fetch.price import PrefillCost
+from kvmesh.limits import ENGINE_DEADLINE_MIN_S, ENGINE_STALL_S_MAX
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.transport.limits import DEADLINE_MAX_S
 
 ENGINE_FIRST_DEADLINE_S: Final = 5.0
-"""The deadline of a load before the first prefill was measured."""
+"""The least time that a load gets before the first prefill was measured."""
+FIRST_TOKENS_PER_S: Final = 5000.0
+"""A longer load then gets the time of a prefill at this rate. Loading Llama 70B as fast takes 13 Gbit/s."""
 WAITING_WEIGHT_MAX: Final = 4
 """With a queue, a load may take up to this many times the prefill: see `PrefillRate.load_weight`."""
+HANDOVER_LOAD_S_MIN: Final = 2.0
+HANDOVER_LOAD_FACTOR: Final = 2.0
+"""A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
 _PROBE_TOKENS = 32
 """The length of the forward pass that gives the first estimate."""
 _RATE_SAMPLE_TOKENS_MIN = 64
@@ -38,18 +49,40 @@ class PrefillRate:
     def __init__(self, tokens_per_s: float | None = None, *, deadline_s: float | None = None) -> None:
         """`tokens_per_s`: a first estimate. `deadline_s`: the user's deadline for all loads."""
         self.tokens_per_s = tokens_per_s
+        self._position = 0.0
+        """Where in a prompt `tokens_per_s` holds."""
         self._deadline_s = deadline_s
+        self._is_handover = False
         self._tokens_longest = 0
         self._is_assumed = False
         self._own, self._tokens, self._measured_at = tokens_per_s, 0, 0.0
+        self._own_position = 0.0
+        self._fit = SlowdownFit()
+        self._peers_slowdown = 0.0
         self._has_estimate = tokens_per_s is not None
         self.waiting_requests = 0
         """Those whose prefill has not begun. An engine that loads beside its prefills sets it."""
 
+    # --- measuring -------------------------------------------------------------------------------------------------
     @property
     def measured_tokens_per_s(self) -> float | None:
         """The engine's own rate; None until enough was measured."""
         return self._own if self._has_estimate or self._tokens >= _MEASURED_TOKENS_MIN else None
+
+    @property
+    def has_own_slowdown(self) -> bool:
+        """Whether the engine has prefilled at positions that are far enough apart."""
+        return self._fit.slowdown is not None
+
+    @property
+    def cost(self) -> PrefillCost | None:
+        """None while no rate is known. Without a slowdown of its own or of a peer, all positions have one rate."""
+        if self.tokens_per_s is None:
+            return None
+
+        slowdown = self._fit.slowdown
+        slowdown = self._peers_slowdown if slowdown is None else slowdown
+        return PrefillCost.measured_at(self._position, self.tokens_per_s, slowdown)
 
     def add_to(self, report: EngineReport) -> EngineReport:
         """`report` with the rate, and with how well that is measured."""
@@ -58,49 +91,100 @@ class PrefillRate:
             prefill_tokens_per_s=self.measured_tokens_per_s,
             measured_tokens=self._tokens,
             measured_age_s=max(time.monotonic() - self._measured_at, 0.0) if self._tokens else 0.0,
+            measured_position=round(self._own_position),
+            prefill_slowdown=self._fit.slowdown,
         )
 
-    def assume(self, tokens_per_s: float | None) -> None:
-        """Use the rate of other engines until the own one is measured."""
+    def assume(self, tokens_per_s: float | None, slowdown: float = 0.0) -> None:
+        """Use the figures of other engines, as in `PrefillCost`, each until the own one is measured."""
+        self._peers_slowdown = slowdown or self._peers_slowdown
         if tokens_per_s is not None and self.measured_tokens_per_s is None:
-            self._is_assumed, self.tokens_per_s = True, tokens_per_s
+            self._is_assumed, self.tokens_per_s, self._position = True, tokens_per_s, 0.0
 
-    def observe(self, tokens: int, seconds: float) -> None:
-        """A prefill of `tokens` tokens took `seconds`, up to the first new token."""
+    def observe(self, tokens: int, seconds: float, position: float | None = None) -> None:
+        """A prefill of `tokens` tokens took `seconds`, up to the first new token. `position`: their mean position in
+        their prompts, if it is known."""
         if tokens < _RATE_SAMPLE_TOKENS_MIN or seconds <= 0:
             return
+
         self._tokens, self._measured_at = self._tokens + tokens, time.monotonic()
         self._tokens_longest = max(self._tokens_longest, tokens)
         share = max(_RATE_NEW_SHARE * tokens / self._tokens_longest, 0 if self._has_estimate else tokens / self._tokens)
-        self._own = (1 - share) * (self._own or 0.0) + share * tokens / seconds
-        if not self._is_assumed or self.measured_tokens_per_s is not None:
-            self._is_assumed, self.tokens_per_s = False, self._own
+        old, new = (1 - share) * (self._own or 0.0), share * tokens / seconds
+        self._own = old + new
 
-    def deadline_s(self, tokens: int) -> float:
-        """How long loading `tokens` tokens may take."""
+        if position is not None:
+            # Weighted like the rates, so that the average rate holds at exactly this position, whatever the slowdown.
+            self._own_position = (old * self._own_position + new * position) / self._own
+            self._fit.add(tokens, seconds, position)
+
+        if not self._is_assumed or self.measured_tokens_per_s is not None:
+            self._is_assumed, self.tokens_per_s, self._position = False, self._own, self._own_position
+
+    # --- deadlines -------------------------------------------------------------------------------------------------
+    def for_handover(self) -> PrefillRate:
+        """The terms for loading what a prefill engine has handed over."""
+        rate = copy.copy(self)
+        rate._is_handover = True  # noqa: SLF001 - a copy of this object
+        if self._deadline_s is not None:
+            rate._deadline_s = _for_handover(self._deadline_s)  # noqa: SLF001
+        return rate
+
+    def deadline_s(self, tokens: int, first: int = 0) -> float:
+        """How long loading `tokens` tokens may take, which begin at position `first`."""
         if self._deadline_s is not None:
             return self._deadline_s
-        if self.tokens_per_s is None:
-            return ENGINE_FIRST_DEADLINE_S
-        return min(max(tokens / self.tokens_per_s, ENGINE_DEADLINE_MIN_S), ENGINE_DEADLINE_MAX_S)
+
+        if (cost := self.cost) is None:
+            prefill_s = max(tokens / FIRST_TOKENS_PER_S, ENGINE_FIRST_DEADLINE_S)
+        else:
+            prefill_s = min(max(cost.seconds(first, first + tokens), ENGINE_DEADLINE_MIN_S), DEADLINE_MAX_S)
+        return _for_handover(prefill_s) if self._is_handover else prefill_s
+
+    def stall_s(self, tokens: int, first: int = 0) -> float:
+        """How long such a load may go without progress. So long, a hung agent or peer can hold a request."""
+        if self._deadline_s is not None:
+            return self._deadline_s
+
+        stall_s_max = ENGINE_FIRST_DEADLINE_S if self.tokens_per_s is None else ENGINE_STALL_S_MAX
+        stall_s_max = _for_handover(stall_s_max) if self._is_handover else stall_s_max
+        return min(self.load_deadline_s(tokens, first), stall_s_max)
 
     @property
     def load_weight(self) -> int:
         """How many times as long as its prefill a load may take. A prefill would hold up every request that waits,
         while these are prefilled during a load."""
-        return 1 if self._deadline_s is not None else min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
+        return 1 if self.break_even is None else min(max(self.waiting_requests, 1), WAITING_WEIGHT_MAX)
 
-    def load_deadline_s(self, tokens: int) -> float:
+    def load_deadline_s(self, tokens: int, first: int = 0) -> float:
         """`deadline_s` at the current `load_weight`."""
-        return self.deadline_s(tokens * self.load_weight)
+        return min(self.deadline_s(tokens, first) * self.load_weight, DEADLINE_MAX_S)
+
+    def load_pace(self, tokens: int, first: int = 0) -> LoadPace | None:
+        """The terms of a load that is streamed. None: the user's deadline is strict."""
+        if self._deadline_s is not None:
+            return None
+
+        cost = self.cost
+        growth = 1.0 if cost is None else cost.factor(first + tokens) / cost.factor(first)
+        return LoadPace(self.deadline_s(tokens, first), self.stall_s(tokens, first), growth, self.load_weight)
 
     @property
-    def break_even_tokens_per_s(self) -> float | None:
-        """The prefill rate that fetching has to beat. None: the mesh must not compare.
+    def break_even(self) -> PrefillCost | None:
+        """The prefill that fetching has to beat. None: the mesh must not compare.
 
         If the user has set a deadline, all that meets it is fetched. Only a derived deadline lets the mesh choose.
         """
-        return self.tokens_per_s if self._deadline_s is None else None
+        return None if self._deadline_s is not None or self._is_handover else self.cost
+
+    def break_even_at(self, position: float) -> float | None:
+        """The throughput of `break_even` at `position`."""
+        cost = self.break_even
+        return None if cost is None else cost.tokens_per_s_at(position)
+
+
+def _for_handover(deadline_s: float) -> float:
+    return min(max(HANDOVER_LOAD_FACTOR * deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S)
 
 
 def probe_rate(model: Any) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -89,12 +90,17 @@ class FetchDriver:
         self._named = named
         self._watching: asyncio.Task[None] | None = None
         self._commits = 0
+        self._committed_at = reads.clock()
+        self._stall_timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
         """Start."""
         for flight in self._flights:
-            flight.on_left = self._check_soon
+            flight.on_left, flight.progress_at = self._check_soon, self.progress_at
             self._table.begin(flight)
+        if self._flights[0].is_prefetch:
+            self._watch_prefetch()
+
         referrals = self._referrals
         if referrals and (holder := referrals.whom_to_ask(self._holders, len(self._keys), self._request)):
             loop = asyncio.get_running_loop()
@@ -105,6 +111,22 @@ class FetchDriver:
         if self._named is not None and (node := self._named.named(self._keys[0])) is not None:
             self._watching = asyncio.get_running_loop().create_task(self._watch(self._named, node))
         self._handle(FetchStarted())
+
+    def progress_at(self) -> float:
+        """When a holder that it reads from has last sent a chunk. That may have been for another fetch: the shards of a
+        load share one connection, in which a read can queue for long."""
+        landed_at = self._reads.landed_at
+        return max([self._committed_at, *(landed_at.get(read.maker, 0.0) for read in self._open.values())])
+
+    def _watch_prefetch(self) -> None:
+        """End a prefetch that has stalled. Gets that wait for its chunks have their own limits."""
+        left_s = self.progress_at() + self._request.stall_s - self._reads.clock()
+        if left_s <= 0:
+            for flight in self._flights:
+                flight.is_prefetch = flight.is_prefetch and flight.is_done
+            self._stop_unwanted()
+        elif left_s < math.inf:
+            self._stall_timer = asyncio.get_running_loop().call_later(left_s, self._watch_prefetch)
 
     async def _watch(self, named: NamedHolders, node: str) -> None:
         """Give up a holder that neither delivers nor answers. One that is only slow has until the deadline."""
@@ -197,7 +219,7 @@ class FetchDriver:
 
     def _commit(self, action: CommitChunks) -> None:
         read, store = self._open[action.read], self._reads.store
-        self._commits += 1
+        self._commits, self._committed_at = self._commits + 1, self._reads.clock()
         for index in action.chunks:
             flight = self._flights[index]
             flight.is_from_disk = read.is_from_disk
@@ -258,8 +280,8 @@ class FetchDriver:
     def _finish(self) -> None:
         for task in filter(None, (self._asking, self._watching)):
             task.cancel()
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in filter(None, (self._timer, self._stall_timer)):
+            timer.cancel()
         self._reads.counts["reassigned"] += self._plan.reassigned
         # A get touches the chunks that it waited for. Nobody does that for prefetched ones, and they, too, are to be
         # evicted in order.

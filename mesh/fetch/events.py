@@ -6,6 +6,7 @@ events and actions do.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Self
 
@@ -30,6 +31,8 @@ class FetchRequest(msgspec.Struct, frozen=True):
     part: Slice | None = None
     shards: int = 1
     """For an estimate: the caller adds up the times of so many reads, which run together as one load."""
+    stall_s: float = math.inf
+    """Its caller gives up if the holders send nothing for so long."""
 
     @classmethod
     def of(

@@ -13,17 +13,27 @@ loop.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
+from kvmesh import limits_reached
 from kvmesh.discovery import Run
 from kvmesh.fetch.driver import FetchDriver, NamedHolders
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.flights import Flight, FlightTable
-from kvmesh.fetch.price import Stretch, chunks_worth_fetching, chunks_worth_loading, fetch_s, prefix_costs_s
+from kvmesh.fetch.price import (
+    PrefillCost,
+    Stretch,
+    chunks_worth_fetching,
+    chunks_worth_loading,
+    fetch_s,
+    prefix_costs_s,
+)
+from kvmesh.fetch.rates import RATE_LAPSE_S
 from kvmesh.fetch.read import Reader, ReadRegistry
 from kvmesh.fetch.relay import Referrals
 from kvmesh.fetch.survey import NO_SURVEY, HolderMap, Reach, Survey, Surveyor
@@ -35,10 +45,17 @@ from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Owner, Store
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
-FETCHES_MAX: Final = 256
+FETCHES_MAX: Final = 1024
 """Fetches that one node has under way at once. The chunks of a further chain are missing."""
+PREFETCHES_SHARE: Final = 1 / 2
+"""Beyond this share of them no prefetch begins, so that loads find room."""
+SETTLED_S: Final = 1.1 * RATE_LAPSE_S
+SETTLE_SHARE: Final = 1 / 4
+"""See `Fetcher._estimated_at`."""
 SURVEYS_MAX: Final = 16
 """Surveys of one chain for one estimate."""
+
+log = logging.getLogger(__name__)
 
 
 class Estimate(NamedTuple):
@@ -141,6 +158,9 @@ class Fetcher:
     def prefetch(self, chain: Sequence[bytes], request: FetchRequest) -> int:
         """Start to fetch the missing chunks of a chain before anybody waits for them. Returns how many are on their
         way."""
+        if len(self._fetches) >= PREFETCHES_SHARE * FETCHES_MAX:
+            return 0
+
         missing = [key for key in with_parents(chain) if self._store.get(key) is None]
         flights = self.fetch(None, missing, request).values()
         return sum(not flight.is_done for flight in flights)  # one that is done already was refused
@@ -148,24 +168,30 @@ class Fetcher:
     def prefetch_set(
         self,
         chains: Sequence[tuple[Namespace, Sequence[bytes], AttentionWindow]],
-        within_s: float,
+        stall_s: float,
         tokens_per_s: float | None,
     ) -> int:
-        """`prefetch` for one prompt in all namespaces of an engine, under one price: the same prefix in each."""
-        deadline, chunk_tokens, times = self._clock() + within_s, chains[0][0].chunk_tokens, []
-        if len(self._fetches) + len(chains) > FETCHES_MAX:
+        """`prefetch` for one prompt in all namespaces of an engine, under one price: the same prefix in each. It may
+        take as long as that prefix's prefill, and at least `stall_s`."""
+        chunk_tokens, times = chains[0][0].chunk_tokens, []
+        if len(self._fetches) + len(chains) > PREFETCHES_SHARE * FETCHES_MAX:
             return 0
+
         full = [page_aligned(space.chunk_bytes) for space, _, window in chains if window.reach is None] or [1]
         length = min(self._store.room_bytes() // sum(full), *(len(keys) for _, keys, _ in chains))
-        for space, keys, window in chains:
-            request = msgspec.structs.replace(FetchRequest.of(space, deadline), shards=len(full))
-            times.append((window, self.fetch_times(keys, range(length), request)))
-        count = chunks_worth_loading(prefix_costs_s(times, length, chunk_tokens), chunk_tokens, tokens_per_s, within_s)
+        prefill = None if tokens_per_s is None else PrefillCost(tokens_per_s)
+        prefill_s = 0.0 if prefill is None else prefill.seconds(0, length * chunk_tokens)
+        within_s = min(max(prefill_s, stall_s), DEADLINE_MAX_S)
+
+        deadline = self._clock() + within_s
+        requests = [replace(FetchRequest.of(space, deadline), stall_s=stall_s) for space, _, _ in chains]
+        for request, (_, keys, window) in zip(requests, chains, strict=True):
+            times.append((window, self.fetch_times(keys, range(length), replace(request, shards=len(full)))))
+
+        count = chunks_worth_loading(prefix_costs_s(times, length, chunk_tokens), chunk_tokens, prefill, within_s)
         return sum(
-            self.prefetch(
-                keys[window.needed_chunks(count, chunk_tokens).start : count], FetchRequest.of(space, deadline)
-            )
-            for space, keys, window in chains
+            self.prefetch(keys[window.needed_chunks(count, chunk_tokens).start : count], request)
+            for request, (_, keys, window) in zip(requests, chains, strict=True)
         )
 
     def estimate(self, keys: Sequence[bytes], request: FetchRequest, node: str = "") -> Estimate:
@@ -182,7 +208,7 @@ class Fetcher:
         asked = [index for index in asked if stored[index] not in self.flights]
         fresh = [keys[index] for index in asked]
         stretches: list[Stretch] = []
-        count, rtt_s, now = 0, 0.0, self._clock()
+        count, rtt_s, now = 0, 0.0, self._estimated_at(request)
         for _ in range(SURVEYS_MAX):  # like a get, which makes a new survey when the holders of one have sent all
             survey, chunks = self._look(fresh[count:], request, now)
             stretches += survey.stretches
@@ -200,7 +226,7 @@ class Fetcher:
     def refusal(self, keys: Sequence[bytes], request: FetchRequest) -> Reason:
         """Why `keys`, which peers hold, are not worth fetching: it depends on whether more time would help."""
         if request.prefill_tokens_per_s is not None:
-            patient = msgspec.structs.replace(request, deadline=self._clock() + DEADLINE_MAX_S)
+            patient = replace(request, deadline=self._clock() + DEADLINE_MAX_S)
             if not self._look(keys, patient, self._clock())[1]:
                 return Reason.SLOWER_THAN_COMPUTING
         return Reason.DEADLINE
@@ -215,7 +241,7 @@ class Fetcher:
     ) -> list[float]:
         """For each of `keys`, the seconds that it adds to a fetch; infinite if no reachable node has it. `missing` and
         `node`: as in `estimate`."""
-        times, stored, now = [0.0] * len(keys), _stored(keys, request), self._clock()
+        times, stored, now = [0.0] * len(keys), _stored(keys, request), self._estimated_at(request)
         sent_s = (
             fetch_s(request.size_bytes, self._surveyor.bytes_per_s(node, now, request.shards), 0.0) if node else 0.0
         )
@@ -247,10 +273,20 @@ class Fetcher:
             fetch.stop()
         await self.reads.close()
 
+    def _estimated_at(self, request: FetchRequest) -> float:
+        """The time whose rates an estimate uses. After a stall of either agent, a path counts as slow for a moment. A
+        long load can wait that out, and must not be refused for it."""
+        now = self._clock()
+        return now + SETTLED_S if SETTLE_SHARE * (request.deadline - now) >= SETTLED_S else now
+
     def _look(self, keys: Sequence[bytes], request: FetchRequest, now: float) -> tuple[Survey, int]:
         """Which nodes hold `keys`, and how many of them, from the front, are worth fetching."""
-        if not keys or self.is_closed or self.is_full:
+        if not keys or self.is_closed:
             return NO_SURVEY, 0
+        if self.is_full:
+            limits_reached.reached("fetches", FETCHES_MAX, log)
+            return NO_SURVEY, 0
+
         survey = self._surveyor.survey(keys, now, request.shards)
         return survey, chunks_worth_fetching(
             survey.stretches,

@@ -24,8 +24,8 @@ class Flight:
     """One chunk on its way, and the owners who get a lease of it when it lands."""
 
     __slots__ = (
-        "chunk", "is_done", "is_from_disk", "is_prefetch", "key", "offer", "on_left", "reason", "request", "waiters",
-        "watchers",
+        "chunk", "is_done", "is_from_disk", "is_prefetch", "key", "offer", "on_left", "progress_at", "reason",
+        "request", "waiters", "watchers",
     )  # fmt: skip
 
     def __init__(self, key: bytes, request: FetchRequest) -> None:
@@ -46,6 +46,8 @@ class Flight:
         """The flight goes on even if nobody waits for it."""
         self.on_left: Callable[[], None] | None = None
         """Called when the last waiter leaves before the end."""
+        self.progress_at: Callable[[], float] | None = None
+        """Until the end: see `FetchDriver.progress_at`."""
         self.offer: asyncio.Future[None] | None = None
         """Peers may wait for the chunk (`kvmesh.fetch.relay`), until this is done."""
 
@@ -103,7 +105,7 @@ class FlightTable:
             del self._by_key[flight.key]
             flight.is_done, flight.reason = True, reason
             flight.end_offer()
-            flight.on_left = None  # breaks a cycle: the flight is freed at once, not when the collector next runs
+            flight.on_left = flight.progress_at = None  # breaks a cycle, so the flight is freed at once
             if flight.watchers:
                 self._to_notify += flight.watchers
                 flight.watchers = []

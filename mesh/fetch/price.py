@@ -6,6 +6,9 @@
 Both grow with the length of the prefix; only the fetch has a fixed cost. So either every prefix beyond some length is
 worth fetching (`crossover_tokens`), or none is. Chunks that would land after the deadline do not count.
 
+Later tokens of a long prompt take longer to prefill (`PrefillCost`). The engines' connectors, the router and `kvmesh
+replay` price whole prompts by that. An agent prices one get, at the throughput that its caller gives.
+
 Missing knowledge never refuses a fetch. An unknown rate counts as fast, and an unknown round trip as zero. If the
 engine's prefill rate is unknown, fetching is not compared with computing. Pure functions: no clock, no state.
 """
@@ -35,6 +38,31 @@ class Stretch(NamedTuple):
     """The rate of these holders together; None if it was not measured."""
 
 
+class PrefillCost(NamedTuple):
+    """How long an engine prefills. The token at position p takes ``(1 + slowdown * p) / tokens_per_s``."""
+
+    tokens_per_s: float
+    """At the start of a prompt."""
+    slowdown: float = 0.0
+
+    @classmethod
+    def measured_at(cls, position: float, tokens_per_s: float, slowdown: float) -> PrefillCost:
+        """The cost of an engine that has this throughput at `position`."""
+        return cls(tokens_per_s * (1 + slowdown * position), slowdown)
+
+    def factor(self, position: float) -> float:
+        """How many times as long a token takes at `position` as at the start."""
+        return 1 + self.slowdown * position
+
+    def tokens_per_s_at(self, position: float) -> float:
+        """The throughput at `position`. That is also the mean over any range of which `position` is the middle."""
+        return self.tokens_per_s / self.factor(position)
+
+    def seconds(self, first: float, end: float) -> float:
+        """How long it takes to prefill the tokens from position `first` up to `end`."""
+        return prefill_work(first, end, self.slowdown) / self.tokens_per_s
+
+
 def fetch_s(size_bytes: float, bytes_per_s: float | None, rtt_s: float) -> float:
     """How long it takes to read `size_bytes`. If the rate is None, this is the round trip alone."""
     return rtt_s + (size_bytes / bytes_per_s if bytes_per_s is not None else 0.0)
@@ -43,6 +71,11 @@ def fetch_s(size_bytes: float, bytes_per_s: float | None, rtt_s: float) -> float
 def prefill_s(tokens: float, tokens_per_s: float) -> float:
     """How long it takes to compute `tokens`."""
     return tokens / tokens_per_s
+
+
+def prefill_work(first: float, end: float, slowdown: float) -> float:
+    """How many tokens at the start of a prompt take as long to prefill as those from position `first` up to `end`."""
+    return (end - first) * (1 + slowdown * (first + end) / 2)
 
 
 def crossover_tokens(
@@ -113,18 +146,18 @@ def prefix_costs_s(
 
 
 def chunks_worth_loading(
-    costs_s: Sequence[float], chunk_tokens: int, prefill_tokens_per_s: float | None, deadline_s: float
+    costs_s: Sequence[float], chunk_tokens: int, prefill: PrefillCost | None, deadline_s: float, first_token: int = 0
 ) -> int:
     """`chunks_worth_fetching` for a prefix that needs chunks of several namespaces.
 
     ``costs_s[n - 1]``: how long it takes to fetch everything that a prefix of n chunks needs; infinite if some of it is
-    missing.
+    missing. `first_token`: the position at which the chunks begin.
     """
     best, best_saved_s = 0, 0.0
     for count, cost_s in enumerate(costs_s, 1):
         saved_s = float(count)
-        if prefill_tokens_per_s is not None:
-            saved_s = PRICE_SHARE * prefill_s(count * chunk_tokens, prefill_tokens_per_s) - cost_s
+        if prefill is not None:
+            saved_s = PRICE_SHARE * prefill.seconds(first_token, first_token + count * chunk_tokens) - cost_s
         if saved_s > best_saved_s and cost_s <= DEADLINE_OPTIMISM * deadline_s:
             best, best_saved_s = count, saved_s
     return best

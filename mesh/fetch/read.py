@@ -58,6 +58,9 @@ class ReadRegistry:
         self.on_peer_read: Callable[[str, Sequence[bytes]], Callable[[bytes], None]] | None = None
         """See `PeerLabels.reading`."""
         self.counts: Counter[str] = Counter()
+        self.landed_at: dict[str, float] = {}
+        """By holder with open reads: when a chunk from it has last landed."""
+        self._reads_by_holder: Counter[str] = Counter()
         self._open: set[HolderRead] = set()
         self._closed = False
         self._quiet = asyncio.Event()
@@ -75,11 +78,17 @@ class ReadRegistry:
     def opened(self, read: HolderRead) -> None:
         """A read is under way."""
         self._open.add(read)
+        self._reads_by_holder[read.maker] += 1
         self.counts["reads"] += 1
 
     def closed(self, read: HolderRead) -> None:
         """Nothing can write to the extents of the read any more."""
         self._open.discard(read)
+        if (others := self._reads_by_holder.pop(read.maker, 0) - 1) > 0:
+            self._reads_by_holder[read.maker] = others
+        else:
+            self.landed_at.pop(read.maker, None)
+
         self.store.drop_owner(read)
         if self._closed and not self._open:
             self._quiet.set()
@@ -216,7 +225,7 @@ class HolderRead:
         if good:
             self._owed -= len(good)
             self.checksums |= good
-            now = reads.clock()
+            now = reads.landed_at[self.maker] = reads.clock()
             self._on_event(ChunksReceived(self._number, list(good)))  # the waiters come before the bookkeeping
             reads.rates.answered(self._path, len(good) * size_bytes, now)
             reads.counts["landed"] += len(good)

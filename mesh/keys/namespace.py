@@ -77,9 +77,11 @@ class Key(bytes):
     parent: bytes = ROOT_KEY
 
 
-def with_parents(chain: Sequence[bytes]) -> list[Key]:
-    """`chain` as keys, each with the key before it."""
+def with_parents(chain: Sequence[bytes], parent: bytes = b"") -> list[Key]:
+    """`chain` as keys, each with the key before it. `parent`: that of the first, if the chain is a piece."""
     keys = [Key(key) for key in chain]
+    if keys and parent:
+        keys[0].parent = parent
     for before, key in itertools.pairwise(keys):
         key.parent = bytes(before)
     return keys

@@ -25,7 +25,7 @@ from typing import Any, Final, Literal
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from kvmesh import discovery
+from kvmesh import discovery, limits_reached
 from kvmesh.discovery import Discovery, Gossip, Identity, Journal
 from kvmesh.discovery.gossip.network import known_members, open_network
 from kvmesh.discovery.gossip.swim.profile import PROFILES
@@ -161,6 +161,7 @@ class MeshProcess:
             "transport": asdict(self.transport.stats()),
             "discovery": asdict(self.discovery.stats()),
             "task_errors": supervisor.errors.total(),
+            "limits_reached": dict(limits_reached.counts),
         }
 
 

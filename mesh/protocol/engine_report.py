@@ -50,6 +50,14 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The value of ``X-data-parallel-rank`` that selects it among the ranks behind its URL."""
     tag_header: str = ""
     """The request header from which it takes a router's tag (`prompt_tags`). Empty: it must get no tag."""
+    prefill_slowdown: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+    """See `PrefillCost.slowdown`."""
+    measured_position: Count = 0
+    """The position in a prompt at which `prefill_tokens_per_s` holds."""
+    queue_position: Count = 0
+    """The mean position of `queue_tokens` in their prompts."""
+    handover_wait_s_max: Seconds = 0.0
+    """The largest `Handover.wait_s` that it accepts."""
 
     @property
     def rate_weight(self) -> float:

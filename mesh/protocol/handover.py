@@ -18,7 +18,10 @@ ID_CHARS_MAX: Final = 32
 SIGNALS_MAX: Final = 4096
 """Ended handovers that an agent or an engine remembers."""
 CHAINS_MAX: Final = 256
-PREFILL_WAIT_S_MAX: Final = 60.0
+PREFILL_WAIT_S_MAX: Final = 1200.0
+"""A prefill may have to wait for that of a million tokens."""
+PREFILL_WAIT_S_SAFE: Final = 60.0
+"""What a decode engine accepts that reports no `EngineReport.handover_wait_s_max`."""
 
 Role = Literal["prefill", "decode", "both"]
 ROLES: Final = get_args(Role)

@@ -42,7 +42,7 @@ from kvmesh.transport.errors import (
     NamespaceError,
     ProtocolError,
 )
-from kvmesh.transport.limits import DEADLINE_MAX_S
+from kvmesh.transport.limits import DEADLINE_MAX_S, KEY_BYTES
 
 LABELS_VERSION: Final = 12
 """Has added the `label` of `ReserveRequest` and `RequestReport`."""
@@ -52,6 +52,8 @@ SETS_VERSION: Final = 13
 """Has added `Hello.process`, `LookupRequest.shards`, the last two fields of `LoadReport`, and `ModelSpacesQuery`."""
 PROMPTS_VERSION: Final = 14
 """Has added `PromptReport`."""
+STREAMS_VERSION: Final = 15
+"""Has added `stall_s` to gets and prefetches, the last two fields of `GetRequest`, and `RequestReport.is_continued`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -61,6 +63,7 @@ SERVED_MODELS_MAX: Final = 64
 
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+StallSeconds = Annotated[float, msgspec.Meta(gt=0, le=DEADLINE_MAX_S)]
 Label = Annotated[str, msgspec.Meta(max_length=LABEL_CHARS_MAX)]
 
 
@@ -143,6 +146,11 @@ class GetRequest(Message, frozen=True, tag="get"):
     """Only this slice of each chunk: offset, run, stride (bytes), number of runs."""
     is_reported: bool = False
     """A `RequestReport` follows, which is listed and counted in its place."""
+    stall_s: StallSeconds | None = None
+    """End after so long without progress. Until then there is a report at least this often, if only an empty one."""
+    parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
+    is_transient: bool = False
+    """See `Mesh.get`."""
 
 
 class WatchRequest(Message, frozen=True, tag="watch"):
@@ -187,6 +195,7 @@ class PrefetchRequest(Message, frozen=True, tag="prefetch"):
     keys: bytes
     deadline_s: float
     prefill_tokens_per_s: float | None = None
+    stall_s: StallSeconds | None = None
 
 
 class LookupRequest(Message, frozen=True, tag="lookup"):
@@ -265,6 +274,8 @@ class RequestReport(Message, frozen=True, tag="request"):
     prefill_tokens_per_s: float | None
     is_handover: bool = False
     label: Label = ""
+    is_continued: bool = False
+    """This only has further chains of a request, for which its report had no room."""
 
 
 class PromptReport(Message, frozen=True, tag="prompt"):
@@ -419,7 +430,9 @@ _anything = msgspec.msgpack.Decoder(list[Any])
 
 _ADDED: Final[dict[type[Message], list[tuple[int, str]]]] = {
     ReserveRequest: [(LABELS_VERSION, "label"), (SETS_VERSION, "places")],
-    RequestReport: [(LABELS_VERSION, "label")],
+    RequestReport: [(LABELS_VERSION, "label"), (STREAMS_VERSION, "is_continued")],
+    GetRequest: [(STREAMS_VERSION, "stall_s")],
+    PrefetchRequest: [(STREAMS_VERSION, "stall_s")],
     Hello: [(SETS_VERSION, "process")],
     LookupRequest: [(SETS_VERSION, "shards")],
     LoadReport: [(SETS_VERSION, "namespaces")],

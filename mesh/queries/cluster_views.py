@@ -27,7 +27,7 @@ from kvmesh.queries.cache_map import by_model, served_names
 from kvmesh.queries.explain import Explainer
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.top import Top
-from kvmesh.routing.loads import NO_LOAD, NodeLoad
+from kvmesh.routing.loads import NO_LOAD, NodeLoad, common_slowdown
 from kvmesh.routing.order import best_order
 from kvmesh.routing.route import RouteQueryHandler
 from kvmesh.transport.errors import CallerError
@@ -210,7 +210,7 @@ class ClusterViews:
 
     def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
         """What a get of a chain would do now."""
-        return self._explainer.explain(query, self._own_load().prefill_tokens_per_s)
+        return self._explainer.explain(query, self._own_load().prefill_cost())
 
     def order(self, query: queries.OrderQuery) -> dict[str, Any]:
         """The best order of documents, and how many chunks of the prompt the best holder has then."""
@@ -240,7 +240,13 @@ class ClusterViews:
         del held[self._discovery.identity.name]
         loads = await self.route.loads([name for name, _ in held.most_common(RATE_PEERS_MAX)]) if held else {}
         rates = [load.prefill_tokens_per_s for load in loads.values() if load.prefill_tokens_per_s]
-        return {"prefill_tokens_per_s": statistics.median(rates) if rates else None}
+        slowdown = common_slowdown(loads.values())
+        starts = [cost.tokens_per_s for load in loads.values() if (cost := load.prefill_cost(slowdown))]
+        return {
+            "prefill_tokens_per_s": statistics.median(rates) if rates else None,
+            "start_tokens_per_s": statistics.median(starts) if starts else None,
+            "prefill_slowdown": slowdown,
+        }
 
 
 @functools.lru_cache(DESCRIPTIONS_MAX)

@@ -15,7 +15,7 @@ from kvmesh.discovery import Discovery
 from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.fetcher import Estimate
-from kvmesh.fetch.price import fetch_s, prefill_s
+from kvmesh.fetch.price import PrefillCost, fetch_s, prefill_s
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.reasons import Reason
@@ -39,12 +39,13 @@ class Explainer:
         self._misses = misses
         self._local = local
 
-    def explain(self, query: queries.ExplainQuery, prefill_tokens_per_s: float | None) -> dict[str, Any]:
-        """The JSON response. `prefill_tokens_per_s`: the local engines' throughput, used if the query has none."""
+    def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> dict[str, Any]:
+        """The JSON response. `prefill`: that of the local engines, used if the query has no throughput."""
         keys = unpack_keys(query.keys)
         if len(keys) > EXPLAINED_CHUNKS_MAX:
             raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
-        rate = query.prefill_tokens_per_s or prefill_tokens_per_s
+        mean_rate = None if prefill is None else prefill.tokens_per_s_at(len(keys) * query.chunk_tokens / 2)
+        rate = query.prefill_tokens_per_s or mean_rate
         now = time.monotonic()
         wanted = FetchRequest(query.space_id, query.chunk_bytes, query.chunk_tokens, now + query.deadline_s, rate)
         estimate = self._estimate(keys, wanted)

@@ -31,10 +31,10 @@ from msgspec.structs import replace
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIER_BITS
-from kvmesh.fetch.price import PRICE_SHARE, prefill_s
+from kvmesh.fetch.price import PRICE_SHARE, PrefillCost, prefill_work
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import Quotas
-from kvmesh.limits import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S
+from kvmesh.limits import ENGINE_DEADLINE_MIN_S
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
@@ -88,6 +88,12 @@ class Machine(msgspec.Struct, frozen=True):
     """The memory of each cache node."""
     quotas: Quotas | None = None
     """For memory; disks are simulated without."""
+    prefill_slowdown: float = 0.0
+
+    @property
+    def prefill(self) -> PrefillCost:
+        """The cost of a prefill on each node."""
+        return PrefillCost(self.prefill_tokens_per_s, self.prefill_slowdown)
 
 
 class Job(msgspec.Struct, eq=False):
@@ -184,7 +190,7 @@ class Replay:
         self._paths = dict.fromkeys(self._holders, machine.link_bytes_per_s)
         for node in self.nodes.values():  # the engine has no limit of slots, and no cache of its own
             load = NodeLoad(paths=self._paths, report=EngineReport(slots=sys.maxsize))
-            node.account.correct(load, machine.prefill_tokens_per_s)
+            node.account.correct(load, *machine.prefill)
         self._by_tenant: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
@@ -274,7 +280,7 @@ class Replay:
         """Read chunks from the node's disk and fetch them from a peer, as far as the router's cost model says."""
         machine, runs = self.machine, self._map.runs(job.keys, exclude=(node.name,))
         own = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
-        one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths)
+        one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths, slowdown=machine.prefill_slowdown)
         plan = self.selector.plan(job.sent.prompt, one, job.have, job.have + own, self.selector.sources(runs))
         own_end, read_until_s = job.have + plan.read_chunks, self.now
         if plan.read_chunks:
@@ -290,7 +296,7 @@ class Replay:
             enough = [run for run in runs if run.run_chunks >= job.have + plan.fetch_chunks]
             slow = {run.node: max(end - run.run_chunks + run.disk_chunks, 0) for run in enough}  # not in its memory
             source = min(slow, key=lambda name: (slow[name], self._holders[name].link.expected_s(plan.fetch_s)))
-            if self._send(self._holders[source], job.keys[own_end:end], plan.fetch_s, on_end):
+            if self._send(self._holders[source], range(own_end, end), plan.fetch_s, on_end):
                 for holder in (self._holders[name] for name in slow if machine.evicts_duplicates):
                     for key in filter(holder.store.get, job.keys[own_end:end]):
                         holder.store.order.duplicates.read_by_peer(key)  # a real fetch takes a share from each holder
@@ -299,15 +305,15 @@ class Replay:
             on_end(0)
         return plan.read_chunks > 0
 
-    def _send(self, source: Node, keys: Sequence[bytes], alone_s: float, on_end: Callable[[int], None]) -> bool:
+    def _send(self, source: Node, chunks: range, alone_s: float, on_end: Callable[[int], None]) -> bool:
         """Begin to send, unless the source is so busy that computing is faster. `on_end` gets the number of chunks
         that have come by the deadline."""
         machine = self.machine
-        computing_s = prefill_s(len(keys) * machine.chunk_tokens, machine.prefill_tokens_per_s)
+        computing_s = machine.prefill.seconds(chunks.start * machine.chunk_tokens, chunks.stop * machine.chunk_tokens)
         if source.link.expected_s(alone_s) > max(alone_s, PRICE_SHARE * computing_s):
             return False
-        deadline = self.now + min(max(computing_s, ENGINE_DEADLINE_MIN_S), ENGINE_DEADLINE_MAX_S)
-        source.link.send(alone_s, deadline, lambda cut_s: on_end(len(keys) - ceil(len(keys) * cut_s / alone_s)))
+        deadline = self.now + max(computing_s, ENGINE_DEADLINE_MIN_S)
+        source.link.send(alone_s, deadline, lambda cut_s: on_end(len(chunks) - ceil(len(chunks) * cut_s / alone_s)))
         return True
 
     def _landed(self, node: Node, job: Job, chunks: int) -> None:
@@ -346,8 +352,8 @@ class Replay:
 
     def _remaining_s(self, job: Job, have: int) -> float:
         """The time to compute the rest of a prompt. The last token is always computed."""
-        left = max(job.request.input_length - have * self.machine.chunk_tokens, 1)
-        return prefill_s(left, self.machine.prefill_tokens_per_s)
+        end = job.request.input_length
+        return self.machine.prefill.seconds(min(have * self.machine.chunk_tokens, end - 1), end)
 
     def _store(self, node: Node, job: Job, upto: int) -> None:
         """Store the chunks from `job.have` up to `upto`, as far as there is room."""
@@ -368,15 +374,16 @@ class Replay:
         call()
 
 
-def unbounded(requests: Iterable[TracedRequest], chunk_tokens: int) -> tuple[float, int]:
-    """The hit rate of a single cache that evicts nothing and has each prompt as soon as it arrives, and the tokens that
-    are left to compute. No cluster can be better."""
+def unbounded(requests: Iterable[TracedRequest], chunk_tokens: int, slowdown: float = 0.0) -> tuple[float, float]:
+    """The hit rate of a single cache that evicts nothing and has each prompt as soon as it arrives, and the
+    `prefill_work` that is left. No cluster can be better."""
     seen: set[int] = set()
-    hits = blocks = tokens = 0
+    hits = blocks = 0
+    work = 0.0
     for request in requests:
         found = sum(1 for _ in takewhile(seen.__contains__, request.hash_ids))
         hits += found
         blocks += len(request.hash_ids)
-        tokens += max(request.input_length - found * chunk_tokens, 1)
+        work += prefill_work(min(found * chunk_tokens, request.input_length - 1), request.input_length, slowdown)
         seen.update(request.hash_ids)
-    return hits / blocks, tokens
+    return hits / blocks, work

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final, NamedTuple
 
+from kvmesh.fetch.price import PrefillCost
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.routing.home import Home, rendezvous_rank
@@ -68,8 +69,8 @@ class EngineAffinity:
     ) -> _Option:
         load = self._pool.load_of(engine) or NO_LOAD
         prompt = prompt_for(load)
-        rate = load.prefill_tokens_per_s or PREFILL_TOKENS_PER_S_ASSUMED
-        engine.account.correct(load, rate)
+        rate, slowdown = load.prefill_cost() or PrefillCost(PREFILL_TOKENS_PER_S_ASSUMED)
+        engine.account.correct(load, rate, slowdown)
         wait_s = engine.account.wait_s(time.monotonic(), prompt)
 
         cached_tokens = engine.account.gpu.cached_chunks(prompt.keys) * prompt.chunk_tokens

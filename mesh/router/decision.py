@@ -163,7 +163,7 @@ class EngineSelector:
         engine, note, prefill = candidates[best.node], "", None
         may_split = disaggregates and self._engines.has_roles and request.may_disaggregate
         if may_split and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min:
-            prefill = self._prefills.choose(request.model, prompt_for, engine, excluded)
+            prefill = self._prefills.choose(request.model, prompt_for, engine, excluded, best.prefill_s)
             if not isinstance(prefill, Prefill) and prefill.why:
                 if prefill.queue_s > self._max_wait_s and engine.role == "decode":
                     return self._too_busy("prefill engine", prefill.queue_s), ""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from kvmesh.keys.namespace import Namespace
-from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_MAX, Handover, new_handover_id
+from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_SAFE, Handover, new_handover_id
 from kvmesh.router.affinity import EngineAffinity
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
@@ -19,8 +19,8 @@ from kvmesh.routing.route import PromptRouter, prompts_of
 WAIT_S_MIN: Final = 10.0
 WAIT_FACTOR: Final = 3.0
 """A decode engine waits for a chunk up to this multiple of the prefill engine's expected TTFT, a rough estimate."""
-QUEUE_S_MAX: Final = PREFILL_WAIT_S_MAX / 2
-"""A prefill engine with a longer queue gets no request: the decode engine might give up before its turn."""
+QUEUE_S_MAX: Final = PREFILL_WAIT_S_SAFE / 2
+"""A prefill engine with a longer queue gets only prompts whose own prefill takes longer still."""
 
 
 class Prefill(NamedTuple):
@@ -56,7 +56,7 @@ class PrefillChooser:
 
     def __init__(self, engines: EnginePool, routes: PromptRouter, affinity: EngineAffinity, max_wait_s: float) -> None:
         self._engines, self._routes, self._affinity = engines, routes, affinity
-        self._queue_s_max = min(max_wait_s, QUEUE_S_MAX)
+        self._max_wait_s = max_wait_s
 
     def choose(
         self,
@@ -64,8 +64,10 @@ class PrefillChooser:
         prompt_for: Callable[[NodeLoad], ChunkedPrompt],
         decoder: Engine,
         excluded: Collection[Engine],
+        own_prefill_s: float,
     ) -> Prefill | NoPrefill:
-        """Choose the prefill engine for `decoder`. Later decisions assume that the prompt was sent there."""
+        """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`. Later decisions assume
+        that the prompt was sent there."""
         pool = self._engines
         if not (engines := pool.prefillers(model, decoder, excluded)):
             is_expected = decoder.role == "decode" or (decoder.role == "both" and pool.has_prefiller(model))
@@ -77,16 +79,27 @@ class PrefillChooser:
         engines = [one for one in engines if _reads(ours, prompt_for(pool.load_of(one) or NodeLoad()).space)]
         if not engines:
             return NoPrefill("the prefill engines have other weights or settings, or have not reported them")
-        by_node = self._affinity.by_node(engines, prompt_for, self._queue_s_max)
+
+        wait_s_max = load.report.handover_wait_s_max or PREFILL_WAIT_S_SAFE
+        queue_s_max = min(max(QUEUE_S_MAX, own_prefill_s), wait_s_max / 2, self._max_wait_s)
+        by_node = self._affinity.by_node(engines, prompt_for, queue_s_max)
         accounts = {node: engine.account for node, engine in by_node.items()}
         prompts = prompts_of(prompt_for, pool.loads_of(by_node))
-        own, best, costs = self._routes.weigh(prompts, accounts=accounts, max_wait_s=self._queue_s_max)
-        if best.queue_s > self._queue_s_max or own.space is None:
-            why = f"the prefill engines have queues of over {self._queue_s_max:g} s"
+        own, best, costs = self._routes.weigh(prompts, accounts=accounts, max_wait_s=queue_s_max)
+        if best.queue_s > queue_s_max or own.space is None:
+            why = f"the prefill engines have queues of over {queue_s_max:.3g} s"
             return NoPrefill(why, min(cost.queue_s for cost in costs))
-        wait_s = round(min(max(WAIT_FACTOR * best.total_s, WAIT_S_MIN), PREFILL_WAIT_S_MAX), 1)
+
+        wait_s = round(min(_wait_s(best), wait_s_max), 1)
         expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
         return Prefill(by_node[best.node], expected, own, best, self._routes.cached_tokens(own))
+
+
+def _wait_s(cost: Cost) -> float:
+    """How long a decode engine waits without a new chunk. A long prefill saves chunks with each step, so only the wait
+    in the queue can need more than `PREFILL_WAIT_S_SAFE`."""
+    usual_s = min(max(WAIT_FACTOR * cost.total_s, WAIT_S_MIN), PREFILL_WAIT_S_SAFE)
+    return max(usual_s, WAIT_FACTOR * cost.queue_s)
 
 
 def _reads(ours: Namespace, theirs: Namespace | None) -> bool:

@@ -34,7 +34,7 @@ from kvmesh.router.headers import LINE_BYTES_MAX
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S
+from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S, common_slowdown
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.route import MAP_DELAY_S
 from kvmesh.settings import RouterSettings, install_command, parse_backend
@@ -119,11 +119,14 @@ class RouterTasks:
             return
         with suppress(KVMeshError):
             chains = await self._chains_of(prompt)
+            cost = load.prefill_cost(common_slowdown(self._engines.loads.values()))
+            rate = None if cost is None else cost.tokens_per_s_at(prompt.tokens / 2)
+
             query: queries.ClusterQuery
             if chains and member.has_feature(SETS_FEATURE):
-                query = queries.PrefetchSetQuery(chains, load.prefill_tokens_per_s)
+                query = queries.PrefetchSetQuery(chains, rate)
             elif len(chains) == 1:
-                query = queries.PrefetchQuery(*chains[0][:2], load.prefill_tokens_per_s)
+                query = queries.PrefetchQuery(*chains[0][:2], rate)
             else:
                 return
             await queries.ask_peer(self._node.transport.call, member.address, query, object, PREFETCH_TIMEOUT_S)

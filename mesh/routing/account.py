@@ -65,7 +65,7 @@ class EngineAccount:
         self._reported: list[SentRequest] = []
         """This router's requests that the last report includes."""
         self._reported_prefill_s = 0.0
-        self._rate = inf
+        self._rate, self._slowdown = inf, 0.0
         self.gpu = GpuCache()
         self._foreign_tokens = 0.0
         """Of the KV cache, in use by other clients' requests."""
@@ -106,9 +106,9 @@ class EngineAccount:
             self._decoded += 1
             self._decode_s += max(DECODE_NEW_SHARE, 1 / self._decoded) * (decode_s - self._decode_s)
 
-    def correct(self, load: NodeLoad, prefill_tokens_per_s: float) -> None:
-        """Take the engine's latest report. Call this before reading a figure."""
-        self._rate = prefill_tokens_per_s
+    def correct(self, load: NodeLoad, prefill_tokens_per_s: float, slowdown: float = 0.0) -> None:
+        """Take the engine's latest report, and its `PrefillCost`. Call this before reading a figure."""
+        self._rate, self._slowdown = prefill_tokens_per_s, slowdown
         if load is not self._load:
             self._load, at = load, load.reported_at
             self._reported = [one for one in (*self._ended, *self.open) if one.sent_at <= at < one.ended_at]
@@ -129,7 +129,10 @@ class EngineAccount:
     def candidate(self, node: str, prompt: ChunkedPrompt, now: float) -> Candidate:
         """The engine as `NodeSelector` takes it."""
         queue_tokens, in_gpu = self.wait_s(now, prompt) * self._rate, self.gpu.cached_chunks(prompt.keys)
-        return Candidate(node, queue_tokens, self._rate, self._load.paths, self.requests, gpu_chunks=in_gpu)
+        paths = self._load.paths
+        return Candidate(
+            node, queue_tokens, self._rate, paths, self.requests, gpu_chunks=in_gpu, slowdown=self._slowdown
+        )
 
     def _add_to_gpu(self, prompt: ChunkedPrompt) -> None:
         self.gpu.add(prompt, (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens)
@@ -156,7 +159,7 @@ class EngineAccount:
         is_all_ours = self._reported_prefill_s and not self._foreign_requests
         if is_all_ours and all(one.begun_at <= now for one in self._reported):
             return own_s  # whatever else the report had, it belonged to requests that have begun since
-        reported_s = (self._load.queue_tokens or 0.0) / self._rate
+        reported_s = self._load.queue_work(self._slowdown) / self._rate
         return own_s + max(reported_s - self._reported_prefill_s / self._load.ranks, 0.0)
 
     def _slot_wait_s(self, now: float) -> float:

@@ -12,13 +12,14 @@ import copy
 import functools
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
-from statistics import fmean
+from collections.abc import Callable, Collection, Iterable, Mapping
+from statistics import fmean, median
 from types import MappingProxyType
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from kvmesh.fetch.price import PrefillCost
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
 from kvmesh.protocol.engine_report import EngineReport, read_report
@@ -94,7 +95,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     engines: tuple[str, ...] = ()
     """The URLs at which they take requests."""
     sent_tokens: float = 0.0
-    """The tokens that this process has sent there since the report. Reports do not have this field."""
+    """The `prefill_work` that this process has sent there since the report. Reports do not have this field."""
     open_requests: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Requests that wait, prefill or decode. Older agents neither send nor read it."""
     serves_with_lookahead: dict[str, str] = {}
@@ -152,6 +153,26 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
             )
         return found
 
+    @functools.cached_property
+    def newest_report(self) -> EngineReport:
+        """That of this engine; for a node, the newest of its engines."""
+        if self.report is not NO_REPORT or not self.reports:
+            return self.report
+        return read_report(min(self.reports, key=lambda one: one.age_s).report) or NO_REPORT
+
+    def prefill_cost(self, slowdown: float | None = None) -> PrefillCost | None:
+        """None if it has reported no rate. `slowdown`: by default its own."""
+        if not self.prefill_tokens_per_s:
+            return None
+
+        report = self.newest_report
+        slowdown = (report.prefill_slowdown or 0.0) if slowdown is None else slowdown
+        return PrefillCost.measured_at(report.measured_position, self.prefill_tokens_per_s, slowdown)
+
+    def queue_work(self, slowdown: float) -> float:
+        """`queue_tokens`, as the number of tokens at the start of a prompt that take as long."""
+        return (self.queue_tokens or 0.0) * (1 + slowdown * self.newest_report.queue_position)
+
     def role_of(self, url: str) -> str | None:
         """The role of the engine at `url`. None: no engine has reported lately."""
         return None if self.queue_tokens is None else self.roles.get(url, self.roles.get("", "both"))
@@ -188,6 +209,17 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
 
 NO_LOAD: Final = NodeLoad()
+
+
+def valid_rate(rate: float | None) -> float | None:
+    """A client's prefill rate, if it is one."""
+    return rate if rate and 0 < rate < math.inf else None  # NaN is neither
+
+
+def common_slowdown(loads: Iterable[NodeLoad]) -> float:
+    """The `PrefillCost.slowdown` of engines that serve one model. Those that have prefilled long prompts know it."""
+    known = [slowdown for load in loads if (slowdown := load.newest_report.prefill_slowdown) is not None]
+    return median(known) if known else 0.0
 
 
 class EngineLoads:
@@ -248,7 +280,7 @@ class EngineLoads:
 
     def tell_rate(self, engine: ProcessId, now: float, rate: float | None) -> float | None:
         """Record the prefill rate that comes with a call, which may be any number. Returns it if it is one."""
-        rate = rate if rate and 0 < rate < math.inf else None  # NaN is neither
+        rate = valid_rate(rate)
         self.tell(engine, now, rate=rate)
         return rate
 

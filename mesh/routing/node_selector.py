@@ -4,7 +4,7 @@
     queue    the running and waiting tokens of its engines / their rate
     fetch    round trip + the bytes that a peer has and the node lacks / the rate of that path
              + the bytes that the node has on disk / the rate of its disk
-    prefill  the remaining tokens / the rate of its engines
+    prefill  the remaining tokens / the rate of its engines at their positions (`PrefillCost`)
 
 Each chunk has the price of its fastest source: the node's memory, its disk, a peer's memory or a peer's disk. A node
 fetches or reads only chunks that it could not compute sooner (`kvmesh.fetch.price`). So a popular prefix spreads as
@@ -40,7 +40,7 @@ import msgspec
 
 from kvmesh.discovery import Run
 from kvmesh.disk import OWN_DISK
-from kvmesh.fetch.price import PRICE_SHARE, fetch_s, prefill_s
+from kvmesh.fetch.price import PRICE_SHARE, fetch_s, prefill_s, prefill_work
 from kvmesh.routing.prompt import ChunkedPrompt
 
 WORK_WEIGHT: Final = 3.0
@@ -76,6 +76,7 @@ class Candidate(msgspec.Struct, gc=False):
     node: str
     queue_tokens: float
     prefill_tokens_per_s: float
+    """Both for tokens at the start of a prompt."""
     paths: Mapping[str, float]
     """Bytes a second from peers, by name, and from its own disks (`OWN_DISK`), as this node measured them."""
     open_requests: float = 0
@@ -86,6 +87,12 @@ class Candidate(msgspec.Struct, gc=False):
     """The prefix that its engine probably has, though the cluster index does not show it."""
     gpu_chunks: int | None = None
     """The prefix that is probably still in its engine's own cache. None: unknown."""
+    slowdown: float = 0.0
+    """See `PrefillCost`."""
+
+    def prefill_s(self, first: float, end: float) -> float:
+        """How long it prefills the tokens from position `first` up to `end`."""
+        return prefill_s(prefill_work(first, end, self.slowdown), self.prefill_tokens_per_s)
 
 
 class Cost(msgspec.Struct, frozen=True, gc=False):
@@ -105,6 +112,8 @@ class Cost(msgspec.Struct, frozen=True, gc=False):
     is_path_measured: bool
     assumed_chunks: int = 0
     """Those of `held_chunks` that the cluster index does not show."""
+    prefill_work: float = 0.0
+    """The tokens at the start of a prompt that take `prefill_s`."""
 
     @property
     def total_s(self) -> float:
@@ -173,21 +182,22 @@ class NodeSelector:
             read, reading_s, missing, fetching_s, measured = plan
             have += read
             queue_s = one.queue_tokens / rate
-            computing_s = prefill_s(max(tokens - (have + missing) * chunk_tokens, 1), rate)
+            work = prefill_work(min((have + missing) * chunk_tokens, tokens - 1), tokens, one.slowdown)
+            computing_s = prefill_s(work, rate)
             weight_s = (MOVE_WEIGHT if missing else 1) * queue_s + reading_s + fetch_weight * fetching_s
             weight_s += WORK_WEIGHT * computing_s
             if one.gpu_chunks is not None:
                 weight_s += max(have + missing - one.gpu_chunks, 0) * copy_s
             # Without an agent, a prefill is its only way to a copy. That takes no shared memory, and counts once.
             if not one.has_agent:
-                weight_s -= (WORK_WEIGHT - 1) * min(prefill_s(max(longest - have, 0) * chunk_tokens, rate), computing_s)
+                copying_s = one.prefill_s(have * chunk_tokens, max(longest, have) * chunk_tokens)
+                weight_s -= (WORK_WEIGHT - 1) * min(copying_s, computing_s)
             repeated = max(sent_chunks - max(longest, have), 0) if is_pending else 0
             requests = fewest if is_pending and one.node == sent_to else one.open_requests
             weight_s += requests * prefill_s(DECODE_TOKENS + repeated * chunk_tokens, rate)
             fetching_s += reading_s
-            costs.append(
-                Cost(one.node, queue_s, fetching_s, computing_s, weight_s, len(keys), have, missing, measured, assumed)
-            )
+            times_s = queue_s, fetching_s, computing_s, weight_s
+            costs.append(Cost(one.node, *times_s, len(keys), have, missing, measured, assumed, work))
         return costs
 
     def sources(self, runs: Sequence[Run], candidates: Sequence[Candidate] = ()) -> Sources:
@@ -223,7 +233,7 @@ class NodeSelector:
             else:
                 fetching_s += fetch_s(size_bytes, rate, 0.0 if fetched else RTT_S)
                 fetched, measured = fetched + chunks, measured and bool(rates)
-            computing_s = prefill_s((end - have) * prompt.chunk_tokens, one.prefill_tokens_per_s)
+            computing_s = one.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens)
             if (saved_s := PRICE_SHARE * computing_s - reading_s - fetching_s) > best_saved_s:
                 best, best_saved_s = LoadPlan(read, reading_s, fetched, fetching_s, measured), saved_s
         return best
@@ -273,6 +283,6 @@ def _fetch_plan(prompt: ChunkedPrompt, one: Candidate, have: int, sources: Sourc
     if chunks <= 0 or not holders:
         return _NO_LOAD
     fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, rate or BYTES_PER_S_ASSUMED, RTT_S)
-    if PRICE_SHARE * prefill_s(chunks * prompt.chunk_tokens, one.prefill_tokens_per_s) <= fetching_s:
+    if PRICE_SHARE * one.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens) <= fetching_s:
         return _NO_LOAD
     return LoadPlan(0, 0.0, chunks, fetching_s, rate > 0)

@@ -23,7 +23,7 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.home import Home
-from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
+from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad, common_slowdown
 from kvmesh.routing.node_selector import SENT_KEYS_MAX, Candidate, Cost, NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of, with_set
 
@@ -73,8 +73,10 @@ class PromptRouter:
         the prompt's conversation is.
         """
         now = time.monotonic()
-        rates = _prefill_rates({name: load for _, loads in prompts for name, load in loads.items()})
-        slots = {name: load.report.slots for _, loads in prompts for name, load in loads.items() if load.report.slots}
+        all_loads = {name: load for _, loads in prompts for name, load in loads.items()}
+        slowdown = common_slowdown(all_loads.values())
+        rates = _prefill_rates(all_loads, slowdown)
+        slots = {name: load.report.slots for name, load in all_loads.items() if load.report.slots}
         fewest_slots = min(slots.values(), default=1)
         costs: list[Cost] = []
         for prompt, loads in prompts:
@@ -85,13 +87,13 @@ class PromptRouter:
             for name, load in loads.items():
                 rate, has_agent = rates[name], not isinstance(load, AssumedLoad)
                 if accounts is not None:
-                    accounts[name].correct(load, rate)
+                    accounts[name].correct(load, rate, slowdown)
                     one = accounts[name].candidate(name, prompt, now)
                 else:
-                    queue = _queue_tokens(load, reserved.get(name, 0.0))
+                    queue = _queue_tokens(load, reserved.get(name, 0.0), slowdown)
                     if not has_agent:
                         queue = min(queue, max(self._busy_until.get(name, now) - now, 0.0) * rate)
-                    one = Candidate(name, queue, rate, load.paths, running.get(name, 0))
+                    one = Candidate(name, queue, rate, load.paths, running.get(name, 0), slowdown=slowdown)
                 one.open_requests *= fewest_slots / slots.get(name, fewest_slots)  # a larger server takes more
                 one.has_agent = has_agent and not load.is_draining
                 if not one.has_agent and (assumed := self._sent_chunks(name, prompt)) > real:
@@ -116,7 +118,7 @@ class PromptRouter:
         """The prompt goes to the node of `cost`, which has this load. See `will_send` of `weigh`."""
         now = time.monotonic()
         self._selector.sent(prompt.keys, cost, now + MAP_DELAY_S)
-        load.sent_tokens += max(prompt.tokens - (cost.held_chunks + cost.fetch_chunks) * prompt.chunk_tokens, 1)
+        load.sent_tokens += cost.prefill_work
         self._remember(prompt.keys, cost, now)
 
     def cached_tokens(self, prompt: ChunkedPrompt) -> int:
@@ -141,12 +143,15 @@ class PromptRouter:
         return sum(1 for _ in takewhile(lambda key: (node, key) in self._cached, prompt.keys))
 
 
-def _prefill_rates(loads: Mapping[str, NodeLoad]) -> dict[str, float]:
-    """The prefill throughput to expect of each. One that is poorly measured or old moves towards the best one. So an
-    engine that looked slow, and was thus avoided, gets a prompt again, which measures it. One that is close to the best
-    counts as equal, so that no session moves for noise."""
+def _prefill_rates(loads: Mapping[str, NodeLoad], slowdown: float) -> dict[str, float]:
+    """The prefill throughput to expect of each at the start of a prompt, so that an engine with long prompts does not
+    look slow. One that is poorly measured or old moves towards the best one. So an engine that looked slow, and was
+    thus avoided, gets a prompt again, which measures it. One that is close to the best counts as equal, so that no
+    session moves for noise."""
     known = {
-        name: (rate, load.report.rate_weight) for name, load in loads.items() if (rate := load.prefill_tokens_per_s)
+        name: (cost.tokens_per_s, load.report.rate_weight)
+        for name, load in loads.items()
+        if (cost := load.prefill_cost(slowdown))
     }
     mean = fmean([rate for rate, _ in known.values()] or [PREFILL_TOKENS_PER_S_ASSUMED])
     best = max((rate for rate, _ in known.values()), default=mean)
@@ -266,11 +271,11 @@ def _decoding(nodes: Collection[str], loads: Mapping[str, NodeLoad]) -> Collecti
     return [node for node in nodes if node not in loads or not loads[node].only_prefills] or nodes
 
 
-def _queue_tokens(load: NodeLoad, reserved: float) -> float:
+def _queue_tokens(load: NodeLoad, reserved: float, slowdown: float) -> float:
     """The tokens that a node's engines have yet to compute. Those that were just sent are also in `reserved`."""
     if load.queue_tokens is None:
         return max(load.sent_tokens, reserved)
-    return load.queue_tokens + load.sent_tokens / load.ranks
+    return load.queue_work(slowdown) + load.sent_tokens / load.ranks
 
 
 def reason(cost: Cost, chunks: int = 0) -> str:

@@ -2,7 +2,8 @@
 
 A get reports the chain from its front, and ends at the first chunk that it cannot have. It returns the leases of the
 chunks behind that one. The first report comes at once, and the last one at the end. Between them there are reports only
-if the client waits for the next chunk. If a part of each chunk is wanted, a whole chunk that is held serves as well.
+if the client waits for the next chunk. If a part of each chunk is wanted, a whole chunk that is held serves as well. A
+get with a stall time also reports at that interval, so that its client can tell a slow peer from a hung agent.
 
 `PendingGet` is a get that waits for peers. A get whose chunks are all here needs none (`lease_local`). Runs on the
 agent's loop.
@@ -113,6 +114,8 @@ class PendingGet(msgspec.Struct, eq=False):
     _was_refused: bool = False
     """A fetch was refused by its price once."""
     _report_at_s: float = 0.0
+    _stalls_at_s: float = 0.0
+    """When to check the progress again."""
     _is_watched: bool = False
     _awaited: Flight | None = None
     _timer: asyncio.TimerHandle | None = None
@@ -125,6 +128,7 @@ class PendingGet(msgspec.Struct, eq=False):
 
     def begin(self) -> None:
         """Report the front of the chain as it lands."""
+        self._stalls_at_s = self.began_s + self.request.stall_s
         self._go_on()
 
     def cancel(self) -> None:
@@ -180,7 +184,7 @@ class PendingGet(msgspec.Struct, eq=False):
                     return Reason.HOLDER_GONE if self.fetcher.is_closed else Reason.ABSENT
             if not flight.is_done:
                 # A flight belongs to all its waiters: the deadline of one must not end it for the others.
-                if time.monotonic() >= self.request.deadline:
+                if time.monotonic() >= self.request.deadline or self._has_stalled(flight):
                     return Reason.DEADLINE
                 self._await(flight)
                 return None
@@ -204,19 +208,34 @@ class PendingGet(msgspec.Struct, eq=False):
             self.fetched += not flight.is_from_disk
         return None
 
+    def _has_stalled(self, flight: Flight) -> bool:
+        """Whether the awaited chunk's holders have sent nothing for too long. If not, the client gets a sign of
+        life."""
+        now = time.monotonic()
+        if now < self._stalls_at_s or flight.progress_at is None:
+            return False
+
+        self._stalls_at_s = flight.progress_at() + self.request.stall_s
+        if now >= self._stalls_at_s:
+            return True
+        self._report()
+        return False
+
+    def _report(self) -> None:
+        self.send(progress_message(self.id, self.chunks[self._reported :], self.request.part, final=False))
+        self._reported = self.found
+
     def _await(self, flight: Flight) -> None:
-        """Go on when the flight has ended. Before that, go on when a report is due, and at the deadline."""
+        """Go on when the flight has ended; before that, when a report or a check is due, and at the deadline."""
         if flight is not self._awaited:
             self._awaited = flight
             flight.watchers.append(self._go_on)
         # A fetch that was made for this get ends at its deadline by itself.
-        wake_s = math.inf if flight.request is self.request else self.request.deadline
+        wake_s = min(math.inf if flight.request is self.request else self.request.deadline, self._stalls_at_s)
         if self._reported < self.found:
             now = time.monotonic()
             if now >= self._report_at_s:
-                unreported = self.chunks[self._reported :]
-                self.send(progress_message(self.id, unreported, self.request.part, final=False))
-                self._reported = self.found
+                self._report()
                 gather_s = max(PROGRESS_GATHER_S_MIN, (now - self.began_s) * PROGRESS_GATHER_SHARE)
                 self._report_at_s = now + min(PROGRESS_GATHER_S_MAX, gather_s) if self._is_watched else math.inf
             else:

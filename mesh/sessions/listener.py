@@ -16,6 +16,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
+from kvmesh import limits_reached
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.session import Session
 from kvmesh.sessions.socket_file import SocketFile
@@ -23,8 +24,8 @@ from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import ACCEPT_RETRY_S
 from kvmesh.transport.supervisor import supervised_task
 
-CLIENTS_MAX: Final = 256
-"""Connections that one agent serves at once."""
+CLIENTS_MAX: Final = 1024
+"""Connections that one agent serves at once. Each process of a busy engine has up to 20."""
 PATH_CHECK_INTERVAL_S: Final = 1.0
 """How often an agent checks whether its socket is still there."""
 REFUSED_USERS_MAX: Final = 64
@@ -99,6 +100,7 @@ class Listener:
             try:
                 connection, _ = await loop.sock_accept(self._socket_file.listening)
                 if len(self._sessions) >= CLIENTS_MAX:
+                    limits_reached.reached("clients", CLIENTS_MAX, log)
                     connection.close()
                     continue
                 user = None if self._for_group else _other_user(connection)

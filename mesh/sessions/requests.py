@@ -41,6 +41,9 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     for chain in chains:
         context.held.requested(chain)
         context.held.label(chain, report.label)
+    if report.is_continued:
+        return 0
+
     found = min(cached // wanted.chunk_tokens, len(keys))
     tokens = _tokens_by_source(context.store, report, keys, wanted)
     misses = _misses(context.fetcher, context.misses, keys, found, wanted, report.reason)
@@ -90,14 +93,20 @@ def _tokens_by_source(
     tokens = dict.fromkeys(SOURCES, 0)
     tokens.update(engine=first, memory=end - first, computed=report.prompt_tokens - end)
     whole = min(len(keys), end // size)
-    for index in range(first // size, whole if end > first else 0):
-        chunk = store.get(keys[index]) or (wanted.part and store.get(part_key(keys[index], wanted.part)))
-        if chunk and chunk.fetched_from:
+    indexes = range(first // size, whole if end > first else 0)
+    part = wanted.part
+    chunks = [store.get(keys[at]) or (None if part is None else store.get(part_key(keys[at], part))) for at in indexes]
+
+    # A load that is larger than memory has evicted some of its chunks. These count like the ones next to them.
+    source = next((chunk.fetched_from for chunk in chunks if chunk), "")
+    for index, chunk in zip(indexes, chunks, strict=True):
+        if chunk:
+            source, chunk.fetched_from = chunk.fetched_from, ""
+        if source:
             # A tail behind the last whole chunk counts as coming from the same source.
             loaded = (end if index + 1 >= whole else (index + 1) * size) - max(first, index * size)
-            tokens[chunk.fetched_from] += loaded
+            tokens[source] += loaded
             tokens["memory"] -= loaded
-            chunk.fetched_from = ""
     return tokens
 
 

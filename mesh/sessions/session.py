@@ -28,7 +28,7 @@ from kvmesh.protocol import messages as protocol
 from kvmesh.protocol.blobs import unpack_checksums, unpack_keys
 from kvmesh.protocol.frames import FrameReader
 from kvmesh.queries.misses import Miss
-from kvmesh.routing.loads import ProcessId
+from kvmesh.routing.loads import ProcessId, valid_rate
 from kvmesh.sessions.arguments import chain_of, served_space, slice_of
 from kvmesh.sessions.context import AgentContext
 from kvmesh.sessions.gets import PendingGet, by_key, get_record, lease_local, progress_message
@@ -52,6 +52,8 @@ OWNED_CHUNKS_MAX: Final = 1_000_000
 """Leases and reservations of one connection."""
 SESSION_BACKLOG_BYTES_MAX: Final = 16 * MIB
 """Answers that wait because the client does not read them. Beyond it the connection is closed."""
+STALL_S_MIN: Final = 0.01
+"""A get is woken at its stall time, which a client chooses."""
 
 ChainRequest = protocol.GetRequest | protocol.LookupRequest | protocol.PrefetchRequest
 
@@ -354,10 +356,16 @@ class Session(asyncio.Protocol):
         self, request: ChainRequest, space: Namespace, now: float, part: Slice | None = None
     ) -> FetchRequest:
         """What to fetch for a request. The request also says how fast its engine computes, and nothing else does."""
-        rate = self._context.engines.tell_rate(self._engine, now, request.prefill_tokens_per_s)
+        # A connector's lookup of each chunk has the rate at those chunks' position, which is not the engine's.
+        is_positional = isinstance(request, protocol.LookupRequest) and request.shards > 0
+        rate = valid_rate(request.prefill_tokens_per_s)
+        self._context.engines.tell(self._engine, now, rate=None if is_positional else rate)
+
         # A client may send any number as its deadline.
         within_s = min(request.deadline_s, DEADLINE_MAX_S) if request.deadline_s > 0 else 0.0
-        return FetchRequest.of(space, now + within_s, rate, part)
+        wanted = FetchRequest.of(space, now + within_s, rate, part)
+        stall_s = None if isinstance(request, protocol.LookupRequest) else request.stall_s
+        return wanted if stall_s is None else replace(wanted, stall_s=max(stall_s, STALL_S_MIN))
 
     @property
     def _is_busy(self) -> bool:
@@ -396,6 +404,7 @@ class Session(asyncio.Protocol):
         wanted = self._fetch_request(request, space, now, part)
         context.held.retention.used(keys)
         lease = context.leases.open(self._number, request.id, request.lease_s, now)
+        lease.is_transient = request.is_transient
         held = lease_local(context.store, lease, keys, part)
         complete = len(held) == len(keys)
         if self._leases_too_much() or (not complete and self._is_busy):
@@ -416,7 +425,7 @@ class Session(asyncio.Protocol):
                 send=self._send,
                 on_end=functools.partial(self._end_get, space, request.is_reported),
                 lease=lease,
-                keys=with_parents(keys),
+                keys=with_parents(keys, request.parent),
                 held=by_key(held, keys, part),
                 request=wanted,
                 began_s=now,

@@ -33,6 +33,8 @@ class ClientLease(msgspec.Struct, eq=False):
     """The get is still running, and may lease more chunks."""
     found: Sequence[Chunk] = ()
     """The prefix of chunks that was reported to the client when the get ended."""
+    is_transient: bool = False
+    """The chunks that were fetched for it are evicted first after its end."""
 
 
 class ClientLeaseTable:
@@ -83,10 +85,15 @@ class ClientLeaseTable:
         """Return all chunks that a get still leases."""
         leases = self._sessions.get(session, {})
         lease = leases.pop(get, None)
-        if lease is not None:
-            self._store.drop_owner(lease)
-            if not leases:
-                del self._sessions[session]
+        if lease is None:
+            return
+
+        self._store.drop_owner(lease)
+        if lease.is_transient:
+            fetched = [one for one in reversed(lease.found) if one.fetched_from and self._store.get(one.key) is one]
+            self._store.order.demote([chunk.key for chunk in fetched])
+        if not leases:
+            del self._sessions[session]
 
     def end_session(self, session: int) -> None:
         """The client is gone."""

@@ -29,7 +29,8 @@ PENDING: Final = 2
 """The chunk was just fetched, and its holder has not reported its labels yet."""
 EXPECTED_S: Final = 60.0
 """How long a label waits for its chunk. Without a GPU, a step takes many seconds."""
-EXPECTED_MAX: Final = 100_000
+EXPECTED_MAX: Final = 1 << 18
+"""More than the chunks of a million tokens at TP 8, with five kinds of layers."""
 
 
 @functools.lru_cache(1024)

@@ -28,7 +28,7 @@ from kvmesh.tiers.peer_reads import PeerReads
 
 AWAITED_S: Final = 60.0
 """How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
-AWAITED_MAX: Final = 100_000
+AWAITED_MAX: Final = 1 << 18
 """Missing chunks with a pending hint. Beyond this limit the oldest hints are dropped."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""

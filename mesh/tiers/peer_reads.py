@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Literal
+from typing import Final, Literal
 
 from kvmesh.store.store import Store
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+EXPECTED_MAX: Final = 1 << 18
+"""Eight handovers of a million tokens at TP 8. The read of an older chunk counts as a request, and costs a disk
+write."""
 
 Purpose = Literal["request", "handover", "move", "second copy"]
 
@@ -29,7 +32,7 @@ class PeerReads:
             self._expected.pop(key, None)
             if purpose != "request":
                 self._expected[key] = purpose
-        while len(self._expected) > CHAIN_CHUNKS_MAX:
+        while len(self._expected) > EXPECTED_MAX:
             self._expected.popitem(last=False)
 
     def purpose_of(self, key: bytes) -> Purpose:

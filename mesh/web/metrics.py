@@ -40,6 +40,7 @@ METRICS: Final = (
     MetricSpec("nodes", "Cluster members known to this node, by state", "members", "state"),
     MetricSpec("join_refused", "1 if the cluster at --join refuses this node, as with a wrong key", "join_refused"),
     MetricSpec("task_errors_total", "Internal errors of background tasks; the log has each", "task_errors"),
+    MetricSpec("limits_reached_total", "Times that a limit cut or refused work", "limits_reached", "limit"),
     MetricSpec("start_time_seconds", "Start time of this process, in seconds since the Unix epoch", "started_s"),
     MetricSpec("prompt_tokens_total", "Prompt tokens of requests, by source", "gets.prompt_tokens", "source"),
     MetricSpec("gets_total", "Get requests from this node's engines", "gets.gets"),

@@ -12,7 +12,7 @@ PROTOCOLS = {"50b9dfe": 11, "6e52cd7": 12, "2fc4f29": 13}
 ROOT = Path(__file__).parents[2]
 
 
-def extract(folder, *paths, commit="50b9dfe"):
+def extract(folder: Path, *paths: str, commit: str = "50b9dfe") -> Path:
     """These paths of a released commit, in `folder`. Skips the test in a clone that lacks it."""
     ran = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True)
     if ran.returncode:
@@ -22,7 +22,7 @@ def extract(folder, *paths, commit="50b9dfe"):
     return folder
 
 
-def environment(folder, commit="50b9dfe"):
+def environment(folder: Path, commit: str = "50b9dfe") -> dict[str, str]:
     """The variables with which Python imports the released kvmesh, if it does not run in this repository's root."""
     extract(folder, "mesh", "transport", "discovery", commit=commit)
     for old, new in (("mesh", "kvmesh"), ("transport", "kvmesh/transport"), ("discovery", "kvmesh/discovery")):

@@ -17,6 +17,7 @@ import pytest
 import kvmesh
 from kvmesh.client import engine_client
 from kvmesh.client.controller_client import open_cluster_client
+from kvmesh.limits import CLIENT_REPLY_GRACE_S
 from kvmesh.prompts.body import CHAT
 from kvmesh.protocol.queries import RosterQuery
 from tests.compat import old
@@ -24,7 +25,7 @@ from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.node.test_many_salts import loaded
 from tests.mesh.router.site import CachingEngine
 from tests.mesh.tiers.support import SPACE, chain
-from tests.support import content, sessions
+from tests.support import content, long_engine, long_prompts, sessions
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until, wait_until_async
 
@@ -263,3 +264,16 @@ def test_behind_a_released_agent_an_engine_gets_no_tags_and_keeps_its_conversati
         with kvmesh.connect(agents[0].socket) as a, kvmesh.connect(agents[1].socket) as b:
             homes, tagged = asyncio.run(run(router, (a, b)))
     assert ([len(nodes) for nodes in homes], any(tagged)) == ([1] * 6, False)
+
+
+@pytest.mark.parametrize("commit", old.PROTOCOLS)
+def test_a_streamed_load_works_with_a_released_agent_and_waits_no_longer_than_its_stall_time(tmp_path, commit):
+    released, prompt = old.environment(tmp_path / "released", commit), long_engine.text(40_000)
+    with Cluster(tmp_path, released) as cluster:
+        agent = cluster.agent("a")
+        with closing(long_engine.LongEngine(agent.socket, len(prompt), pace=long_engine.Pace(1.0))) as engine:
+            assert [engine.answer(prompt).hit > 0.99 for _ in range(2)] == [False, True]
+
+        with kvmesh.connect(agent.socket) as mesh, mesh.get(SPACE, chain(1), deadline_s=600, stall_s=7) as hit:
+            assert (hit.count, hit._wait_s) == (0, 7 + CLIENT_REPLY_GRACE_S)
+            long_prompts.report(mesh, long_prompts.chains(1_000_000, ranks=40))

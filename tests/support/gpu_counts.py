@@ -2,14 +2,13 @@
 
 import mmap
 import sys
-import threading
-import time
 from collections import Counter
 from contextlib import closing
 
 import torch
 
 from kvmesh.engines.vllm.gpu_check import CHUNK_BLOCKS, BareWorker, Shape
+from kvmesh.engines.vllm.load_stream import LoadStream
 from kvmesh.engines.vllm.messages import LoadJob, LoadPart
 from tests.support import late_gpu
 
@@ -42,7 +41,9 @@ def load_counts(mesh, shape: Shape, chunks: int) -> Counter[str]:
         late_gpu.counts.clear()
         sys.setprofile(count)
         try:
-            worker._load(LoadJob("r", {0: part}, True, 60.0), time.monotonic(), threading.Event(), bool)
+            stream = LoadStream(LoadJob("r", {0: part}, True, 60.0), worker._link, worker._caches, 0)
+            stream.run()
+            worker._end_load(stream)
         finally:
             sys.setprofile(None)
         assert worker.take_report().counts["loaded_blocks"] == chunks * CHUNK_BLOCKS

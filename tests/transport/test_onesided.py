@@ -13,13 +13,14 @@ import pytest
 from kvmesh.transport.backends import LINKS_PER_READ_MAX, MeshRead
 from kvmesh.transport.errors import UnreachableError
 from kvmesh.transport.interface import CancelRead, OnReadEnded, Outcome, Slice, Want
-from kvmesh.transport.limits import LEASE_CHUNKS_MAX, LEASE_RUNS_MAX, MIB, READ_GRACE_S
+from kvmesh.transport.limits import LEASE_CHUNKS_MAX, LEASE_RUNS_MAX, LEASES_PER_READER_MAX, MIB, READ_GRACE_S
 from kvmesh.transport.onesided import reader as taking
 from kvmesh.transport.onesided.messages import LeaseRequest, OfferRequest, ReleaseRequest, RenewRequest
 from kvmesh.transport.onesided.reader import (
     BATCH_BYTES_MAX,
     BATCH_BYTES_MIN,
     BATCHES_AT_ONCE,
+    BATCHES_PER_LINK,
     RUN_BYTES_MIN,
 )
 from kvmesh.transport.slices import runs
@@ -103,6 +104,21 @@ def test_only_so_many_batches_are_lent_at_once(monkeypatch: pytest.MonkeyPatch) 
             assert source.out * MIB == BATCHES_AT_ONCE * BATCH_BYTES_MIN
             stage.fake.go.set()
             assert len(await collect(reading)) == 40
+
+    asyncio.run(main())
+
+
+def test_the_reads_of_many_shards_together_stay_within_what_a_holder_lends() -> None:
+    async def main() -> None:
+        count = LEASES_PER_READER_MAX + 1
+        async with Stage(Chunks.filled(count, 1000)) as stage:
+            stage.fake.go.clear()
+            readings = [stage.read(wants([number], 1000), LONG_S) for number in range(count)]
+            await wait_until_async(lambda: len(stage.fake.moves) >= BATCHES_PER_LINK, LONG_S, "moves are under way")
+            stage.fake.go.set()
+
+            assert [len(await collect(reading)) for reading in readings] == [1] * count
+            assert stage.counters.bytes_read_shm == count * 1000
 
     asyncio.run(main())
 

@@ -65,6 +65,8 @@ BATCH_BYTES_MAX: Final = 64 * MIB
 larger."""
 BATCHES_AT_ONCE: Final = 4
 """Batches of one read that are under way: while some are copied, the next are leased."""
+BATCHES_PER_LINK: Final = 32
+"""The same for all reads from one holder. The shards of a few loads would else exceed what it lends to one reader."""
 BATCH_GROWTH: Final = 4
 """Each batch has this many times the bytes of the one before. While small batches are copied, the calls that lease the
 next ones do not return in time. With a factor of 2, 256 MiB took 3 to 17 % longer."""
@@ -99,6 +101,7 @@ class ArenaLink:
     context: ReadContext
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     """The numbers of leases."""
+    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(BATCHES_PER_LINK))
     users: int = 0
     """Reads under way."""
     broken: bool = False
@@ -203,17 +206,23 @@ async def _read_each(
     link: ArenaLink, batches: Iterator[list[Indexed]], ends_s: float, on_landed: Callable[[list[Landing]], None]
 ) -> None:
     for wants in batches:
-        batch = _Batch(next(link.numbers), wants)
-        corrupt: list[int] = []
-        try:
-            await _lease(link, batch, ends_s)
-            await _copy(link, batch)
-            on_landed(_landings(link, batch, corrupt))
-        finally:
-            for buffer in batch.hashed_buffers:
-                buffer.close()  # otherwise an exception that refers to this frame keeps their buffers
-            # Also if no answer came: the chunks may be leased all the same.
-            link.context.releaser.add(link.call, link.reader, ReleasedLease(batch.number, corrupt))
+        async with link.turns:
+            await _read_batch(link, _Batch(next(link.numbers), wants), ends_s, on_landed)
+
+
+async def _read_batch(
+    link: ArenaLink, batch: _Batch, ends_s: float, on_landed: Callable[[list[Landing]], None]
+) -> None:
+    corrupt: list[int] = []
+    try:
+        await _lease(link, batch, ends_s)
+        await _copy(link, batch)
+        on_landed(_landings(link, batch, corrupt))
+    finally:
+        for buffer in batch.hashed_buffers:
+            buffer.close()  # otherwise an exception that refers to this frame keeps their buffers
+        # Also if no answer came: the chunks may be leased all the same.
+        link.context.releaser.add(link.call, link.reader, ReleasedLease(batch.number, corrupt))
 
 
 async def _lease(link: ArenaLink, batch: _Batch, ends_s: float) -> None:

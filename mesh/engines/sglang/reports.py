@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.rate import PrefillRate
@@ -61,6 +62,9 @@ class Prompt(NamedTuple):
 
     def names(self, page_tokens: int) -> list[str]:
         """Of its whole pages, as many as a chain may have."""
+        if len(self.tokens) // page_tokens > CHAIN_CHUNKS_MAX:
+            limits_reached.reached("prompt_chunks", CHAIN_CHUNKS_MAX, log)
+
         tokens = self.tokens[: CHAIN_CHUNKS_MAX * page_tokens + self.is_bigram]
         return page_names(page_seed(self.extra_key, self.salt), tokens, page_tokens, is_bigram=self.is_bigram)
 

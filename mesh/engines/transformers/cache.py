@@ -10,6 +10,7 @@ Runs in the thread that calls `generate`. Errors of the mesh are noted in the re
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence, Set
@@ -19,8 +20,9 @@ from typing import Any
 
 import torch
 
+from kvmesh import limits_reached
 from kvmesh.client import cuda
-from kvmesh.engines.link import AgentLink
+from kvmesh.engines.link import CACHED_SHARE, AgentLink
 from kvmesh.engines.transformers.batch import Row, chunks_needed, common_columns, plan_separate_prefills, prefix_length
 from kvmesh.engines.transformers.compat import attention_layers, set_keys_and_values
 from kvmesh.engines.transformers.geometry import CacheGeometry
@@ -30,6 +32,8 @@ from kvmesh.engines.transformers.rounding import tokens_to_compute
 from kvmesh.keys.namespace import Namespace
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+log = logging.getLogger(__name__)
 
 _SEPARATE_SHARE = 0.5
 """Prompts are computed one by one if that is at most this share of the work, since each takes a forward pass."""
@@ -58,8 +62,8 @@ class PrefixLoader:
     computed first.
 
     `chains`: for each row the keys of the chunks that may be reused.
-    `deadline_s`: for all rows together. `prefill_tokens_per_s`: as for `Mesh.get`. `is_reported`: the rows are
-    requests, and `report` will be called.
+    `deadline_s`: for all rows together. `prefill_tokens_per_s`, `stall_s`: as for `Mesh.get`. `is_reported`: the rows
+    are requests, and `report` will be called.
     """
 
     def __init__(
@@ -71,6 +75,7 @@ class PrefixLoader:
         *,
         deadline_s: float,
         prefill_tokens_per_s: float | None,
+        stall_s: float | None = None,
         is_reported: bool = False,
     ) -> None:
         self.loaded = LoadResult((0,) * len(rows))
@@ -81,7 +86,7 @@ class PrefixLoader:
         self._chains = self._whole_chains = chains
         self._is_reported = is_reported
         self._until = time.monotonic() + deadline_s
-        self._rate = prefill_tokens_per_s
+        self._rate, self._stall_s = prefill_tokens_per_s, stall_s or None
         self._buffer: torch.Tensor | None = None
         self._columns: defaultdict[bytes, list[tuple[int, int]]] = defaultdict(list)
         """For each chunk the rows that have it, with the column where it begins."""
@@ -191,20 +196,38 @@ class PrefixLoader:
         rest = chain[prefix_length(chain, self.loaded.keys) :]
         if not rest or rest[0] in self._absent:
             return
+
+        # The chunks of one get stay in the agent's memory until its end, so a long prompt takes several.
+        arena_chunks = link.arena_bytes / self.space.chunk_bytes
+        size = max(int((1 - CACHED_SHARE) * arena_chunks), 1)
+        for first in range(0, len(rest), size):
+            keys = rest[first : first + size]
+            is_transient = first + len(keys) > CACHED_SHARE * arena_chunks
+            parent = rest[first - 1] if first and not is_transient else b""
+            if not self._get_piece(link, keys, parent, is_transient=is_transient):
+                break
+
+    def _get_piece(self, link: AgentLink, keys: Sequence[bytes], parent: bytes, *, is_transient: bool) -> bool:
+        """Returns whether all chunks came."""
         loaded = link.load(
             self.space,
-            rest,
-            lambda index, view: self._copy(rest[index], view),
+            keys,
+            lambda index, view: self._copy(keys[index], view),
             deadline_s=self._left_s,
+            stall_s=self._stall_s,
             prefill_tokens_per_s=self._rate,
             is_reported=self._is_reported,
+            parent=parent,
+            is_transient=is_transient,
         )
-        self.loaded.keys.update(rest[: loaded.count])
-        self._absent.update(dict.fromkeys(rest[loaded.count : loaded.count + 1], loaded.missing))
+
+        self.loaded.keys.update(keys[: loaded.count])
+        self._absent.update(dict.fromkeys(keys[loaded.count : loaded.count + 1], loaded.missing))
         self.loaded.tokens_fetched += loaded.fetched * self.space.chunk_tokens
         self.loaded.bytes_moved += loaded.bytes_moved
         if loaded.error is not None:
             raise loaded.error
+        return loaded.count == len(keys)
 
     def _copy(self, key: bytes, view: torch.Tensor) -> None:
         """Copy a chunk, ``[layers, 2, kv_heads, tokens, head_dim]``, into each row that has it."""
@@ -235,6 +258,8 @@ class PrefixLoader:
 
 def chain_of(space: Namespace, tokens: torch.Tensor) -> list[bytes]:
     """The keys of `tokens`, ``[tokens]``, up to the longest chain. Tokens after that are computed each time."""
+    if len(tokens) // space.chunk_tokens > CHAIN_CHUNKS_MAX:
+        limits_reached.reached("prompt_chunks", CHAIN_CHUNKS_MAX, log)
     return space.chain(tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens])
 
 

@@ -162,7 +162,7 @@ class MeshModel:
             return self._generate_without_mesh(input_ids, kwargs, clock, start, reason)
         rows = rows_of(input_ids, kwargs.get("attention_mask"))
         if near:
-            deadline_s = self.deadline_s(len(rows[0].tokens))
+            deadline_s = self._rate.stall_s(len(rows[0].tokens))
             space, gaps, loaded, tokens_spliced = self._non_prefix.load(rows, near, sibling, deadline_s)
             load_s = time.perf_counter() - start
             with filled_by_generate(self.model, gaps) as cache:
@@ -176,7 +176,8 @@ class MeshModel:
         cache = new_cache(self.model)
         computed = loader.fill(self.model, cache)
         output = self.model.generate(input_ids, **{GENERATE_CACHE: cache}, **kwargs)
-        self._rate.observe(computed, clock.at - start - load_s)
+        position = len(rows[0].tokens) - computed / 2 if len(rows) == 1 else None
+        self._rate.observe(computed, clock.at - start - load_s, position)
         loader.report(self._link, load_s)
         finished = self._finished(rows, _sequences(output), kwargs)
         published = publish(self._link, self._identity, loader.space, finished, cache, loader.loaded)
@@ -237,13 +238,15 @@ class MeshModel:
         chains = [chain_of(space, row.tokens[:-1]) for row in rows]
         states = self._identity.states
         make = PrefixLoader if states is None else partial(StateLoader, states)
+        tokens = sum(map(len, chains)) * space.chunk_tokens
         return make(
             space,
             self._identity.geometry,
             rows,
             chains,
-            deadline_s=self.deadline_s(sum(map(len, chains)) * space.chunk_tokens),
-            prefill_tokens_per_s=self._rate.break_even_tokens_per_s,
+            deadline_s=self.deadline_s(tokens),
+            stall_s=self._rate.stall_s(tokens),
+            prefill_tokens_per_s=self._rate.break_even_at(tokens / len(rows) / 2),
             is_reported=is_request,
         )
 

@@ -73,7 +73,8 @@ class StateLoader(PrefixLoader):
             named = view if isinstance(view, Mapping) else dict.fromkeys(self._states.tensors, view)
             self._state = {part: state.to(self._geometry.device, copy=True) for part, state in named.items()}
 
-        loaded = link.load(self._states, [name], copy, deadline_s=self._left_s, is_reported=self._is_reported)
+        terms = {"deadline_s": self._left_s, "stall_s": self._stall_s, "is_reported": self._is_reported}
+        loaded = link.load(self._states, [name], copy, **terms)
         self.loaded.bytes_moved += loaded.bytes_moved
         if loaded.error is not None:
             raise loaded.error

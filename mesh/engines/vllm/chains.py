@@ -19,6 +19,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+import numpy as np
+from numpy.typing import NDArray
+
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.engines.vllm.messages import HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import PAGES, pages_of
@@ -33,7 +36,12 @@ Media = Sequence[tuple[int, int, bytes]]
 
 
 def chain_of(
-    space: Namespace, tokens: Sequence[int], media: Media = (), *, parent: bytes = ROOT_KEY, first: int = 0
+    space: Namespace,
+    tokens: Sequence[int] | NDArray[np.uint32],
+    media: Media = (),
+    *,
+    parent: bytes = ROOT_KEY,
+    first: int = 0,
 ) -> list[bytes]:
     """The keys of the whole chunks of `tokens`, which begin at token `first` of the prompt, after the chunk `parent`.
 
@@ -61,11 +69,11 @@ def tail_of(
 ) -> HeadSlice:
     """The tail that follows the first `chunks` chunks of `whole`, for the same heads, as far as `tokens` reach.
 
-    `tokens`: those of the prompt, from its start. `tail_tokens`: the length of each short chunk.
+    `tokens`: those of the prompt after these chunks. `tail_tokens`: the length of each short chunk.
     """
     space, size = _tail_space(whole.space, cache, tail_tokens), whole.space.chunk_tokens
     first, parent = chunks * size, whole.keys[chunks - 1] if chunks else ROOT_KEY
-    own = tokens[first : first + size - tail_tokens + space.lookahead_tokens]
+    own = tokens[: size - tail_tokens + space.lookahead_tokens]
     byte_range = None
     if whole.byte_range is not None:
         start, end = (at * space.chunk_bytes // whole.space.chunk_bytes for at in whole.byte_range)

@@ -45,6 +45,7 @@ from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX
 from kvmesh.protocol.prompt_tags import VLLM_HEADER, PromptTag
 from kvmesh.transport.errors import KVMeshError
 
@@ -332,6 +333,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         url, rank = endpoint_of(config.parallel_config, settings.get("engine_url", ""), settings.get("engine_ports", 1))
         is_uniform = len(self._kv_cache_config.kv_cache_groups) == 1 and caches[0].reach is None
         limits = EngineReport(
+            handover_wait_s_max=PREFILL_WAIT_S_MAX,
             slots=config.scheduler_config.max_num_seqs,
             blocks=blocks,
             free_blocks=blocks,

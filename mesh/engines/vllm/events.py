@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh import limits_reached
 from kvmesh.engines.link import AgentLink
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.transport.supervisor import supervised_thread
@@ -126,7 +127,10 @@ class BlockEvents:
             _, events = self._candidates.pop(keys[index])
             self._announced[keys[index]] = msgspec.msgpack.encode(events)
             self._emit(events)
-        self._withdraw(list(self._announced)[:-EVENT_TOLD_MAX])
+
+        if len(self._announced) > EVENT_TOLD_MAX:
+            limits_reached.reached("announced_chunks", EVENT_TOLD_MAX, log)
+            self._withdraw(list(self._announced)[:-EVENT_TOLD_MAX])
 
     def _withdraw(self, keys: Sequence[bytes]) -> None:
         """Announce these chunks as removed, if they were announced."""

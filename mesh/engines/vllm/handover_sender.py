@@ -17,7 +17,8 @@ from kvmesh.engines.vllm.saves import BlockIds, SavePlanner
 from kvmesh.protocol.handover import ID_CHARS_MAX, ID_FIELD, Chain, Handover, PrefillEnd, new_handover_id
 
 HANDOVER_HOLD_S: Final = 10.0
-"""How long a prefill engine holds the blocks of a finished request at most."""
+HANDOVER_HOLD_S_PER_CHUNK: Final = 0.01
+"""How long a prefill engine holds the blocks of a finished request at most. Each worker saves more than 1 GB/s."""
 HANDOVER_HOLD_SHARE: Final = 2
 """At most this fraction (1/n) of the blocks is held. Further handovers are saved without holding their blocks."""
 
@@ -78,7 +79,8 @@ class HandoverSender:
             return False, params
         blocks = sum(block != NULL_BLOCK_ID for row in block_ids for block in row)
         held = sum(one.held_blocks or 0 for one in self._saving.values())
-        is_held, until_s = not held or held + blocks <= self._room, self._clock() + HANDOVER_HOLD_S
+        is_held = not held or held + blocks <= self._room
+        until_s = self._clock() + max(HANDOVER_HOLD_S, HANDOVER_HOLD_S_PER_CHUNK * sum(saving.values()))
         self._saving[tracker.request.request_id] = _Saving(handover_id, tracker, blocks if is_held else None, until_s)
         return is_held, params
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadPart, WorkerCacheSpec
 from kvmesh.engines.vllm.saves import BlockIds
@@ -34,9 +33,7 @@ def add_slices(
     """Add to `parts` the source of each worker's heads. Each part ends at chunk number `chunks` of its slices."""
     for cache in caches:
         if (part := parts.get(cache.kind)) is not None:
-            part.slices[cache.rank] = tuple(
-                replace(source, keys=source.keys[chunks - part.chunks : chunks]) for source in slices_of(cache)
-            )
+            part.slices[cache.rank] = tuple(source.piece(chunks - part.chunks, chunks) for source in slices_of(cache))
 
 
 def count_blocks(caches: Sequence[WorkerCacheSpec], tokens: int) -> int:

@@ -6,6 +6,7 @@ cache hit. Runs in the scheduler's thread.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -25,7 +26,7 @@ have lost this share of a step."""
 ENGINE_LOOKUP_TIMEOUT_S: Final = 0.25
 """Without a response from the agent by then, the prompt is prefilled. `ENGINE_LOOKUP_SHARE` may allow more time."""
 ENGINE_LOOKUP_SHARE: Final = 0.1
-"""A lookup may take this share of the prompt's prefill time, if that is longer than `ENGINE_LOOKUP_TIMEOUT_S`."""
+"""A lookup may take this share of a load's deadline, and go without progress for this share of a load's stall time."""
 PAUSE_FACTOR: Final = 9.0
 """An engine that only waits for handovers pauses for this many times the CPU time of its step."""
 PAUSE_S_MAX: Final = 0.1
@@ -39,6 +40,7 @@ class LookupWait:
         self._clock = clock
         self._late: PrefixLookup | None = None
         """A lookup that took too long. Until it is done, no other request waits for the agent."""
+        self._progress, self._progress_at = 0, -math.inf
         self.step_planned()
 
     def step_planned(self) -> None:
@@ -63,16 +65,26 @@ class LookupWait:
         self._waited_s += time.monotonic() - start
         return is_done
 
-    def gives_up(self, lookup: PrefixLookup) -> bool:
-        """Whether to abandon an unfinished lookup, and prefill its prompt."""
+    def gives_up(self, lookup: PrefixLookup, progress: int) -> bool:
+        """Whether to abandon an unfinished lookup, and prefill its prompt. `progress`: see `LookupClient.progress`."""
         if self._is_agent_hung:
             return True
-        timeout_s = max(ENGINE_LOOKUP_TIMEOUT_S, ENGINE_LOOKUP_SHARE * lookup.rate.deadline_s(len(lookup.tokens)))
-        if self._clock() - lookup.asked_at < timeout_s:
+
+        now, tokens = self._clock(), len(lookup.tokens)
+        if progress != self._progress:
+            self._progress, self._progress_at = progress, now
+
+        is_stalled = now - max(lookup.asked_at, self._progress_at) >= _share_of(lookup.rate.stall_s(tokens))
+        if not is_stalled and now - lookup.asked_at < _share_of(lookup.rate.deadline_s(tokens)):
             return False
+
         self._late = lookup
         return True
 
     @property
     def _is_agent_hung(self) -> bool:
         return self._late is not None and not self._late.done.is_set()
+
+
+def _share_of(load_s: float) -> float:
+    return max(ENGINE_LOOKUP_TIMEOUT_S, ENGINE_LOOKUP_SHARE * load_s)

@@ -17,35 +17,43 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvmesh import limits_reached
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.chains import Media, chain_of, tail_of
+from kvmesh.engines.vllm.chains import Media, tail_of
 from kvmesh.engines.vllm.handover.params import chains_of, expected_chain, warn_of_recompute
 from kvmesh.engines.vllm.handover.wait import HandoverWait
 from kvmesh.engines.vllm.handover.waiter import HandoverWaiter
+from kvmesh.engines.vllm.key_cache import KeyCache, Segment, segments_of
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
-from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
+from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
-from kvmesh.limits import ENGINE_DEADLINE_MIN_S
+from kvmesh.limits import ENGINE_DEADLINE_MIN_S, PREFETCH_DEADLINE_DEFAULT_S
 from kvmesh.protocol.reasons import Reason
+from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, UnsupportedModelError
-from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
-HANDOVER_LOAD_S_MIN: Final = 2.0
-HANDOVER_LOAD_FACTOR: Final = 2.0
-"""A handover's load may take longer than a prefill, which would stall every stream of a decode engine."""
+FRESH_S_PER_KEY: Final = 250e-6
+"""A long lookup counts as current for longer, so that repeating it takes about a hundredth of a core."""
+PREFETCH_SHARE: Final = 1 / 2
+"""The prefetches of all waiting requests take at most this share of the agent's memory: loads need the rest."""
+QUEUE_HEAD_REQUESTS: Final = 8
+"""The waiting requests that are prefetched for."""
 ENGINE_SHARDINGS_S: Final = 10.0
 """How long the list of the cluster's tensor-parallel sizes is cached."""
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
 
+Source = tuple[WorkerCacheSpec, HeadSlice, str]
+"""A slice that a load needs: for which cache, and on which node."""
 FindSpaces = Callable[[], dict[CacheId, Namespace]]
 """Finds the namespaces of the workers' caches for a request. May be slow, and raise `KVMeshError` or `OSError`."""
 
@@ -76,6 +84,8 @@ class PrefixLookup:
     """The namespace of each worker's cache."""
     chains: dict[bytes, list[bytes]] = field(default_factory=dict)
     """The keys of whole chunks, by the digest of their namespace."""
+    segments: Sequence[Segment] | None = None
+    """The prompt as `KeyCache` takes it. All namespaces of an engine have one chunk size."""
     loadable_chunks: int = 0
     """How many leading chunks can be loaded for every worker."""
     local_chunks: int = 0
@@ -87,6 +97,10 @@ class PrefixLookup:
     """The tensor-parallel size of the engine that stored the chunks; None: our own."""
     reason: str = ""
     """Why no more can be loaded, if that is due to other shards or kinds of layers than the first."""
+
+    def fresh_s(self, least_s: float) -> float:
+        """How long the result counts as current. Call it only when the lookup is done."""
+        return max(least_s, FRESH_S_PER_KEY * sum(map(len, [*self.chains.values()])))
 
     def set_hit(self, found: tuple[int, int, int | None, str]) -> None:
         """Record the whole chunks that were found for one tensor-parallel size."""
@@ -105,6 +119,7 @@ class PrefixLookup:
             tail_tokens=self.tail_tokens,
             by_cache=self.by_cache,
             chains=dict(self.chains),
+            segments=self.segments,
             writer_tp_size=self.writer_tp_size,
         )
 
@@ -126,6 +141,9 @@ class LookupClient:
             "kvmesh cannot look for KV cache of other tensor-parallel sizes",
             "kvmesh finds other tensor-parallel sizes again",
         )
+        self._keys = KeyCache()
+        self.progress = 0
+        """Changes whenever some lookup has hashed a chain, or got a reply."""
         for _ in range(ENGINE_LOOKUP_THREADS):
             supervised_thread("kvmesh-lookups", self._run).start()
         self.handovers = HandoverWaiter(link)
@@ -159,7 +177,7 @@ class LookupClient:
     def _answer(self, lookup: PrefixLookup) -> bool:
         """Fill in a lookup's result. False if the lookup waits for a handover, and will be submitted again."""
         is_new, spaces = not lookup.by_cache, lookup.by_cache or lookup.spaces()
-        length = min((len(_chain(lookup, space)) for space in spaces.values()), default=0)
+        length = min((len(self._chain(lookup, space)) for space in spaces.values()), default=0)
         lookup.by_cache = spaces  # set last: the scheduler takes it to mean that all keys are known
         on_keys, lookup.on_keys = lookup.on_keys, None
         if on_keys is not None:
@@ -212,10 +230,11 @@ class LookupClient:
         self.handovers.update(wait, functools.partial(wait.expect, expected))
 
         def prefetch(mesh: Mesh, new: set[bytes]) -> None:
+            chunks = _prefetched_chunks(mesh, lookup, sources)
             for cache, source, node in sources:
                 is_whole = cache.reach is None and source.byte_range is None
-                if is_whole and node in ("", mesh.node) and not new.isdisjoint(source.keys):
-                    mesh.prefetch(source.space, source.keys)
+                if is_whole and node in ("", mesh.node) and not new.isdisjoint(keys := source.keys[:chunks]):
+                    _prefetch(mesh, lookup, source.space, keys)
 
         return self.handovers.park(wait, prefetch, functools.partial(self.submit, lookup))
 
@@ -227,15 +246,16 @@ class LookupClient:
         if wait.is_node_silent:
             lookup.rate = PrefillRate(deadline_s=ENGINE_DEADLINE_MIN_S)
         elif wait.nodes:
-            deadline_s = HANDOVER_LOAD_FACTOR * lookup.rate.deadline_s(len(lookup.tokens))
-            lookup.rate = PrefillRate(deadline_s=min(max(deadline_s, HANDOVER_LOAD_S_MIN), DEADLINE_MAX_S))
+            lookup.rate = lookup.rate.for_handover()
 
     def _prefetch(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Prefetch the chunks that this node's workers will load. A prefetch cannot take a part of a chunk."""
-        for cache, source, node in self._sources(lookup, lookup.writer_tp_size):
+        sources = self._sources(lookup, lookup.writer_tp_size)
+        chunks = _prefetched_chunks(mesh, lookup, sources)
+        for cache, source, node in sources:
             if source.byte_range is None and node in ("", mesh.node):
-                needed = cache.window.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)
-                mesh.prefetch(source.space, source.keys[needed.start : needed.stop])
+                needed = cache.window.needed_chunks(lookup.loadable_chunks, source.space.chunk_tokens)[:chunks]
+                _prefetch(mesh, lookup, source.space, source.keys[needed.start : needed.stop])
 
     def _count_loadable(
         self, mesh: Mesh, lookup: PrefixLookup, tp_size: int | None
@@ -247,7 +267,8 @@ class LookupClient:
         sources = self._sources(lookup, tp_size)
         chunk_tokens = next(iter(lookup.by_cache.values())).chunk_tokens
         chunks = local = len(sources[0][1].keys) if sources else 0
-        deadline_s, (rate, told_rate) = lookup.rate.load_deadline_s(chunks * chunk_tokens), _rates(lookup.rate)
+        deadline_s = lookup.rate.load_deadline_s(chunks * chunk_tokens)
+        prefill, told_rate = _prices(lookup.rate, chunks * chunk_tokens)
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
         offered: list[int] = []
         shards = len({cache.rank for cache, _, _ in sources})
@@ -263,6 +284,7 @@ class LookupClient:
                 node=node,
                 shards=shards,
             )
+            self.progress += 1
             times.append((cache.window, found.fetch_s))
             chunks = chunks if needs_end else min(chunks, found.chunks)
             if not needs_end or cache.kind == 0:  # all layers of a model may have a window
@@ -271,17 +293,17 @@ class LookupClient:
             if not chunks:
                 break
         costs_s = prefix_costs_s(times, chunks, chunk_tokens)
-        chunks = chunks_worth_loading(costs_s, chunk_tokens, rate, deadline_s)
+        chunks = chunks_worth_loading(costs_s, chunk_tokens, prefill, deadline_s)
         reason = ""  # the agent itself knows the miss reason of the first source
         if min(costs_s[chunks:], default=math.inf) < math.inf:
-            reason = Reason.DEADLINE if rate is None else Reason.SLOWER_THAN_COMPUTING
+            reason = Reason.DEADLINE if prefill is None else Reason.SLOWER_THAN_COMPUTING
         elif offered and chunks < offered[0]:
             reason = Reason.ABSENT
         return chunks, min(local, chunks), tp_size, reason
 
     def _count_tail(self, mesh: Mesh, lookup: PrefixLookup) -> None:
         """Set how many short chunks after the loadable chunks are worth loading for every worker."""
-        size, (rate, told) = lookup.tail_tokens, _rates(lookup.rate)
+        size, (prefill, told) = lookup.tail_tokens, _prices(lookup.rate, len(lookup.tokens))
         times: list[tuple[AttentionWindow, Sequence[float]]] = []
         chunks, first, deadline_s = CHAIN_CHUNKS_MAX, 0, 0.0
         sources = self._sources(lookup, lookup.writer_tp_size)
@@ -306,14 +328,13 @@ class LookupClient:
             times.append((cache.window, found.fetch_s))
             chunks = found.chunks if cache.reach is None else len(keys)
         if times:
-            lookup.tail_chunks = chunks_worth_loading(
-                prefix_costs_s(times, chunks, size, first), size, rate, deadline_s
-            )
+            costs_s = prefix_costs_s(times, chunks, size, first)
+            lookup.tail_chunks = chunks_worth_loading(costs_s, size, prefill, deadline_s, first * size)
 
-    def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[tuple[WorkerCacheSpec, HeadSlice, str]]:
+    def _sources(self, lookup: PrefixLookup, tp_size: int | None) -> list[Source]:
         """The slices that a load needs, each once per node: workers with equal heads share a slice. Empty if some
         worker's heads cannot be taken from this tensor-parallel size."""
-        found: dict[Any, tuple[WorkerCacheSpec, HeadSlice, str]] = {}
+        found: dict[Any, Source] = {}
         for cache_id in lookup.by_cache:
             cache, slices = self._caches[cache_id], self.head_slices(lookup, cache_id, tp_size)
             if not slices:
@@ -330,7 +351,18 @@ class LookupClient:
         """Where the heads of a worker come from, if engines of this tensor-parallel size stored them."""
         cache, space = self._caches[cache_id], lookup.by_cache[cache_id]
         shards = source_shards(cache, space, cache.shard[1] if tp_size is None else tp_size)
-        return tuple(head_slice(theirs, _chain(lookup, theirs), taken, filled) for theirs, taken, filled in shards)
+        return tuple(head_slice(theirs, self._chain(lookup, theirs), taken, filled) for theirs, taken, filled in shards)
+
+    def _chain(self, lookup: PrefixLookup, space: Namespace) -> list[bytes]:
+        """The chunk keys of a prompt in `space`, at most `CHAIN_CHUNKS_MAX`. They are cached in the lookup."""
+        if space.digest not in lookup.chains:
+            if lookup.segments is None:
+                lookup.segments = segments_of(lookup.tokens, lookup.media, space)
+                if len(lookup.tokens) // space.chunk_tokens > CHAIN_CHUNKS_MAX:
+                    limits_reached.reached("prompt_chunks", CHAIN_CHUNKS_MAX, log)
+            lookup.chains[space.digest] = self._keys.chain(space, lookup.segments)
+            self.progress += 1
+        return lookup.chains[space.digest]
 
     def _other_tp_sizes(self, mesh: Mesh, space: Namespace) -> list[int]:
         """The other tensor-parallel sizes of which the cluster has chunks of this model."""
@@ -350,24 +382,34 @@ class LookupClient:
 
 def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
     """The tail of a lookup's tokens behind the first `chunks` chunks of `whole`."""
-    return tail_of(whole, cache, lookup.tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)
+    space = whole.space
+    tokens = lookup.tokens[chunks * space.chunk_tokens : (chunks + 1) * space.chunk_tokens + space.lookahead_tokens]
+    return tail_of(whole, cache, tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)
 
 
-def _rates(rate: PrefillRate) -> tuple[float | None, float | None]:
-    """The prefill throughput that a load has to beat, and the one to send to the agent. The agent passes the latter on
-    to routers as the engine's, so it is None if `load_weight` has scaled it."""
-    own, weight = rate.break_even_tokens_per_s, rate.load_weight
-    return (own, own) if own is None or weight == 1 else (own / weight, None)
+def _prices(rate: PrefillRate, tokens: int) -> tuple[PrefillCost | None, float | None]:
+    """The prefill that a load has to beat, and the throughput by which the agent cuts its estimate: the lowest in the
+    prompt. Older agents pass the latter on to routers as the engine's, so it is None if `load_weight` has scaled it."""
+    own, weight = rate.break_even, rate.load_weight
+    if own is None:
+        return None, None
+    return own._replace(tokens_per_s=own.tokens_per_s / weight), own.tokens_per_s_at(tokens) if weight == 1 else None
+
+
+def _prefetched_chunks(mesh: Mesh, lookup: PrefixLookup, sources: Sequence[Source]) -> int:
+    """How many chunks of each source to prefetch at most, so that the first shards do not take all of the memory."""
+    own = [(cache, source) for cache, source, node in sources if node in ("", mesh.node)]
+    position_bytes = sum(page_aligned(source.space.chunk_bytes) for cache, source in own if cache.reach is None)
+    requests = min(max(lookup.rate.waiting_requests, 1), QUEUE_HEAD_REQUESTS)
+    return max(int(PREFETCH_SHARE * mesh.arena_bytes / requests / max(position_bytes, 1)), 1)
+
+
+def _prefetch(mesh: Mesh, lookup: PrefixLookup, space: Namespace, keys: Sequence[bytes]) -> None:
+    """A prefetch may take as long as the load that it is for, as long as it makes progress."""
+    deadline_s = max(lookup.rate.load_deadline_s(len(lookup.tokens)), PREFETCH_DEADLINE_DEFAULT_S)
+    mesh.prefetch(space, keys, deadline_s=deadline_s, stall_s=PREFETCH_DEADLINE_DEFAULT_S)
 
 
 def _common_fields(field_of: Callable[[str], Any]) -> tuple[Any, ...]:
     """The fields of a namespace that are equal in engines of different tensor-parallel size."""
     return tuple(field_of(name) for name in ("model", "revision", "dtype", "layers", "layout", "chunk_tokens"))
-
-
-def _chain(lookup: PrefixLookup, space: Namespace) -> list[bytes]:
-    """The chunk keys of a prompt in `space`, at most `CHAIN_CHUNKS_MAX`. They are cached in the lookup."""
-    if space.digest not in lookup.chains:
-        tokens = lookup.tokens[: CHAIN_CHUNKS_MAX * space.chunk_tokens + space.lookahead_tokens]
-        lookup.chains[space.digest] = chain_of(space, tokens, lookup.media)
-    return lookup.chains[space.digest]

@@ -8,15 +8,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from kvmesh.keys.namespace import Namespace
+from kvmesh.engines.load_pace import LoadPace
+from kvmesh.keys.namespace import Namespace, parent_of
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.keys.parts import Part
 
 CacheId = tuple[int, int]
 """(form of layers, rank of the worker). Most models have layers of one form, number 0."""
+
+BESIDE_CHUNKS = 64
+"""How many positions before its own a save names in `SaveJob.beside`. The agent finds the earlier ones itself."""
 
 NULL_BLOCK_ID = 0
 """vLLM's null block: it stands in a list of block ids where the request has no block."""
@@ -87,11 +91,21 @@ class HeadSlice:
     """Which bytes of each chunk; None: all."""
     heads: tuple[int, int]
     """(first, end) within the worker."""
+    parent: bytes = b""
+    """The key before `keys`, if they are a piece of a chain."""
 
     @property
     def part(self) -> Part | None:
         """`byte_range` as `Mesh.get` takes it."""
         return None if self.byte_range is None else self.space.part(byte_range=self.byte_range)
+
+    def piece(self, first: int, end: int) -> HeadSlice:
+        """The same heads of the chunks from index `first` up to `end`."""
+        if first >= len(self.keys):
+            return replace(self, keys=())
+
+        parent = self.keys[first - 1] if first else self.parent or parent_of(self.keys[0], b"")
+        return replace(self, keys=self.keys[first:end], parent=bytes(parent))
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +142,8 @@ class LoadJob:
     """The parts of the tail (`chains`), which is useful only if all `parts` arrive."""
     is_local: bool = False
     """The lookup found all chunks on this node."""
+    pace: LoadPace | None = None
+    """Replaces `deadline_s`, unless the user has set that."""
 
     @cached_property
     def num_blocks(self) -> int:
@@ -152,7 +168,7 @@ class SaveJob:
     ttl_s: float | None = None
     label: str = ""
     beside: Sequence[bytes] = ()
-    """See `Mesh.put`."""
+    """See `Mesh.put`. It ends at the position of the last chunk."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,12 +14,11 @@ import itertools
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvmesh.engines.vllm.lookups import PrefixLookup
+from kvmesh.engines.vllm.lookups import QUEUE_HEAD_REQUESTS, PrefixLookup
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 
 LOOKUP_FRESH_S: Final = 0.025
-"""An older lookup is stale for a request that is being scheduled."""
-QUEUE_HEAD_REQUESTS: Final = 8
+"""An older lookup is stale for a request that is being scheduled. See also `PrefixLookup.fresh_s`."""
 QUEUE_HEAD_INTERVAL_S: Final = 0.25
 REFRESH_CALLS_PER_S: Final = 200.0
 """The rate limit on calls to the agent. A lookup makes one for each worker and kind of layers, and each call takes
@@ -54,6 +53,7 @@ class LookupRefresher:
         lookup = tracker.lookup
         if lookup is None or tracker.newer is not None or tracker.bypass or not lookup.done.is_set():
             return
+        age_s = lookup.fresh_s(age_s) if age_s else 0.0
         if now - lookup.asked_at < age_s or (lookup.by_cache and not any(lookup.chains.values())):
             return
         self._allowance = min(REFRESH_BURST, self._allowance + (now - self._counted_at) * self._lookups_per_s)

@@ -39,6 +39,8 @@ ENGINE_TELL_S: Final = 3.0
 """How often an idle engine reports its models. Its agent forgets engines that report nothing."""
 PEERS_RATE_INTERVAL_S: Final = 1.0
 """How often an engine that has measured no prefill throughput queries that of its peers."""
+PEERS_SLOWDOWN_INTERVAL_S: Final = 30.0
+"""The same for an engine that lacks only the slowdown, since it has prefilled no long prompt."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -227,10 +229,13 @@ class Reporter:
             mesh.report_request(space, chains, part=part, prefill_tokens_per_s=self._rate.tokens_per_s, **fields)
 
     def _ask_peers(self, mesh: Mesh, space: Namespace | None) -> None:
-        """Adopt the peers' prefill throughput: an engine that has only loaded so far has measured none."""
-        if self._rate.measured_tokens_per_s is None and space is not None and time.monotonic() >= self._ask_peers_at:
-            self._rate.assume(mesh.peers_prefill_rate(space))
-            self._ask_peers_at = time.monotonic() + PEERS_RATE_INTERVAL_S
+        """Adopt the peers' prefill cost: an engine that has only loaded so far has measured none."""
+        has_rate = self._rate.measured_tokens_per_s is not None
+        if space is None or (has_rate and self._rate.has_own_slowdown) or time.monotonic() < self._ask_peers_at:
+            return
+
+        self._rate.assume(*mesh._peers_prefill_cost(space))  # noqa: SLF001 - no public API
+        self._ask_peers_at = time.monotonic() + (PEERS_SLOWDOWN_INTERVAL_S if has_rate else PEERS_RATE_INTERVAL_S)
 
     def _connect(self) -> None:
         """Connect early, so that the first request does not wait for the connection, and log the result."""

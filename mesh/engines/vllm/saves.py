@@ -29,13 +29,13 @@ from __future__ import annotations
 import itertools
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import TAIL_TTL_S, chain_of, tail_of
 from kvmesh.engines.vllm.hints import hint_of
-from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, SaveJob, WorkerCacheSpec
+from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, NULL_BLOCK_ID, HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LOOKUP_FRESH_S
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import ROOT_KEY
@@ -46,6 +46,8 @@ BoundaryStates = Sequence[tuple[int, int, int]]
 BlockIds = Sequence[Sequence[int]]
 """The blocks of a request: a list for each of vLLM's KV cache groups."""
 
+RESAVED_CHUNKS_MAX: Final = 64
+"""A save of more cached chunks than this waits for a lookup that is under way."""
 HIT_ENDS_MAX: Final = 4096
 """How many hits' last chunks are remembered, so that the tail after each is saved speculatively only once."""
 
@@ -216,7 +218,7 @@ class SavePlanner:
                 self._drop(job_id)
         tracker.pending_saves = []
 
-    def save(self, tracker: RequestTracker, block_ids_of: Callable[[], BlockIds]) -> None:
+    def save(self, tracker: RequestTracker, block_ids_of: Callable[[], BlockIds], *, is_end: bool = False) -> None:
         """Save the chunks of a request that were completed since the last call.
 
         The request's lookup must be done, and it must have no active load.
@@ -225,7 +227,11 @@ class SavePlanner:
             return
         chunks = min(final // self._chunk_tokens, CHAIN_CHUNKS_MAX)
         first = tracker.saved_chunks = max(tracker.saved_chunks, _held_chunks(tracker))
-        if chunks > first:
+        # A repeated lookup is about to show which chunks of a long hit the mesh has. Without it, all would be saved.
+        may_wait = tracker.newer is not None and not is_end and not tracker.hands_over
+        if chunks > first and not (
+            may_wait and tracker.cached_tokens // self._chunk_tokens - first > RESAVED_CHUNKS_MAX
+        ):
             self._extend_keys(tracker, chunks)
             tracker.saved_chunks = chunks
             for cache, *_ in self._savers.values():
@@ -351,7 +357,8 @@ class SavePlanner:
         tracker, chunks = save.tracker, end // self._chunk_tokens
         assert tracker.lookup is not None
         self._extend_keys(tracker, chunks)
-        tokens, size = tracker.request.all_token_ids[: end + self._lookahead_tokens], tracker.lookup.tail_tokens
+        tokens = tracker.request.all_token_ids[chunks * self._chunk_tokens : end + self._lookahead_tokens]
+        size = tracker.lookup.tail_tokens
         tails = {
             cache.rank: tail_of(_slice(tracker, cache), cache, tokens, tracker.media, chunks=chunks, tail_tokens=size)
             for cache in self._savers[save.kind]
@@ -363,7 +370,7 @@ class SavePlanner:
         """Queue a save for the workers. It is marked active last, since after an exception it would never finish."""
         tracker, savers = save.tracker, self._savers[save.kind]
         slices = {
-            rank: replace(one, keys=one.keys[save.chunks.start : save.chunks.stop])
+            rank: one.piece(save.chunks.start, save.chunks.stop)
             for rank, one in (tails or {cache.rank: _slice(tracker, cache) for cache in savers}).items()
         }
         keys = slices[savers[0].rank].keys
@@ -371,14 +378,18 @@ class SavePlanner:
         if not (tracker.is_kept or tracker.label) and any(keys[-1] in other for other in others):
             return  # another request saves the same chunks
         save.keys = keys
-        deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(len(keys) * self._chunk_tokens)
-        rate, ttl_s = self._rate.break_even_tokens_per_s, _tail_ttl_s(tracker) if save.is_tail else None
         first, *more = self.savers
         chain = _slice(tracker, first).keys
-        beside = () if not more else [*chain, *keys] if save.is_tail else chain[: save.chunks.stop]
-        job = SaveJob(
-            job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, [*map(bytes, beside)]
-        )
+        start = len(chain) if save.is_tail else save.chunks.start
+        before = chain[max(start - BESIDE_CHUNKS, 0) : start]
+        beside = [*before, *(map(bytes, keys) if save.is_tail else chain[start : save.chunks.stop])] if more else []
+
+        tokens, position = len(keys) * self._chunk_tokens, start * self._chunk_tokens
+        deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(tokens, position)
+        rate = self._rate.break_even_at(position if save.is_tail else position + tokens / 2)
+        ttl_s = _tail_ttl_s(tracker) if save.is_tail else None
+        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside)
+
         self._watch(job_id, save.block_ids)
         self._active[job_id], self._new[job_id] = save, job
         self._counts["computed_chunks"] += len(keys) * len(savers)
@@ -406,12 +417,13 @@ class SavePlanner:
         assert lookup is not None
         for cache_id in [cache.id for savers in self._savers.values() for cache in savers]:
             space = lookup.by_cache[cache_id]
-            keys = tracker.keys.setdefault(cache_id, list(lookup.chains[space.digest]))
+            if (keys := tracker.keys.get(cache_id)) is None:
+                keys = tracker.keys[cache_id] = list(lookup.chains[space.digest])
             first, last = len(keys) * self._chunk_tokens, chunks * self._chunk_tokens
             if last > first:
                 tokens = tracker.request.all_token_ids[first : last + self._lookahead_tokens]
                 parent = keys[-1] if keys else ROOT_KEY
-                keys += chain_of(space, tokens, tracker.media, parent=parent, first=first)
+                keys += map(bytes, chain_of(space, tokens, tracker.media, parent=parent, first=first))
 
 
 def _slice(tracker: RequestTracker, cache: WorkerCacheSpec) -> HeadSlice:
@@ -429,7 +441,7 @@ def _held_chunks(tracker: RequestTracker) -> int:
     """How many leading chunks of a request the mesh already has. A stale lookup, from before the request waited, counts
     as 0: the mesh may have evicted the chunks, and the workers look them up again."""
     lookup = tracker.lookup
-    if lookup is None or tracker.bypass or tracker.considered_at - lookup.asked_at > LOOKUP_FRESH_S:
+    if lookup is None or tracker.bypass or tracker.considered_at - lookup.asked_at > lookup.fresh_s(LOOKUP_FRESH_S):
         return 0
     return lookup.local_chunks if tracker.is_kept else lookup.loadable_chunks
 

@@ -33,6 +33,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.chains import Media
@@ -42,9 +43,9 @@ from kvmesh.engines.vllm.handover_sender import HandoverSender
 from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait
-from kvmesh.engines.vllm.lookups import FindSpaces, LookupClient, PrefixLookup, tail_slice
+from kvmesh.engines.vllm.lookups import QUEUE_HEAD_REQUESTS, FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.refresher import QUEUE_HEAD_REQUESTS, LookupRefresher
+from kvmesh.engines.vllm.refresher import LookupRefresher
 from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report, tagged_report
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
@@ -114,7 +115,7 @@ class MeshConnectorScheduler:
         is_one_group = settings.has_one_group and all(cache.groups == (0,) for cache in caches)
         self._reports_invalid_blocks = is_full_attention and is_one_group
         self._rate = PrefillRate(deadline_s=settings.deadline_s)
-        self._task_errors = supervisor.errors.total()
+        self._process_counts = _process_counts()
         self._step_timer = StepTimer(self._rate)
         self._refresher = LookupRefresher(
             lookups.submit, len(caches) * (2 if settings.tails and self._tail_tokens else 1)
@@ -209,13 +210,13 @@ class MeshConnectorScheduler:
             self.counts["late_lookups"] += 1
             return 0
         if not lookup.done.is_set() and not self._wait_for(lookup):
-            if not self._lookup_wait.gives_up(lookup):
+            if not self._lookup_wait.gives_up(lookup, self._lookups.progress):
                 return None
             tracker.bypass, tracker.load_reason = True, Reason.LATE
             self.counts["late_lookups"] += 1
             return 0
         whole = lookup.loadable_chunks * self._chunk_tokens - computed
-        tokens, rate = whole + lookup.tail_chunks * lookup.tail_tokens, lookup.rate.break_even_tokens_per_s
+        tokens, rate = whole + lookup.tail_chunks * lookup.tail_tokens, lookup.rate.break_even_at(computed)
         if tokens <= 0 or (whole <= 0 and rate is not None and tokens < TAIL_ALONE_S * rate):
             return 0
         waiting = sum(load.num_blocks for load in self._loads.values())
@@ -249,8 +250,9 @@ class MeshConnectorScheduler:
         hit = range(first, max(chunks * size, tail.stop * short))
         parts = load_parts(self._caches, range(chunks), size, hit, block_ids)
         tails = load_parts(self._caches, tail, short, hit, block_ids) if tail else {}
-        deadline_s, is_local = lookup.rate.load_deadline_s(tokens), self.local_tokens(request, tokens) == tokens
-        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, deadline_s, tails, is_local)
+        deadline_s, pace = lookup.rate.load_deadline_s(tokens, first), lookup.rate.load_pace(tokens, first)
+        is_local = self.local_tokens(request, tokens) == tokens
+        load = LoadJob(request.request_id, parts, self._reports_invalid_blocks, deadline_s, tails, is_local, pace)
         # vLLM waits for this load already. If anything fails below, the workers report that it has failed.
         self._loads[request.request_id] = load
         self._new_loads.append(load)
@@ -347,6 +349,7 @@ class MeshConnectorScheduler:
     ) -> StepPlan:
         """Plan a step. By request: `scheduled`, the tokens to compute; `states`, the resulting recurrent states."""
         decoded, quiet, prefilled = 0, self._quiet_tokens, None
+        prefills: list[tuple[int, int]] = []
         quiet.update((request_id, 0) for request_id, left in states.items() if left and request_id in quiet)
         # This loop runs for every request in every step, and adds to the inter-token latency. Most requests decode and
         # complete no chunk: for those, the loop does not touch the tracker.
@@ -360,6 +363,7 @@ class MeshConnectorScheduler:
                 decoded += self._plan_request(tracker, computes, block_ids_of, states.get(request_id, ()))
                 if tracker.request.num_computed_tokens < tracker.request.num_tokens - 1:
                     prefilled = tracker.request
+                    prefills.append((prefilled.num_computed_tokens, computes))
         self._rate.waiting_requests = len(self._waiting)
         self._refresher.refresh_head(self._waiting.values(), self._clock())
         if self._clock() >= self._report_load_at:
@@ -368,7 +372,9 @@ class MeshConnectorScheduler:
         tokens = sum(scheduled.values())
         was_idle, self._is_idle = self._is_idle, not tokens
         if prefilled is not None:
-            self._step_timer.planned(prefilled, tokens, self._clock(), decoded=decoded)
+            self._step_timer.planned(
+                prefilled, tokens, self._clock(), decoded=decoded, position=_mean_position(prefills)
+            )
         plan = StepPlan(
             self._new_loads,
             *self._saves.take_new(),
@@ -438,9 +444,13 @@ class MeshConnectorScheduler:
         now, queued = self._clock(), [one for one in self._requests.values() if not one.awaits_handover]
         tokens = {one.request.request_id: self._tokens_to_prefill(one) for one in queued}
         self._unreported = {request_id for request_id, count in tokens.items() if count is None}
+        counts = [(one.request.num_tokens, tokens[one.request.request_id]) for one in queued]
+        prefills = [(end - count, count) for end, count in counts if count]
+
         report = msgspec.structs.replace(
             self._serving.limits,
-            queue_tokens=sum(filter(None, tokens.values())),
+            queue_tokens=sum(count for _, count in prefills),
+            queue_position=round(_mean_position(prefills)),
             open_requests=len(self._requests),
             free_blocks=self._pool.free,
             oldest_wait_s=now - next((one.arrived_at for one in queued if one.preemptions_at_start < 0), now),
@@ -477,7 +487,7 @@ class MeshConnectorScheduler:
             try:
                 if lookup is not None and lookup.done.is_set() and tracker.request.request_id not in self._loads:
                     if lookup.by_cache:
-                        self._saves.save(tracker, block_ids_of)
+                        self._saves.save(tracker, block_ids_of, is_end=is_end)
                         if is_end:
                             self._saves.save_end(tracker, block_ids_of())
                     elif self._clock() - lookup.asked_at > ENGINE_ASK_AGAIN_S:  # the weights were being read
@@ -488,18 +498,20 @@ class MeshConnectorScheduler:
                 # Do not raise: the loads of this step must still go out. The request's save is not retried.
                 log.exception("internal error in kvmesh: a request's KV cache was not saved")
                 tracker.lookup = None
-        self._add_candidates(tracker)
+        self._add_candidates(tracker, computes)
 
-    def _add_candidates(self, tracker: RequestTracker) -> None:
+    def _add_candidates(self, tracker: RequestTracker, computes: int) -> None:
         """Make a request's new chunks candidates for KV events (`events`)."""
         lookup = tracker.lookup
         if self._add_candidate is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
             return
         first = next(iter(lookup.by_cache))
         keys = tracker.keys.get(first) or lookup.chains[lookup.by_cache[first].digest]
-        for index in range(tracker.announced_chunks, len(keys)):
+        # A candidate expires, and a long prefill takes minutes: so the chunks of later steps have to wait.
+        end = min(len(keys), (tracker.request.num_computed_tokens + computes) // self._chunk_tokens)
+        for index in range(tracker.announced_chunks, end):
             self._add_candidate(tracker.request, index, keys[index])
-        tracker.announced_chunks = max(tracker.announced_chunks, len(keys))
+        tracker.announced_chunks = max(tracker.announced_chunks, end)
 
     # --- results ---------------------------------------------------------------------------------------------------
     def update_connector_output(self, report: StepReport | None, loaded: Iterable[str]) -> None:
@@ -535,8 +547,8 @@ class MeshConnectorScheduler:
 
     def take_counts(self) -> Counter[str]:
         """The counts since the last call, for the engine's metrics."""
-        self.counts["task_errors"] = (task_errors := supervisor.errors.total()) - self._task_errors
-        self._task_errors = task_errors
+        before, self._process_counts = self._process_counts, _process_counts()
+        self.counts.update(self._process_counts - before)
         counts = +self.counts  # drops zero counts
         self.counts.clear()
         return counts
@@ -555,3 +567,13 @@ class MeshConnectorScheduler:
         else:
             tracker.retried = True
             self._look_up(tracker, good)
+
+
+def _process_counts() -> Counter[str]:
+    return Counter(task_errors=supervisor.errors.total(), limits_reached=limits_reached.counts.total())
+
+
+def _mean_position(prefills: Sequence[tuple[int, int]]) -> float:
+    """The mean position of tokens in their prompts. `prefills`: the first position and the tokens of each request."""
+    tokens = sum(count for _, count in prefills)
+    return sum(count * (first + count / 2) for first, count in prefills) / max(tokens, 1)

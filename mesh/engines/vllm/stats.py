@@ -23,6 +23,7 @@ _COUNTERS = {
     "known_chunks": "Chunks not saved because a node already has them",
     "dropped_chunks": "Chunks not saved: the agent was full or unavailable, or vLLM reused the blocks",
     "task_errors": "Internal errors of background threads in the scheduler's process; each restarts its thread",
+    "limits_reached": "Times that a limit cut or refused work in the scheduler's process; the log names it",
     "load_us": "Time spent loading KV cache, in microseconds",
     "save_us": "Time spent saving KV cache, in microseconds",
 }

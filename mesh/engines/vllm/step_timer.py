@@ -1,4 +1,4 @@
-"""Measures a vLLM engine's prefill throughput from the duration of its steps. Has no clock and does no I/O.
+"""Measures a vLLM engine's prefill cost from the duration of its steps. Has no clock and does no I/O.
 
 A worker's report does not say which step has ended: with transfer polling, vLLM adds it to an earlier step's output. So
 a step has ended when the tokens of one of its requests are not in flight any more.
@@ -21,6 +21,7 @@ class _Step(NamedTuple):
     request: Any
     preemptions: int
     computed_before: int
+    position: float
 
     @property
     def has_ended(self) -> bool:
@@ -37,15 +38,17 @@ class StepTimer:
         """Those without output yet."""
         self._output_at = 0.0
 
-    def planned(self, request: Any, tokens: int, now: float, *, decoded: int = 0) -> None:
-        """A step with `request` goes to the workers. It computes `tokens` tokens, `decoded` of them for decoding."""
+    def planned(self, request: Any, tokens: int, now: float, *, decoded: int = 0, position: float = 0.0) -> None:
+        """A step with `request` goes to the workers. It computes `tokens` tokens, `decoded` of them for decoding.
+        `position`: the mean position of the others in their prompts."""
         if decoded <= DECODED_SHARE_MAX * tokens:
-            self._steps.append(_Step(tokens, now, request, request.num_preemptions, request.num_computed_tokens))
+            step = _Step(tokens, now, request, request.num_preemptions, request.num_computed_tokens, position)
+            self._steps.append(step)
 
     def processed(self, now: float) -> None:
         """The scheduler has processed the output of a step."""
         while any(step.has_ended for step in self._steps):
             if (step := self._steps.popleft()).has_ended:
                 # Steps may overlap. An overlapping step is timed from the previous output to its own.
-                self._rate.observe(step.tokens, now - max(step.planned_at, self._output_at))
+                self._rate.observe(step.tokens, now - max(step.planned_at, self._output_at), step.position)
         self._output_at = now

@@ -1,7 +1,7 @@
 """The worker side: moves chunks between the mesh and the engine's blocks, in threads of its own.
 
-A load copies the chunks in batches, as they arrive. It ends with the deadline at the latest, and reports how many
-leading chunks arrived. The scheduler has the model prefill the rest. This holds for every failure: an agent that is
+A load copies the chunks as they arrive (`load_stream`). It may end early, and then reports how many leading chunks
+arrived. The scheduler has the model prefill the rest. This holds for every failure: an agent that is
 absent or exits, a peer that dies, a checksum mismatch, an internal error.
 
 A save first looks up which chunks the mesh already has, and skips those. Saves share one thread, so they take one core
@@ -29,36 +29,28 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import torch
 
+from kvmesh.client.results import PutResult
 from kvmesh.client.tensors import BatchWriter
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
-from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan, StepReport
+from kvmesh.engines.vllm.load_queue import LoadQueue
+from kvmesh.engines.vllm.load_stream import ENGINE_LOAD_THREADS, LoadStream
+from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, SaveJob, StepPlan, StepReport
 from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.fetch.price import chunks_worth_loading
-from kvmesh.protocol.reasons import Reason
+from kvmesh.fetch.price import PrefillCost, chunks_worth_loading
+from kvmesh.keys.namespace import with_parents
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 
-ENGINE_LOAD_THREADS: Final = 4
-"""Loads that run at the same time in one worker. As many more are kept for local hits, which must not wait for the
-network."""
+SAVE_CHUNKS_MAX: Final = 64
+"""A longer save is stored in pieces. So its start can be loaded early, and no worker reserves all of the memory."""
 ENGINE_THREADS_START_S: Final = 5.0
 """How long a new pool thread waits for the others to start."""
 
 log = logging.getLogger("vllm.kvmesh")
-
-
-@dataclass(slots=True)
-class _Progress:
-    """A part of a load, and how many of its leading chunks have arrived."""
-
-    kind: int
-    part: LoadPart
-    good: int = 0
 
 
 class MeshConnectorWorker:
@@ -69,8 +61,8 @@ class MeshConnectorWorker:
         self._caches = caches
         self._rank = rank
         self._device = next(iter(caches.values())).device
-        self._loaders = _threads(ENGINE_LOAD_THREADS, "kvmesh-loads", self._device)
-        self._local_loaders = _threads(ENGINE_LOAD_THREADS, "kvmesh-local-loads", self._device)
+        self._loads = LoadQueue(_threads(ENGINE_LOAD_THREADS, "kvmesh-loads", self._device), self._end_load)
+        self._local_loads = LoadQueue(_threads(ENGINE_LOAD_THREADS, "kvmesh-local-loads", self._device), self._end_load)
         self._savers = _threads(1, "kvmesh-saves", self._device)
         self._wait_for_model: Callable[[], object] = lambda: None
         """Blocks until the GPU work that was launched before the current step is done."""
@@ -87,7 +79,7 @@ class MeshConnectorWorker:
         """The name of this worker's agent, as it was last reported."""
         self._may_pin = False
         self._dropping = Outage(log, "kvmesh drops this worker's saves", "kvmesh saves this worker's KV cache again")
-        self._loaders.submit(self._connect)
+        self._loads.threads.submit(self._connect)
 
     # --- vLLM's thread ---------------------------------------------------------------------------------------------
     def cancel_saves(self, saves: Iterable[int]) -> None:
@@ -107,12 +99,13 @@ class MeshConnectorWorker:
         """Start the loads and saves of a step."""
         if not self._may_pin and self._device.type == "cuda":
             self._may_pin = True  # only after vLLM's CUDA graph capture, which registering host memory would break
-            self._loaders.submit(self._connect)
+            self._loads.threads.submit(self._connect)
         for load in plan.loads:
-            cancelled = self._cancelled_loads[load.request_id] = threading.Event()
-            threads = self._local_loaders if load.is_local else self._loaders
             wait_for_model = (lambda: None) if plan.are_blocks_idle else self._wait_for_model
-            threads.submit(self._load, load, time.monotonic(), cancelled, wait_for_model)
+            stream = LoadStream(load, self._link, self._caches, self._rank, wait_for_model)
+            self._cancelled_loads[load.request_id] = stream.cancelled
+            (self._local_loads if load.is_local else self._loads).submit(stream)
+
         for save in plan.saves:
             if self._rank in save.slices:
                 cancelled = self._cancelled_saves[save.job_id] = threading.Event()
@@ -171,9 +164,9 @@ class MeshConnectorWorker:
             cache.wake()
 
     def close(self) -> None:
-        """Start nothing more, and disconnect from the agent. Transfers that run end by their deadline."""
+        """Start nothing more, and disconnect from the agent. Transfers that run end with their current piece."""
         self.cancel_loads(self._cancelled_loads)
-        for threads in (self._loaders, self._local_loaders, self._savers):
+        for threads in (self._loads.threads, self._local_loads.threads, self._savers):
             threads.shutdown(wait=False, cancel_futures=True)
         self._link.close()
 
@@ -189,99 +182,38 @@ class MeshConnectorWorker:
                 if mesh.node != self._node:
                     self._node = self._report.nodes[self._rank] = mesh.node
 
-    def _load(
-        self, load: LoadJob, start: float, cancelled: threading.Event, wait_for_model: Callable[[], object]
-    ) -> None:
-        counts: Counter[str] = Counter()
-        own = [  # other stages of the pipeline may have other forms of layers
-            [_Progress(kind, part) for kind, part in parts.items() if kind in self._caches]
-            for parts in (load.parts, load.tails)
-        ]
-        try:
-            for parts in own:
-                wanted = None
-                for one in parts:
-                    if wanted is not None and (one.part.is_all_or_nothing or not wanted):
-                        break  # after a partial load, the other forms are useful only for the same prefix
-                    until = start + load.deadline_s
-                    one.good = min(
-                        self._load_slice(load, one, _front(source, wanted), until, cancelled, wait_for_model, counts)
-                        for source in one.part.slices[self._rank]
-                    )
-                    wanted = one.good if one.good < one.part.chunks else None
-                if wanted is not None:
-                    break
-        except Exception:
-            log.exception("internal error in kvmesh: a load failed; its tokens are recomputed")
-        counts["load_us"] += round((time.monotonic() - start) * 1e6)
-        self._end_load(load, own[0], own[1], counts)
-        self._connect()
-
-    def _end_load(self, load: LoadJob, whole: list[_Progress], tails: list[_Progress], counts: Counter[str]) -> None:
+    def _end_load(self, stream: LoadStream) -> None:
         """Record a load's result for the scheduler side: its counts, and the blocks that it did not fill."""
-        parts = whole + tails
+        load, counts = stream.job, stream.counts
+        counts["load_us"] += round((time.monotonic() - stream.began_at) * 1e6)
+
+        whole, tails = (
+            [(part, stream.good_chunks(part)) for kind, part in parts.items() if kind in self._caches]
+            for parts in (load.parts, load.tails)
+        )
+        short = [(part, good) for part, good in whole + tails if good < part.chunks]
         invalid = {
             block
-            for one in parts
-            for block in {*one.part.filled_block_ids(one.part.chunks)} - {*one.part.filled_block_ids(one.good)}
+            for part, good in short
+            for block in {*part.filled_block_ids(part.chunks)} - {*part.filled_block_ids(good)}
         }
-        counts["loaded_blocks"] += len(
-            {block for one in parts for block in one.part.filled_block_ids(one.good)} - invalid
-        )
+        filled = {block for part, good in whole + tails for block in part.filled_block_ids(good)}
+        counts["loaded_blocks"] += len(filled - invalid)
+
         with self._lock:
             self._report.counts += counts
             self._report.load_s[load.request_id] = counts["load_us"] / 1e6
-            if any(one.good < one.part.chunks for one in parts):
-                front = [one.good for one in whole if not one.part.is_all_or_nothing]
+            if stream.reason:
+                self._report.load_reasons[load.request_id] = stream.reason
+            if short:
+                front = [good for part, good in whole if not part.is_all_or_nothing]
                 self._report.partial_loads[load.request_id] = min(front, default=0)
                 if load.reports_invalid_blocks:
                     self._invalid_block_ids |= invalid
                 else:
                     self._failed.add(load.request_id)
             self._loaded.add(load.request_id)
-
-    def _load_slice(
-        self,
-        load: LoadJob,
-        progress: _Progress,
-        source: HeadSlice,
-        until: float,
-        cancelled: threading.Event,
-        wait_for_model: Callable[[], object],
-        counts: Counter[str],
-    ) -> int:
-        """Fill the heads of `source` in the blocks. Returns how many leading chunks arrived."""
-        cache, part = self._caches[progress.kind], progress.part
-
-        def copy(first: int, chunks: Sequence[torch.Tensor]) -> Callable[[], object]:
-            if cancelled.is_set():
-                raise KVMeshError("the request has finished")
-            size = len(part.block_ids[0]) // part.chunks
-            start, end = first * size, (first + len(chunks)) * size
-            skip = part.block_ids[0][start:end].count(NULL_BLOCK_ID)
-            if not first:
-                wait_for_model()
-            return cache.write(chunks, source.heads, skip, [row[start + skip : end] for row in part.block_ids])
-
-        if cancelled.is_set():
-            return 0
-        # The lookup has compared fetch and prefill time for all workers together, so only the deadline applies here.
-        deadline_s = max(0.0, until - time.monotonic())
-        loaded = self._link.load_batches(
-            source.space,
-            source.keys,
-            cache.batch_chunks,
-            copy,
-            deadline_s=deadline_s,
-            part=source.part,
-            is_reported=True,
-        )
-        counts["fetched_bytes"] += loaded.bytes_moved
-        if loaded.count < len(source.keys):
-            log.info("loaded %d of %d chunks from the mesh: %s", loaded.count, part.chunks, loaded.reason)
-            with self._lock:
-                self._report.load_reasons[load.request_id] = loaded.missing or Reason.HOLDER_GONE
-        return loaded.count
+        self._connect()
 
     def _save(self, save: SaveJob, cancelled: threading.Event, wait_for_model: Callable[[], object]) -> None:
         counts: Counter[str] = Counter()
@@ -290,7 +222,8 @@ class MeshConnectorWorker:
             wait_for_model()
             self._put(save, cancelled, counts)
         except Exception as error:
-            counts["dropped_chunks"] += len(save.slices[self._rank].keys) - counts["known_chunks"]
+            ended = counts["known_chunks"] + counts["saved_chunks"]
+            counts["dropped_chunks"] = len(save.slices[self._rank].keys) - ended
             if not isinstance(error, KVMeshError):
                 log.exception("internal error in kvmesh: a save failed")
             elif not isinstance(error, AgentUnavailableError):  # the link logs that
@@ -307,7 +240,8 @@ class MeshConnectorWorker:
             self._report.completed_saves[save.job_id] += 1
 
     def _put(self, save: SaveJob, cancelled: threading.Event, counts: Counter[str]) -> None:
-        space, keys = save.slices[self._rank].space, save.slices[self._rank].keys
+        own = save.slices[self._rank]
+        space, keys = own.space, own.keys
 
         def check() -> None:
             if cancelled.is_set():
@@ -331,23 +265,27 @@ class MeshConnectorWorker:
             )
             # A load would fetch the chunks of all workers that save.
             costs_s = [len(save.slices) * one for one in itertools.accumulate(found.fetch_s[: found.chunks])]
-            known = chunks_worth_loading(costs_s, space.chunk_tokens, rate, save.deadline_s)
+            prefill = None if rate is None else PrefillCost(rate)
+            known = chunks_worth_loading(costs_s, space.chunk_tokens, prefill, save.deadline_s)
             counts["known_chunks"] += known
-            if known < len(keys):
-                chunks = dict.fromkeys(keys[known:], BatchWriter(cache.batch_chunks, copy))
-                result = mesh.put(space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False, beside=save.beside)
-                counts["saved_chunks"] += result.stored
-                counts["saved_bytes"] += result.bytes_stored
-                counts["known_chunks"] += result.existed
-                counts["dropped_chunks"] += result.refused
-                if result.refused:
-                    self._dropping.failed(NO_ROOM)
-                else:
-                    self._dropping.succeeded()
 
+            linked: Sequence[bytes] = with_parents(keys, own.parent)
+            for first in range(known, len(keys), SAVE_CHUNKS_MAX):
+                chunks = dict.fromkeys(linked[first : first + SAVE_CHUNKS_MAX], BatchWriter(cache.batch_chunks, copy))
+                end = len(save.beside) - (len(keys) - first - len(chunks))
+                beside = save.beside[max(end - len(chunks) - BESIDE_CHUNKS, 0) : end] if save.beside else ()
+                result = mesh.put(space, chunks, ttl_s=save.ttl_s, label=save.label, is_whole=False, beside=beside)
+                self._count_put(result, counts)
 
-def _front(source: HeadSlice, chunks: int | None) -> HeadSlice:
-    return replace(source, keys=source.keys[:chunks])
+    def _count_put(self, result: PutResult, counts: Counter[str]) -> None:
+        counts["saved_chunks"] += result.stored
+        counts["saved_bytes"] += result.bytes_stored
+        counts["known_chunks"] += result.existed
+        counts["dropped_chunks"] += result.refused
+        if result.refused:
+            self._dropping.failed(NO_ROOM)
+        else:
+            self._dropping.succeeded()
 
 
 def _threads(count: int, name: str, device: torch.device) -> ThreadPoolExecutor:

@@ -275,7 +275,7 @@ def test_a_corrupt_chunk_ends_its_batch_and_each_copy_is_waited_for(mesh, agents
         events.append((first, len(chunks)))
         return lambda: events.append(f"wait {first}")
 
-    assert AgentLink(lambda: mesh).load_batches(space, space.chain(range(8)), 3, copy).count == 5
+    assert AgentLink(lambda: mesh).open_load(space, space.chain(range(8))).copy_batches(3, copy).count == 5
     assert events == [(0, 3), (3, 2), "wait 0", "wait 3"]
 
 

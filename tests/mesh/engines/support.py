@@ -155,6 +155,9 @@ class MeshStandIn:
         self.promised = 0
         """How many chunks more a lookup expects than a get then gives."""
         self.closed = False
+        self.arena_bytes = 1 << 30
+        self.pieces: list[tuple[bytes, bool]] = []
+        """Of each get, its parent and whether its chunks are transient."""
 
     def lookup(
         self,
@@ -177,6 +180,9 @@ class MeshStandIn:
         deadline_s: float,
         prefill_tokens_per_s: float | None = None,
         is_reported: bool = False,
+        stall_s: float | None = None,
+        parent: bytes = b"",
+        is_transient: bool = False,
     ) -> HitStandIn:
         if self.error is not None:
             raise self.error
@@ -184,6 +190,7 @@ class MeshStandIn:
         self.deadlines.append(deadline_s)
         self.rates.append(prefill_tokens_per_s)
         self.asked.append(len(chain))
+        self.pieces.append((parent, is_transient))
         views = []
         for key in chain:
             if key not in self.chunks:

@@ -256,3 +256,24 @@ def test_quotas_protect_a_tenant_of_a_trace_from_a_flood(cli: Cli, tmp_path: Pat
         return {one["name"]: one["hit_rate"] for one in json.loads(ran.out)["tenants"]}
 
     assert (hit_rates(), hit_rates("--quota=7=10%")) == ({"7": 0, "chat": 0}, {"7": 0, "chat": 0.75})
+
+
+def test_later_positions_prefill_slower_so_that_a_slow_fetch_pays() -> None:
+    trace = requests((0, [*range(1000)]), (5000, [*range(1001)]))  # 100 s at the rate of the start
+    flat = msgspec.structs.replace(MACHINE, link_bytes_per_s=5e6)  # 200 s
+
+    found = []
+    for machine in (flat, msgspec.structs.replace(flat, prefill_slowdown=1 / 10_000)):
+        run = Replay(2, 2000, machine, POLICIES["round-robin"], Random(1))
+        run.run(trace)
+        found.append((run.document()["bytes_moved"], run.document()["ttft_s"]["p99"]))
+
+    assert found == [(0, pytest.approx(100.1)), (1e9, pytest.approx(600))]
+
+
+def test_the_command_takes_the_position_that_halves_prefill(cli: Cli, tmp_path: Path) -> None:
+    trace = tmp_path / "trace.jsonl"
+    trace.write_bytes(msgspec.json.encode(TracedRequest(0, 10_240, 1, [*range(20)])))
+    ran = cli("replay", trace, "--prefill", 1024, "--prefill-halves-at", 10_240, "--json")
+
+    assert json.loads(ran.out)["ttft_s"]["mean"] == pytest.approx(15)

@@ -15,6 +15,7 @@ from aiohttp.test_utils import TestServer
 
 from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from kvmesh.router.connections import open_session
 from kvmesh.router.engine_state import FAILURES_MAX
@@ -140,9 +141,25 @@ def test_the_log_and_the_response_say_why_a_prefiller_is_not_used(why, caplog):
     run(work, space=replace(SPACE, revision="other") if "weights" in why else SPACE)
 
 
+@pytest.mark.parametrize(
+    ("tokens", "accepted_s", "wait_s"), [(20_000, 1200, 300), (20_000, 0, None), (600, 1200, None)], ids=str
+)
+def test_a_long_prompt_waits_behind_a_long_queue_if_its_decode_engine_accepts_that(tokens, accepted_s, wait_s):
+    async def work(r):
+        prefiller, decoder = map(r.pool.load_of, r.pool.all())
+        prefiller.prefill_tokens_per_s = decoder.prefill_tokens_per_s = 100.0
+        prefiller.queue_tokens = 10_000
+        decoder.report = EngineReport(handover_wait_s_max=accepted_s)
+        await r.ask(tokens)
+
+        assert r.got(r.d)[0].get(PARAMS, {}).get(FIELD, {}).get("wait_s") == wait_s
+
+    run(work)
+
+
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_response_that_overtakes_the_prefill_counts_against_that_only_if_it_is_late(monkeypatch, is_late):
-    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_MAX", 0.0 if is_late else 60.0)
+    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0 if is_late else 60.0)
 
     async def work(r):
         r.p.hangs = True
@@ -210,7 +227,7 @@ def test_the_decoder_is_asked_once_if_all_goes_well():
 
 
 def test_a_client_that_leaves_cancels_both_requests_and_counts_against_neither(monkeypatch):
-    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_MAX", 0.0)
+    monkeypatch.setattr("kvmesh.router.prefill_choice.PREFILL_WAIT_S_SAFE", 0.0)
 
     async def work(r):
         r.p.hangs = r.d.hangs = True

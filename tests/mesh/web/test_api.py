@@ -173,7 +173,8 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     # A static membership has no gossip, and this agent no disk.
     elsewhere = {name for name in metrics.NAMES if name.startswith(("kvmesh_disk", "kvmesh_gossip"))}
     by_tenant = {"kvmesh_tenant_evicted_chunks_total", "kvmesh_tenant_used_bytes"}
-    assert {sample[0] for sample in samples} == set(metrics.NAMES) - elsewhere | by_tenant
+    once_reached = {"kvmesh_limits_reached_total"}
+    assert {sample[0] for sample in samples} | once_reached == set(metrics.NAMES) - elsewhere | by_tenant
 
 
 def test_the_manual_lists_all_metrics() -> None:

@@ -11,7 +11,7 @@ import torch
 from transformers import StoppingCriteriaList
 from transformers.generation.stopping_criteria import MaxLengthCriteria
 
-from kvmesh.engines.rate import ENGINE_DEADLINE_MAX_S, ENGINE_DEADLINE_MIN_S, PrefillRate
+from kvmesh.engines.rate import ENGINE_DEADLINE_MIN_S, PrefillRate
 from kvmesh.engines.transformers import bypass
 from kvmesh.engines.transformers.model import MeshModel
 from kvmesh.transport.errors import AgentUnavailableError, ChunkTooLargeError
@@ -316,8 +316,8 @@ def test_the_deadline_is_the_time_to_compute_what_is_missing() -> None:
     assert mesh.rates == [100.0], "what would be slower than computing is not worth a fetch"
     engine._rate.tokens_per_s = 1e9
     assert engine.deadline_s(1000) == ENGINE_DEADLINE_MIN_S
-    engine._rate.tokens_per_s = 1e-3
-    assert engine.deadline_s(1000) == ENGINE_DEADLINE_MAX_S
+    engine._rate.tokens_per_s = 10.0
+    assert (engine.deadline_s(1000), engine._rate.stall_s(1000)) == (100, 30)
     ordered = engine_of(mesh, deadline_s=0.25)
     assert ordered.deadline_s(1000) == 0.25
     ordered.generate(tokens, max_new_tokens=1)
@@ -341,3 +341,16 @@ def test_a_call_measures_the_rate() -> None:
     before = engine.prefill_tokens_per_s
     engine.generate(prompt(200), max_new_tokens=1)
     assert engine.prefill_tokens_per_s != before
+
+
+def test_a_prompt_that_is_larger_than_the_agents_memory_is_loaded_in_pieces() -> None:
+    mesh, tokens = MeshStandIn(), prompt(6 * CHUNK + 1)
+    engine_of(mesh).generate(tokens, max_new_tokens=1)
+    mesh.arena_bytes = 4 * mesh.spaces[0].chunk_bytes
+    mesh.pieces.clear()
+
+    result = engine_of(mesh).generate(tokens, max_new_tokens=NEW, do_sample=False)
+
+    assert result.tokens_reused == 6 * CHUNK
+    assert torch.equal(result.sequences, plain(tokens))
+    assert [is_transient for _, is_transient in mesh.pieces] == [False] * 3 + [True] * 3

@@ -27,6 +27,7 @@ class Shelf:
     def __init__(self, rng: random.Random | None = None) -> None:
         self.socket = "nowhere"
         self.node = "shelf"
+        self.arena_bytes = 1 << 32
         self.chunks: dict[bytes, torch.Tensor] = {}
         self.spaces: dict[bytes, Namespace] = {}
         self.loses = 0.0
@@ -108,10 +109,10 @@ class Shelf:
     def report_request(self, space: Namespace | None, chains: Sequence[Sequence[bytes]], **report: Any) -> None:
         self.requests.append(report)
 
-    def peers_prefill_rate(self, space: Namespace) -> None:
-        """It has no peers."""
+    def _peers_prefill_cost(self, space: Namespace) -> tuple[None, float]:
+        return None, 0.0
 
-    def prefetch(self, space: Namespace, chain: Sequence[bytes]) -> int:
+    def prefetch(self, space: Namespace, chain: Sequence[bytes], **_: Any) -> int:
         self.prefetches.append(tuple(chain))
         return len(chain)
 
@@ -139,6 +140,9 @@ class _Hit:
     def __exit__(self, *_: object) -> None:
         if self._trouble == "lease":
             raise LeaseError("the lease has run out")
+
+    def close(self) -> None:
+        """It has no leases."""
 
     def _batches(self, chunks_max):
         views = iter(self)

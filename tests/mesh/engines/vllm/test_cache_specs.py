@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from kvmesh.engines.vllm import identity
+from kvmesh.engines.vllm.chains import chain_of
 from kvmesh.engines.vllm.kinds import alignment, kinds_of
-from kvmesh.engines.vllm.lookups import chain_of
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.sharding import head_slice, source_shards, space_of
 from kvmesh.transport.errors import UnsupportedModelError

@@ -16,7 +16,7 @@ from tests.support.chunks import SPACE
     "given",
     [None, 1, "x", {}, {"tp": 0, "chains": []}, {"tp": 10**9, "chains": []}, {"tp": 1, "chains": [["a", "b", -1]]},
      {"tp": 1, "chains": [["a", "b", 1]] * 257}, {"tp": 1, "chains": [["a", "b" * 999, 1]]},
-     {"tp": 1, "node": "b", "wait_s": 61}, {"tp": 1, "node": "b", "wait_s": float("nan")}],
+     {"tp": 1, "node": "b", "wait_s": 1201}, {"tp": 1, "node": "b", "wait_s": float("nan")}],
 )  # fmt: skip
 def test_a_malformed_handover_is_none_and_is_logged(given, caplog):
     request = SimpleNamespace(kv_transfer_params={FIELD: given})

@@ -195,7 +195,7 @@ def test_steps_of_many_decoding_requests_do_not_lower_the_prefill_rate():
 
 def test_the_scheduler_tells_prompts_from_decoding(start, monkeypatch):
     timed = []
-    monkeypatch.setattr(PrefillRate, "observe", lambda _, tokens, seconds: timed.append(tokens))
+    monkeypatch.setattr(PrefillRate, "observe", lambda _, tokens, *more: timed.append(tokens))
     engine = start(blocks=400)
     for seed in range(70):
         engine.ask(text(3, seed), 5)

@@ -344,9 +344,7 @@ def test_workers_hear_of_void_saves_before_a_step_begins(start: Start, monkeypat
 @pytest.mark.parametrize("windows", [False, True])
 def test_a_load_that_fails_is_computed(start: Start, monkeypatch: pytest.MonkeyPatch, *, windows: bool) -> None:
     tried: list[Any] = []
-    monkeypatch.setattr(
-        "kvmesh.engines.vllm.worker.MeshConnectorWorker._load_slice", lambda *load: tried.append(load) or 0
-    )
+    monkeypatch.setattr("kvmesh.engines.vllm.load_stream.LoadStream.run", lambda *load: tried.append(load) or True)
     a, b = start(windows=windows), start(windows=windows)
     a.ask("first", TOKENS)
     a.run()

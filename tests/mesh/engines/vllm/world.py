@@ -379,6 +379,8 @@ class Engine:
             if request.state == "loading" and bad & set(request.blocks):
                 first = next(place for place, block in enumerate(request.blocks) if block in bad)
                 request.num_computed_tokens = min(request.num_computed_tokens, first * BLOCK)
+        for request, _, _, tokens in done:
+            request.num_in_flight_tokens -= tokens
         self.planner.update_connector_output(report, ready)
         for request_id in ready:
             del self._loaded_by[request_id]
@@ -399,8 +401,7 @@ class Engine:
             self.check(request, request.num_computed_tokens, states=True)
             self.check(request, request.num_computed_tokens, states=False)
             self.pool.note(request.all_token_ids[: request.num_computed_tokens], request.rows)
-        for request, computed, preemptions, tokens in done:
-            request.num_in_flight_tokens -= tokens
+        for request, computed, preemptions, _ in done:
             if request.state == "over" or request.num_preemptions != preemptions:
                 continue
             if computed == request.num_tokens:

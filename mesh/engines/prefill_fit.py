@@ -1,0 +1,91 @@
+"""Fits how much slower an engine prefills at later positions: attention reads all earlier tokens.
+
+The time of a token is ``a + b * position``, and `PrefillCost.slowdown` is ``b / a``. It depends on the model, and
+hardly on the GPU or the load. Most steps are at early positions, so samples are kept for each power of two of the
+position: one long prompt is remembered through any number of short ones. No I/O, no clock.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+SAMPLES_PER_RANGE: Final = 8
+SAMPLES_MIN: Final = 4
+STEP_TOKENS_MIN: Final = 256
+STEP_SHARE_MIN: Final = 1 / 4
+"""In a smaller step, also relative to the largest one, the fixed cost would be mistaken for attention."""
+SPAN_TOKENS_MIN: Final = 8192
+"""The least distance between the positions of the samples. The fit is extrapolated to a hundred times that."""
+OUTLIER_FACTOR: Final = 2.0
+"""A step that is this much slower or faster than the trend had another cause, such as a kernel's compilation."""
+SIGNIFICANCE: Final = 3.0
+"""The slope must be so many standard errors above 0."""
+SLOWDOWN_MAX: Final = 1 / 2048
+"""Even in a model of 0.5B parameters, attention takes less than the rest of a token up to this position."""
+
+
+class _Sample(NamedTuple):
+    position: float
+    token_s: float
+    tokens: int
+
+
+class SlowdownFit:
+    """The samples of one engine."""
+
+    def __init__(self) -> None:
+        self._samples: defaultdict[int, deque[_Sample]] = defaultdict(lambda: deque(maxlen=SAMPLES_PER_RANGE))
+        self._tokens_max = 0
+        self.slowdown: float | None = None
+        """None: the samples are too few, or show no slowdown."""
+
+    def add(self, tokens: int, seconds: float, position: float) -> None:
+        """A step has prefilled `tokens` tokens, whose mean position in their prompts is `position`."""
+        self._tokens_max = max(self._tokens_max, tokens)
+        tokens_min = max(STEP_TOKENS_MIN, STEP_SHARE_MIN * self._tokens_max)
+        if tokens < tokens_min:
+            return
+
+        self._samples[int(position).bit_length()].append(_Sample(position, seconds / tokens, tokens))
+        self.slowdown = _fit([one for own in self._samples.values() for one in own if one.tokens >= tokens_min])
+
+
+def _fit(samples: Sequence[_Sample]) -> float | None:
+    if not _suffice(samples):
+        return None
+
+    samples = _without_outliers(samples)
+    if not _suffice(samples):
+        return None
+
+    positions = [one.position for one in samples]
+    slope, intercept = statistics.linear_regression(positions, [one.token_s for one in samples])
+    variance = sum((one.token_s - intercept - slope * one.position) ** 2 for one in samples) / (len(samples) - 2)
+    mean = statistics.fmean(positions)
+    error = math.sqrt(variance / sum((position - mean) ** 2 for position in positions))
+
+    if slope <= SIGNIFICANCE * error:
+        return None
+    return SLOWDOWN_MAX if intercept <= 0 else min(slope / intercept, SLOWDOWN_MAX)
+
+
+def _suffice(samples: Sequence[_Sample]) -> bool:
+    positions = [one.position for one in samples]
+    return len(samples) >= SAMPLES_MIN and max(positions) - min(positions) >= SPAN_TOKENS_MIN
+
+
+def _without_outliers(samples: Sequence[_Sample]) -> list[_Sample]:
+    """Those near a trend that outliers cannot move: the median slope between the earlier and the later half."""
+    ordered = sorted(samples)
+    pairs = zip(ordered, ordered[len(ordered) // 2 :], strict=False)
+    slopes = [(late.token_s - early.token_s) / gap for early, late in pairs if (gap := late.position - early.position)]
+    slope = max(statistics.median(slopes or [0.0]), 0.0)
+    intercept = statistics.median(one.token_s - slope * one.position for one in samples)
+
+    trends = [intercept + slope * one.position for one in samples]
+    near = zip(samples, trends, strict=True)
+    return [one for one, trend in near if trend / OUTLIER_FACTOR <= one.token_s <= trend * OUTLIER_FACTOR]

@@ -1,0 +1,85 @@
+"""Caches the chunk keys of recent prompts, so that a turn hashes only what is new for each shard and kind of layers.
+
+A prompt is cut into segments, and each segment is hashed once. A segment's keys in a namespace follow from that hash
+and the key before it, so they are looked up by these. Any thread may use the cache.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvmesh.engines.vllm.chains import Media, chain_of
+from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+
+SEGMENT_CHUNKS: Final = 32
+SEGMENTS_MAX: Final = 32_768
+"""Over all namespaces: 32 million tokens at TP 8, in 45 MB. The least recently used ones are hashed again."""
+
+
+class Segment(NamedTuple):
+    """Up to `SEGMENT_CHUNKS` chunks of a prompt, from the token `first` on, with their lookahead tokens."""
+
+    first: int
+    tokens: NDArray[np.uint32]
+    media: Media
+    """The multimodal inputs that overlap it."""
+    digest: bytes
+    """Of all of the above. Empty for the last segment, if it is not full."""
+
+
+def segments_of(tokens: Sequence[int], media: Media, space: Namespace) -> list[Segment]:
+    """The segments of a prompt's first `CHAIN_CHUNKS_MAX` chunks, for all namespaces of this chunk size."""
+    size, ahead = SEGMENT_CHUNKS * space.chunk_tokens, space.lookahead_tokens
+    packed = np.frombuffer(token_bytes(tokens), "<u4")
+
+    segments = []
+    for first in range(0, min(len(packed), CHAIN_CHUNKS_MAX * space.chunk_tokens), size):
+        own = packed[first : first + size + ahead]
+        own_media = [one for one in media if one[0] < first + size + ahead and one[1] > first]
+
+        digest = b""
+        if len(own) == size + ahead:
+            state = hashlib.blake2b(own.data, digest_size=32)
+            state.update(repr((first, ahead, own_media)).encode())
+            digest = state.digest()
+        segments.append(Segment(first, own, own_media, digest))
+    return segments
+
+
+class KeyCache:
+    """The keys of one engine's recent prompts."""
+
+    def __init__(self) -> None:
+        self._packed: OrderedDict[bytes, bytes] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def chain(self, space: Namespace, segments: Sequence[Segment]) -> list[bytes]:
+        """`chain_of` the prompt, as plain bytes."""
+        chain: list[bytes] = []
+        for segment in segments:
+            chain += unpack_keys(self._keys(space, segment, chain[-1] if chain else ROOT_KEY))
+        return chain
+
+    def _keys(self, space: Namespace, segment: Segment, parent: bytes) -> bytes:
+        name = space.digest + parent + segment.digest
+        with self._lock:
+            if (packed := self._packed.get(name)) is not None:
+                self._packed.move_to_end(name)
+                return packed
+
+        packed = b"".join(chain_of(space, segment.tokens, segment.media, parent=parent, first=segment.first))
+        if segment.digest:
+            with self._lock:
+                self._packed[name] = packed
+                if len(self._packed) > SEGMENTS_MAX:
+                    self._packed.popitem(last=False)
+        return packed

@@ -1,0 +1,258 @@
+"""One load in one worker: streams its chunks from the agent's memory into the engine's blocks, piece by piece.
+
+A long prompt's KV cache may be larger than the agent's memory. So only two pieces are leased at a time: the one that is
+being copied, and the next, which arrives meanwhile. A worker takes turns between its kinds of layers and its sources,
+and all workers get small pieces over the same link. So whenever a load ends, what it has loaded is a usable prefix.
+
+| a piece ends early, because | the load |
+|---|---|
+| memory has no room | tries again for a while, with smaller pieces that may evict its own prefix |
+| its deadline has passed, but more loads have begun since | goes on: see `LoadPace.due_s` |
+| of anything else | brings its other full-attention layers up to the same prefix, and ends |
+
+Runs in the worker's load threads, in one at a time.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+
+from kvmesh.engines.link import CACHED_SHARE, AgentLink, LoadedChunks, OpenLoad
+from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart
+from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.protocol.reasons import Reason
+from kvmesh.store.extents import page_aligned
+from kvmesh.transport.errors import KVMeshError
+from kvmesh.transport.limits import DEADLINE_MAX_S, MIB
+
+ENGINE_LOAD_THREADS: Final = 4
+"""Loads that one worker streams at the same time; further ones take turns with them. As many more threads are kept for
+local hits, which must not wait for the network."""
+PIECES_OPEN: Final = 2
+PIECE_CHUNKS_MAX: Final = 64
+PIECE_BYTES_MAX: Final = 512 * MIB
+LEASED_SHARE: Final = 1 / 2
+"""The open pieces of all loads and workers of an engine take at most this share of the agent's memory."""
+ROOM_WAIT_S: Final = 0.02
+ROOM_WAIT_SHARE: Final = 0.1
+"""A load that finds no room tries again at this interval, for this share of its deadline."""
+
+log = logging.getLogger("vllm.kvmesh")
+
+
+@dataclass(slots=True, eq=False)
+class _Lane:
+    """One source of one part of a load."""
+
+    kind: int
+    part: LoadPart
+    source: HeadSlice
+    good: int = 0
+    """The leading chunks that were copied."""
+    asked: int = 0
+    """Those, and the chunks of its open pieces."""
+
+    @property
+    def chunk_bytes(self) -> int:
+        byte_range = self.source.byte_range
+        return page_aligned(self.source.space.chunk_bytes if byte_range is None else byte_range[1] - byte_range[0])
+
+
+@dataclass(slots=True)
+class _Piece:
+    lane: _Lane
+    chunks: range
+    shares: tuple[float, float]
+    """Of the load's bytes: before the piece, and with it."""
+    due_s: float
+    load: OpenLoad
+
+
+class LoadStream:
+    """`wait_for_model` blocks until the GPU does not write to the blocks any more."""
+
+    def __init__(
+        self,
+        job: LoadJob,
+        link: AgentLink,
+        caches: Mapping[int, PagedCache],
+        rank: int,
+        wait_for_model: Callable[[], object] = bool,
+    ) -> None:
+        self.job = job
+        self.began_at = time.monotonic()
+        self.cancelled = threading.Event()
+        self.rivals = 1.0
+        """See `LoadPace.due_s`."""
+        self.counts: Counter[str] = Counter()
+        self.reason = ""
+        """The miss reason, if the load is partial."""
+        self._link, self._caches, self._rank, self._wait_for_model = link, caches, rank, wait_for_model
+        self._lanes: list[_Lane] = []
+        self._phases: deque[list[_Lane]] | None = None
+        self._open: deque[_Piece] = deque()
+        self._end: int | None = None
+        """Where the hit ends, once a piece has failed."""
+        self._piece_chunks_max = PIECE_CHUNKS_MAX
+        self._is_short_of_room = False
+        self._progress_at = self.began_at
+
+    def good_chunks(self, part: LoadPart) -> int:
+        """How many leading chunks of a part have arrived for all heads of this worker."""
+        return min((lane.good for lane in self._lanes if lane.part is part), default=0)
+
+    def run(self, count_loads: Callable[[], int] = lambda: 1) -> bool:
+        """Load until the end, or for one piece at least if other loads wait for a thread. Returns whether it has ended.
+        `count_loads`: how many share the threads, this one included."""
+        if self._phases is None:
+            self._phases = deque(self._plan())
+
+        try:
+            while self._phases and not self.cancelled.is_set():
+                lanes = self._phases[0]
+                self._open_pieces(lanes, count_loads())
+                if not self._open:
+                    self._phases.popleft()
+                    if self._end is not None:
+                        break
+                    continue
+
+                self._copy(self._open.popleft())
+                if not self._open and count_loads() > ENGINE_LOAD_THREADS and any(map(self._left, lanes)):
+                    return False
+        finally:
+            self._close_pieces()
+        return True
+
+    def _plan(self) -> list[list[_Lane]]:
+        """The lanes that advance together. Windows, states and tails are useful only after all chunks before them."""
+        phases = []
+        for parts in (self.job.parts, self.job.tails):
+            lanes = [
+                _Lane(kind, part, source)
+                for kind, part in parts.items()
+                if kind in self._caches  # other stages of the pipeline may have other forms of layers
+                for source in part.slices[self._rank]
+            ]
+            self._lanes += lanes
+            phases += [[lane for lane in lanes if lane.part.is_all_or_nothing == is_end] for is_end in (False, True)]
+        return phases
+
+    def _left(self, lane: _Lane) -> int:
+        """How many more chunks of a lane to ask for."""
+        if self._end is None:
+            return lane.part.chunks - lane.asked
+        return 0 if lane.part.is_all_or_nothing else max(min(self._end, lane.part.chunks) - lane.asked, 0)
+
+    def _open_pieces(self, lanes: Sequence[_Lane], loads: int) -> None:
+        """Ask the agent for the next pieces, each of the lane that is furthest behind."""
+        pieces = PIECES_OPEN if loads <= ENGINE_LOAD_THREADS else 1  # a load that waits for a thread leases nothing
+        while len(self._open) < pieces and (behind := [lane for lane in lanes if self._left(lane)]):
+            lane = min(behind, key=lambda lane: lane.asked)
+            worker_bytes = self._link.arena_bytes / len(lane.part.slices)
+            cached_chunks = CACHED_SHARE * worker_bytes / sum(one.chunk_bytes for one in lanes)
+
+            # The pieces of a load that does not fit must leave room for the prefix that it caches.
+            leased_share = LEASED_SHARE if lane.part.chunks <= cached_chunks else (1 - CACHED_SHARE) / 2
+            count = self._piece_chunks(lane, leased_share * worker_bytes / min(loads, ENGINE_LOAD_THREADS))
+
+            is_transient = self._is_short_of_room or lane.asked + count > cached_chunks
+            self._open.append(self._open_piece(lane, count, is_transient=is_transient))
+
+    def _piece_chunks(self, lane: _Lane, leased_bytes: float) -> int:
+        """The size of the next piece: whole batches of the copy to the GPU, if there is room for one."""
+        count = min(int(min(leased_bytes / PIECES_OPEN, PIECE_BYTES_MAX) // lane.chunk_bytes), self._piece_chunks_max)
+        if count >= self._left(lane):
+            return self._left(lane)
+
+        batch = self._caches[lane.kind].batch_chunks
+        return count // batch * batch or max(count, 1)
+
+    def _open_piece(self, lane: _Lane, count: int, *, is_transient: bool) -> _Piece:
+        chunks = range(lane.asked, lane.asked + count)
+        share_before, lane.asked = self._asked_share(), chunks.stop
+        shares = share_before, self._asked_share()
+        due_s = self._due_s(shares)
+
+        source, pace = lane.source, self.job.pace
+        parent = source.keys[chunks.start - 1] if chunks.start else source.parent
+        # The lookup has compared fetch and prefill time for all workers together, so only the deadline applies here.
+        load = self._link.open_load(
+            source.space,
+            source.keys[chunks.start : chunks.stop],
+            deadline_s=min(max(self.began_at + due_s - time.monotonic(), 0.0), DEADLINE_MAX_S),
+            stall_s=None if pace is None else pace.stall_s,
+            part=source.part,
+            parent=b"" if is_transient else parent,
+            is_transient=is_transient,
+            is_reported=True,
+        )
+        return _Piece(lane, chunks, shares, due_s, load)
+
+    def _asked_share(self) -> float:
+        asked_bytes = sum(lane.asked * lane.chunk_bytes for lane in self._lanes)
+        return asked_bytes / sum(lane.part.chunks * lane.chunk_bytes for lane in self._lanes)
+
+    def _due_s(self, shares: tuple[float, float]) -> float:
+        pace = self.job.pace
+        return self.job.deadline_s if pace is None else pace.due_s(*shares, self.rivals)
+
+    def _copy(self, piece: _Piece) -> None:
+        """Copy the chunks of a piece as they arrive."""
+        lane = piece.lane
+        cache, part = self._caches[lane.kind], lane.part
+        size = len(part.block_ids[0]) // part.chunks
+
+        def copy(first: int, chunks: Sequence[torch.Tensor]) -> Callable[[], object]:
+            if self.cancelled.is_set():
+                raise KVMeshError("the request has finished")
+            self._wait_for_model()
+            self._wait_for_model = bool
+
+            start = (piece.chunks.start + first) * size
+            end = start + len(chunks) * size
+            skip = part.block_ids[0][start:end].count(NULL_BLOCK_ID)
+            return cache.write(chunks, lane.source.heads, skip, [row[start + skip : end] for row in part.block_ids])
+
+        loaded = piece.load.copy_batches(cache.batch_chunks, copy)
+        self.counts["fetched_bytes"] += loaded.bytes_moved
+        lane.good += loaded.count
+        if loaded.count:
+            self._progress_at = time.monotonic()
+
+        if loaded.count < len(piece.chunks):
+            self._close_pieces()
+            self._after_short(piece, loaded)
+
+    def _after_short(self, piece: _Piece, loaded: LoadedChunks) -> None:
+        """A piece has ended early: see the table above."""
+        lane, pace, now = piece.lane, self.job.pace, time.monotonic()
+        due_s = self._due_s(piece.shares)
+        has_time = now < self.began_at + due_s and (pace is None or now - self._progress_at < pace.stall_s)
+
+        if has_time and loaded.missing == Reason.DEADLINE and due_s > piece.due_s:
+            return
+
+        may_wait = now - self._progress_at < ROOM_WAIT_SHARE * self.job.deadline_s
+        if has_time and loaded.missing == Reason.NO_ROOM and (may_wait or not self._is_short_of_room):
+            self._is_short_of_room, self._piece_chunks_max = True, max(len(piece.chunks) // 2, 1)
+            self.cancelled.wait(ROOM_WAIT_S)
+            return
+
+        log.info("loaded %d of %d chunks from the mesh: %s", lane.good, lane.part.chunks, loaded.reason)
+        self.reason = loaded.missing or Reason.HOLDER_GONE
+        self._end = lane.good
+
+    def _close_pieces(self) -> None:
+        while self._open:
+            self._open.pop().load.close()
+        for lane in self._lanes:
+            lane.asked = lane.good

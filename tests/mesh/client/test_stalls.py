@@ -1,0 +1,137 @@
+"""A get or prefetch with a long deadline ends when it stops making progress, and only then. A busy agent is no hung
+one."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+
+import pytest
+
+import kvmesh
+from kvmesh.client import hit as hit_module
+from kvmesh.client import leases
+from kvmesh.fetch.rates import PeerPath
+from kvmesh.transport.memory import MemoryTransport
+from tests.support.chunks import SPACE, chain_of, pair, put
+from tests.support.waiting import wait_until
+
+CHAIN, OTHER = chain_of(SPACE, 30), chain_of(SPACE, 30, 1000)
+
+
+@pytest.fixture
+def reader(agents):
+    """A client of b, whose peer a has two chains."""
+    pair(agents)
+    for chain in (CHAIN, OTHER):
+        put(agents.mesh("a"), SPACE, chain)
+
+    mesh = agents.mesh("b")
+    wait_until(lambda: mesh.lookup(SPACE, OTHER).chunks == len(OTHER), 10, "b knows the chunks")
+    return mesh
+
+
+def delay_chunks(monkeypatch, before):
+    """`before(key)` is awaited before each chunk is copied."""
+    copy = MemoryTransport._copy
+
+    async def delayed(transport, *arguments):
+        await before(arguments[-1].key)
+        return await copy(transport, *arguments)
+
+    monkeypatch.setattr(MemoryTransport, "_copy", delayed)
+
+
+def test_a_get_from_a_peer_that_stops_sending_ends_with_its_prefix(reader, monkeypatch):
+    delay_chunks(monkeypatch, lambda key: asyncio.sleep(3600 if key in CHAIN[10:] else 0))
+
+    with reader.get(SPACE, CHAIN, deadline_s=3600, stall_s=1) as hit:
+        assert (hit.count, hit.reason) == (10, "deadline")
+
+
+def test_a_prefetch_from_a_peer_that_stops_sending_ends(reader, monkeypatch):
+    delay_chunks(monkeypatch, lambda _: asyncio.sleep(3600))
+
+    assert reader.prefetch(SPACE, CHAIN, deadline_s=3600, stall_s=0.2) == len(CHAIN)
+    wait_until(lambda: not reader.stats()["fetch"]["flights"], 10, "it has ended")
+    wait_until(lambda: not reader.stats()["store"]["reserved_chunks"], 10, "its memory is free")
+
+
+def test_a_get_that_queues_behind_another_shard_has_not_stalled(reader, monkeypatch):
+    other_is_sent = asyncio.Event()
+
+    async def one_after_the_other(key):
+        await (asyncio.sleep(0.1) if key in OTHER else other_is_sent.wait())
+        if key == OTHER[-1]:
+            other_is_sent.set()
+
+    delay_chunks(monkeypatch, one_after_the_other)
+    monkeypatch.setattr(hit_module, "CLIENT_REPLY_GRACE_S", 1.0)  # so the client needs the agent's signs of life
+
+    with reader.get(SPACE, OTHER, deadline_s=3600), reader.get(SPACE, CHAIN, deadline_s=3600, stall_s=1) as hit:
+        assert hit.count == len(CHAIN)
+
+
+def test_a_hung_agent_holds_a_get_only_for_its_stall_time(reader, agents, monkeypatch):
+    goes_on = threading.Event()
+
+    async def hang(_key):
+        goes_on.wait(60)
+
+    delay_chunks(monkeypatch, hang)
+    monkeypatch.setattr(hit_module, "CLIENT_REPLY_GRACE_S", 0.1)
+    try:
+        with pytest.raises(kvmesh.AgentUnavailableError, match=r"within 0\.3 s"):
+            len(reader.get(SPACE, CHAIN, deadline_s=3600, stall_s=0.2))
+    finally:
+        goes_on.set()
+
+
+@pytest.mark.parametrize("stall_s", [0, -1, float("nan"), "1"])
+def test_a_stall_time_must_be_positive(reader, stall_s):
+    with pytest.raises(kvmesh.CallerError, match="stall_s"):
+        reader.get(SPACE, CHAIN, stall_s=stall_s)
+
+
+def test_a_moment_of_stall_makes_a_lookup_refuse_a_short_load_but_no_long_one(reader, agents):
+    rates, path = agents.entered["b"].fetcher.reads.rates, PeerPath("a", "memory")
+
+    def found_after_a_stall(deadline_s):
+        now = time.monotonic()
+        agents.do(rates._paths.clear)
+        agents.do(lambda: (rates.began(path, now - 100), rates.answered(path, 1, now), rates.ended(path, now)))
+        return reader.lookup(SPACE, CHAIN, deadline_s=deadline_s, each=True)
+
+    long = found_after_a_stall(150)
+    assert (long.chunks, sum(long.fetch_s)) == (len(CHAIN), 0)
+    assert found_after_a_stall(1).chunks == 0
+
+
+def busy_for(agents, seconds):
+    has_begun = threading.Event()
+    agents._loop.call_soon_threadsafe(lambda: (has_begun.set(), time.sleep(seconds)))
+    assert has_begun.wait(10)
+
+
+def test_a_further_connection_waits_for_a_busy_agent(reader, agents):
+    with kvmesh.connect(reader.socket, timeout_s=0.5) as mesh, mesh.get(SPACE, CHAIN, deadline_s=60):
+        busy_for(agents, 1.0)
+        assert mesh.lookup(SPACE, []).chunks == 0
+
+
+def test_the_connection_for_renewals_waits_for_a_busy_agent(reader, agents):
+    with kvmesh.connect(reader.socket, timeout_s=0.5) as mesh:
+        busy_for(agents, 1.0)
+        assert mesh._renew([]) is not None
+        mesh._end_renewing()
+
+
+def test_a_renewal_without_an_answer_is_repeated_sooner(monkeypatch):
+    waits_s, held = [], type("Leases", (), {"session": 1, "get": 1, "begun": True})()
+    renewer = leases.LeaseRenewer(30, lambda _: renewer.discard(held) if waits_s[1:] else None, bool)
+    monkeypatch.setattr(renewer._wake, "wait", waits_s.append)
+
+    renewer.add(held)
+    wait_until(lambda: renewer._thread is None and waits_s[2:], 10, "the thread has ended")
+    assert waits_s[:2] == [10, 1]

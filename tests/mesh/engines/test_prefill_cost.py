@@ -1,0 +1,121 @@
+"""The cost of prefill at later positions: how an engine fits it, and what follows from it."""
+
+from random import Random
+
+import pytest
+
+from kvmesh.engines.load_pace import LoadPace
+from kvmesh.engines.rate import PrefillRate
+from kvmesh.fetch.price import PrefillCost, chunks_worth_loading
+from kvmesh.protocol.engine_report import EngineReport
+from tests.support.long_engine import LLAMA_70B, Pace
+
+MILLION = 1_000_000
+SLOWDOWN = LLAMA_70B.attention_s / LLAMA_70B.token_s
+
+
+def prefill(rate, tokens, *, first=0, pace=LLAMA_70B, step=2048, disturb=lambda seconds: seconds):
+    for start in range(first, tokens, step):
+        end = min(start + step, tokens)
+        rate.observe(end - start, disturb(pace.seconds(start, end)), (start + end) / 2)
+    return rate
+
+
+def test_one_prompt_of_twenty_thousand_tokens_predicts_a_million():
+    rate = prefill(PrefillRate(), 20_000)
+
+    assert rate.cost.seconds(0, MILLION) == pytest.approx(LLAMA_70B.seconds(0, MILLION))
+    assert rate.cost.seconds(0, 1000) == pytest.approx(LLAMA_70B.seconds(0, 1000))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_noise_outliers_and_many_short_prompts_leave_the_fit_near_the_truth(seed):
+    rng, rate = Random(seed), PrefillRate()
+
+    def disturb(seconds):
+        return seconds * rng.uniform(0.95, 1.05) * (20 if rng.random() < 0.03 else 1)
+
+    prefill(rate, 2048, disturb=lambda seconds: 100 * seconds)  # kernels are compiled
+    prefill(rate, 100_000, disturb=disturb)
+    for _ in range(500):
+        prefill(rate, rng.randrange(100, 5000), disturb=disturb)
+
+    assert rate.cost.slowdown == pytest.approx(SLOWDOWN, rel=0.2)
+
+
+@pytest.mark.parametrize("tokens", [500, 8000])
+def test_with_short_prompts_alone_all_positions_have_the_average_rate(tokens):
+    rate = PrefillRate()
+    for _ in range(50):
+        prefill(rate, tokens)
+
+    assert rate.cost == (rate.tokens_per_s, 0)
+    assert rate.add_to(EngineReport()).prefill_slowdown is None
+
+
+def test_neither_noise_nor_the_fixed_cost_of_small_steps_counts_as_a_slowdown():
+    rng, rate, flat = Random(0), PrefillRate(), Pace(4e-5)
+    prefill(rate, 50_000, pace=flat, step=8192, disturb=lambda seconds: 0.02 + seconds * rng.uniform(0.9, 1.1))
+    for first in range(50_000, 100_000, 1000):
+        prefill(rate, first + 1000, first=first, pace=flat, disturb=lambda seconds: 0.02 + seconds)
+
+    assert rate.cost.slowdown == 0
+
+
+def test_the_slowdown_of_peers_counts_until_the_own_one_is_known():
+    rate = prefill(PrefillRate(), 4000)
+    rate.assume(1.0, 2 * SLOWDOWN)
+    assert rate.cost.slowdown == 2 * SLOWDOWN
+    assert rate.tokens_per_s > 20_000
+
+    assert prefill(rate, 20_000).cost.slowdown == pytest.approx(SLOWDOWN)
+
+
+def test_a_load_that_is_slower_than_early_prefill_is_worth_it_for_a_long_prompt():
+    cost = PrefillCost(1 / LLAMA_70B.token_s, SLOWDOWN)
+    costs_s = [105 * chunks / 3906 for chunks in range(1, 3907)]  # 25 Gbit/s
+
+    assert chunks_worth_loading(costs_s, 256, cost, 360) == 3906
+    assert chunks_worth_loading(costs_s[:390], 256, cost, 7) == 0
+    assert chunks_worth_loading(costs_s, 256, cost._replace(slowdown=0), 360) == 0
+
+
+def test_deadlines_follow_from_the_prompt_and_stall_times_are_bounded():
+    rate, unknown = prefill(PrefillRate(), 20_000), PrefillRate()
+
+    assert rate.deadline_s(MILLION) == pytest.approx(362)
+    assert (rate.stall_s(MILLION), rate.stall_s(10_000)) == (30, rate.deadline_s(10_000))
+    assert (unknown.deadline_s(1000), unknown.deadline_s(100_000), unknown.stall_s(MILLION)) == (5, 20, 5)
+
+    handover = rate.for_handover()
+    assert (handover.deadline_s(MILLION), handover.deadline_s(1)) == (pytest.approx(724), 2)
+    assert (handover.stall_s(MILLION), handover.break_even) == (60, None)
+
+
+def test_the_users_deadline_is_strict():
+    rate = prefill(PrefillRate(deadline_s=3.0), 20_000)
+    rate.waiting_requests = 4
+
+    assert (rate.load_deadline_s(MILLION), rate.load_pace(MILLION), rate.break_even) == (3, None, None)
+
+
+def ends_at(pace, load_s, rivals=1.0):
+    """The share of a load at which it ends, if all of it takes `load_s`."""
+    shares = [piece / 100 for piece in range(100)]
+    return next((done for done in shares if (done + 0.01) * load_s > pace.due_s(done, done + 0.01, rivals)), 1.0)
+
+
+def test_a_load_ends_early_only_if_it_cannot_beat_prefill():
+    rate = prefill(PrefillRate(), 20_000)
+    pace = rate.load_pace(MILLION)
+
+    assert ends_at(pace, 350) == 1
+    assert ends_at(pace, 1000) * 1000 <= 0.1 * pace.prefill_s
+    assert ends_at(pace, 1000, rivals=3) == 1
+
+    rate.waiting_requests = 3
+    assert ends_at(rate.load_pace(MILLION), 1000) == 1
+
+
+def test_a_short_load_has_the_time_of_its_prefill():
+    assert LoadPace(0.4, 0.4).due_s(0, 0.25) == LoadPace(0.4, 0.4).due_s(0, 1) == 0.4

@@ -1,0 +1,202 @@
+"""Loads of 100,000 tokens at TP 8, with real agents: the counts are real, and a chunk has one page.
+
+Seconds are scaled down, and no test depends on a load being fast.
+"""
+
+import threading
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from kvmesh.engines import rate
+from kvmesh.engines.vllm import lookup_wait
+from kvmesh.engines.vllm.load_stream import ENGINE_LOAD_THREADS, LEASED_SHARE, LoadStream
+from kvmesh.fetch.rates import PeerPath, Rates
+from kvmesh.keys.namespace import Namespace
+from tests.support.agents import MIB
+from tests.support.long_engine import CHUNK, CHUNK_BYTES, LLAMA_70B, TP, LongEngine, Pace, text
+from tests.support.waiting import wait_until
+
+TOKENS = 100_000
+CHUNKS = TOKENS // CHUNK
+PROMPT_BYTES = CHUNKS * TP * CHUNK_BYTES
+SLOW = Pace(0.01)
+"""So slow that a busy machine still loads faster."""
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    monkeypatch.setattr(lookup_wait, "ENGINE_LOOKUP_TIMEOUT_S", 60.0)
+
+
+class Site:
+    """The agent a holds prompts, and b reads them."""
+
+    def __init__(self, agents, stack):
+        self.agents, self._stack = agents, stack
+        self.holder = agents.start("a", memory=96 * MIB)
+
+    def engine(self, name, tokens=TOKENS, **how):
+        engine = LongEngine(self.agents.mesh(name).socket, tokens, **{"pace": SLOW} | how)
+        self._stack.callback(engine.close)
+        return engine
+
+    def reader_of(self, prompts, memory=32 * MIB, **how):
+        """An engine at b, which has measured its prefill."""
+        longest = max(map(len, prompts))
+        writer = self.engine("a", longest)
+        for prompt in prompts:
+            writer.answer(prompt)
+
+        self.reader = self.agents.start("b", memory=memory, join=("a",))
+        held = self.stats("a")["store"]["chunks"]
+        wait_until(lambda: self.stats("b")["discovery"]["map_entries"] >= held, 60, "b knows the chunks")
+        engine = self.engine("b", longest, slots=len(prompts), **how)
+        engine.answer(text(2 * CHUNK + 1, 99))
+        return engine
+
+    def stats(self, name):
+        return self.agents.mesh(name).stats()
+
+    def in_memory(self, engine, prompt):
+        """The prefix that b has of all shards, in chunks."""
+        chains = [space.chain(prompt) for space in engine.spaces.values()]
+        return self.agents.do(lambda: min(map(self.reader.store.prefix_length, chains)))
+
+
+@pytest.fixture
+def site(agents):
+    with ExitStack() as stack:
+        yield Site(agents, stack)
+
+
+def after_each_piece(monkeypatch, call):
+    copy = LoadStream._copy
+    monkeypatch.setattr(LoadStream, "_copy", lambda stream, piece: (copy(stream, piece), call(stream, piece)))
+
+
+def test_a_prompt_of_twice_the_readers_memory_is_loaded_and_its_prefix_stays(site, monkeypatch):
+    prompt, blocked = text(TOKENS), []
+    engine = site.reader_of([prompt], memory=PROMPT_BYTES // 2)
+    store = site.reader.store
+    after_each_piece(monkeypatch, lambda *_: blocked.append(store.capacity_bytes - site.agents.do(store.room_bytes)))
+
+    assert engine.answer(prompt).loaded_tokens == CHUNKS * CHUNK
+    assert 0 < max(blocked) <= LEASED_SHARE * store.capacity_bytes * 1.1
+    assert site.stats("b")["fetch"]["landed"] == CHUNKS * TP
+    assert site.in_memory(engine, prompt) >= CHUNKS // 3
+
+    wait_until(lambda: site.stats("b")["gets"]["prompt_tokens"]["peer"], 10, "the request is reported")
+    assert site.stats("b")["gets"]["prompt_tokens"]["peer"] == CHUNKS * CHUNK
+
+
+def test_a_prompt_that_fits_stays_in_memory_and_its_end_is_evicted_first(site):
+    prompt = text(TOKENS)
+    engine = site.reader_of([prompt])
+    engine.answer(prompt)
+
+    assert site.in_memory(engine, prompt) == CHUNKS
+    chain = next(iter(engine.spaces.values())).chain(prompt)
+    coldest = site.agents.do(lambda: [chunk.key for chunk in site.reader.store.order.victims()])
+    assert [key for key in coldest if key in set(chain)] == chain[::-1]
+
+
+def test_five_loads_at_once_advance_together_through_a_small_memory(site, monkeypatch):
+    prompts, pieces = [text(TOKENS, seed) for seed in range(5)], []
+    engine = site.reader_of(prompts, memory=PROMPT_BYTES // 2)
+    after_each_piece(monkeypatch, lambda stream, piece: pieces.append((stream, piece.chunks.stop)))
+    requests = [engine.ask(prompt, slot=slot) for slot, prompt in enumerate(prompts)]
+    wait_until(lambda: all(one.lookup.done.is_set() for one in engine.planner._requests.values()), 60, "all are found")
+    engine.run()
+
+    assert [request.loaded_tokens for request in requests] == [CHUNKS * CHUNK] * 5
+    first_end = next(index for index, (_, end) in enumerate(pieces) if end == CHUNKS)
+    worker = pieces[first_end][0]._rank
+    assert len({stream for stream, _ in pieces[:first_end] if stream._rank == worker}) == 5 > ENGINE_LOAD_THREADS
+
+
+def test_a_load_gets_through_a_memory_that_is_nearly_all_pinned(site):
+    prompt = text(20_000)
+    engine = site.reader_of([prompt], memory=4 * MIB)
+    space = Namespace(model="other", revision="1", dtype="uint8", layers=8, kv_heads=1, head_dim=1)
+    pinned = dict.fromkeys(space.chain(range(1000 * space.chunk_tokens)), lambda _: None)
+    assert site.agents.mesh("b").put(space, pinned, pin=True).stored == 1000
+
+    assert engine.answer(prompt).loaded_tokens == len(prompt) // CHUNK * CHUNK
+
+
+@pytest.mark.parametrize("pace", [SLOW, None], ids=["measured", "no prefill was measured"])
+def test_a_load_that_makes_progress_outlasts_the_stall_time(site, monkeypatch, pace):
+    prompt = text(TOKENS)
+    monkeypatch.setattr(rate, "ENGINE_STALL_S_MAX", 2.0)
+    monkeypatch.setattr(rate, "ENGINE_FIRST_DEADLINE_S", 2.0)
+    monkeypatch.setattr(rate, "FIRST_TOKENS_PER_S", 100.0)
+    monkeypatch.setattr(rate.PrefillRate, "assume", lambda *_: None)
+    engine = site.reader_of([prompt], pace=pace)
+    after_each_piece(monkeypatch, lambda *_: time.sleep(0.5))
+
+    assert engine.answer(prompt).loaded_tokens == CHUNKS * CHUNK
+
+
+def test_the_users_deadline_ends_a_load_at_a_prefix_that_all_shards_have(site, monkeypatch):
+    prompt, everybody = text(TOKENS), threading.Barrier(TP)
+    engine = site.reader_of([prompt], deadline_s=60.0)
+
+    def pass_the_deadline(stream, piece):
+        if piece.chunks.start == 0:
+            everybody.wait(60)
+            stream.began_at -= 60
+
+    after_each_piece(monkeypatch, pass_the_deadline)
+    assert engine.answer(prompt).loaded_tokens == 128 * CHUNK  # the second piece was under way
+    assert site.stats("b")["fetch"]["landed"] == 128 * TP
+
+
+def test_a_load_that_is_slower_than_early_prefill_is_taken_once_the_engine_knows_its_pace(site, monkeypatch):
+    prompt, scale = text(250_000), 100
+    engine = site.reader_of([prompt], 64 * MIB, pace=Pace(*(scale * one for one in LLAMA_70B)), step_tokens=2048)
+    load_s = 18 * scale  # its prefill takes 29 s, and would take 10 s at the rate of a short prompt
+    monkeypatch.setattr(Rates, "bytes_per_s", lambda *_: len(prompt) / CHUNK * TP * CHUNK_BYTES / load_s)
+    monkeypatch.setattr(Rates, "rtt_s", lambda *_: 0.0)
+    rates, path = site.reader.fetcher.reads.rates, PeerPath("a", "memory")
+    site.agents.do(lambda: (rates.began(path, 0.0), rates.ended(path, 0.0)))
+
+    refused = engine.ask(prompt)
+    engine.run(until=lambda: refused.num_computed_tokens >= 20_000)
+    assert (refused.loaded_tokens, refused.state) == (0, "running")
+    engine.requests.clear()
+    engine.planner.request_finished(refused, [refused.blocks])
+    engine.run()
+
+    assert engine.answer(prompt).hit > 0.99
+
+
+def test_the_scheduler_measures_an_engine_of_a_known_pace_and_reports_it(site):
+    pace = Pace(*(1000 * one for one in LLAMA_70B))
+    engine = site.engine("a", pace=pace, step_tokens=2048)
+    engine.answer(text(30_000))
+    assert engine.planner._rate.cost.seconds(0, 1_000_000) == pytest.approx(pace.seconds(0, 1_000_000), rel=0.1)
+
+    def reported_s():
+        cost = site.agents.do(lambda: site.holder.engines.load(time.monotonic(), {}).prefill_cost())
+        return cost and cost.seconds(0, 1_000_000)
+
+    wait_until(lambda: reported_s() == pytest.approx(pace.seconds(0, 1_000_000), rel=0.1), 10, "the agent has it")
+
+
+def test_a_turn_hashes_and_saves_only_what_is_new(site, monkeypatch):
+    prompt, hashed, extend = text(TOKENS + 2000), [], Namespace.extend
+    engine = site.engine("a", len(prompt), pace=LLAMA_70B)
+    engine.answer(prompt[:TOKENS])
+    engine.counts.clear()
+
+    monkeypatch.setattr(Namespace, "extend", lambda *given: hashed.append(len(given[2])) or extend(*given))
+    request = engine.ask(prompt, gpu_tokens=TOKENS)
+    wait_until(engine.planner._requests[request.request_id].lookup.done.is_set, 60, "it is found")
+    time.sleep(0.05)  # a short lookup would be stale
+    engine.run()
+
+    assert sum(hashed) < TP * 10_000
+    assert (engine.counts["saved_chunks"], engine.counts["known_chunks"]) == (TP * (len(prompt) // CHUNK - CHUNKS), 0)
+    assert engine.counts["plan_bytes"] < 20_000

@@ -1,0 +1,78 @@
+"""The router prices later positions of a prompt as the engines have measured them."""
+
+from random import Random
+
+import msgspec
+import pytest
+
+from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.fetch.price import PrefillCost
+from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.loads import NodeLoad, RelayedReport
+from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.route import PromptRouter
+from tests.support.chunks import SPACE, chain_of, pair, put
+from tests.support.long_prompts import chains
+from tests.support.waiting import wait_until
+
+MILLION = 1_000_000
+COST = PrefillCost(27_000, 1 / 57_000)
+KEYS = chains(MILLION, ranks=1)[0]
+PROMPT = ChunkedPrompt(KEYS, MILLION, 256, 80 << 20)
+
+
+def report(position=0, slowdown=COST.slowdown, **more):
+    """Of an engine that has last prefilled at `position`."""
+    rate = COST.tokens_per_s_at(position)
+    return EngineReport(prefill_tokens_per_s=rate, measured_position=position, prefill_slowdown=slowdown, **more)
+
+
+def load(own):
+    relayed = RelayedReport("", 0.0, msgspec.Raw(msgspec.json.encode(own)))
+    return NodeLoad(own.queue_tokens, own.prefill_tokens_per_s, {"holder": 25e9 / 8}, reports=(relayed,))
+
+
+@pytest.fixture(params=["route", "router"])
+def costs(request):
+    """The costs of a prompt by node; the node "holder" has `PROMPT`."""
+    cluster = ClusterMap(random=Random(1))
+    cluster.open("holder").admit(KEYS, bytes(16), PROMPT.chunk_bytes, TIER_BITS["ram"])
+
+    def weigh(prompt, **reports):
+        accounts = {name: EngineAccount() for name in reports} if request.param == "router" else None
+        loads = {name: load(own) for name, own in reports.items()}
+        return {cost.node: cost for cost in PromptRouter(cluster).weigh([(prompt, loads)], accounts=accounts)[2]}
+
+    return weigh
+
+
+def test_a_fetch_that_is_slower_than_early_prefill_is_planned(costs):
+    assert costs(PROMPT, a=report(slowdown=None))["a"].fetch_chunks == 0
+    assert costs(PROMPT, a=report(slowdown=None), b=report())["a"].fetch_chunks == len(KEYS)
+
+
+def test_an_engine_that_has_prefilled_long_prompts_does_not_look_slow(costs):
+    found = costs(PROMPT._replace(keys=()), a=report(900_000), b=report(0))
+
+    assert found["a"].prefill_s == found["b"].prefill_s == pytest.approx(COST.seconds(0, MILLION))
+
+
+def test_the_end_of_a_long_prompt_in_the_queue_takes_longer_than_as_many_early_tokens(costs):
+    late, early = (report(queue_tokens=100_000, queue_position=position) for position in (950_000, 500))
+    found = costs(ChunkedPrompt((), 1000), late=late, early=early)
+
+    assert found["late"].queue_s == pytest.approx(COST.seconds(900_000, MILLION))
+    assert found["early"].queue_s == pytest.approx(100 * COST.seconds(0, 1000))
+
+
+def test_a_new_engine_learns_the_cost_of_its_peers(agents):
+    pair(agents)
+    own, peer = report(500_000), agents.mesh("a")
+    put(peer, SPACE, chain_of(SPACE, 1))
+    peer.tell_load(0, own.prefill_tokens_per_s, report=own)
+
+    mesh = agents.mesh("b")
+    wait_until(lambda: mesh._peers_prefill_cost(SPACE) == pytest.approx(COST), 10, "it has the cost")
+    assert mesh.peers_prefill_rate(SPACE) == own.prefill_tokens_per_s
