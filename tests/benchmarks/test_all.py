@@ -25,6 +25,7 @@ DOCUMENT = {"machine": machine(), "rounds": 7, "figures": [{"benchmark": "wire",
 
 def test_every_subject_is_found() -> None:
     names = [
+        "context",
         "conversations",
         "crossover",
         "disk",
