@@ -56,6 +56,9 @@ SGLANG: Final[Defaults] = {
     "SGLANG_ROCM_GDN_ONLINE_MXFP4": "1",
 }
 
+SGLANG_V4: Final[Defaults] = {"SGLANG_HACK_FLASHMLA_BACKEND": "auto"}
+"""On AMD GPUs, this decides which layouts DeepSeek V4's pools can have."""
+
 SGLANG_AITER: Final[Defaults] = {"SGLANG_USE_AITER": "0"}
 """On AMD GPUs, this decides whether the others take effect, and which writer an indexer has."""
 

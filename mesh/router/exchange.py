@@ -17,7 +17,7 @@ from kvmesh.router.engine import Attempt
 from kvmesh.router.headers import PREFILLER, RANK, SIDECAR_TARGETS
 from kvmesh.router.refusal import in_api_form
 from kvmesh.router.statistics import Record
-from kvmesh.router.tagging import tagged
+from kvmesh.router.tagging import tagged, with_rank
 
 ENDPOINT: Final = "x-gateway-destination-endpoint"
 SUBSET_SPACE: Final = "envoy.lb.subset_hint"
@@ -129,6 +129,8 @@ def add_tag(exchange: Exchange, decision: Decision, answers: list[Any]) -> None:
 
     path, given = exchange.headers.get(":path", "").partition("?")[0], bytes(exchange.body)
     headers, body = tagged(tag_header, decision.tag, path, exchange.headers, given)
+    if decision.engine.needs_rank:
+        body = with_rank(path, body, decision.engine.rank)
     if body is not given:
         _replace_body(answers, body, is_buffered=exchange.is_buffered)
         if "content-length" in exchange.headers:

@@ -18,8 +18,9 @@ import aiohttp
 import msgspec
 from msgspec.structs import fields as fields_of
 
-from kvmesh.prompts.body import PATHS, Body, first_prompt, has_several_prompts
+from kvmesh.prompts.body import COMPLETIONS, PATHS, Body, first_prompt, has_several_prompts
 from kvmesh.prompts.content import CHARS_PER_TOKEN
+from kvmesh.prompts.generate import GENERATE, as_completion
 from kvmesh.prompts.hashes import hashes_of
 from kvmesh.prompts.tokenizer_client import NO_TOKENS, TokenizerClient
 from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
@@ -137,6 +138,10 @@ class PromptReader:
             request = request._replace(response_id=head.previous_response_id[:ID_CHARS_MAX])
         if request.response_id:
             return request._replace(fallback="stored_response")
+
+        is_generate = path == GENERATE
+        if is_generate and (fields := as_completion(body, head.model)) is not None:
+            path, body = COMPLETIONS, msgspec.json.encode(fields)
         if fields is None:
             return request
 
@@ -155,7 +160,7 @@ class PromptReader:
             request = request._replace(more_tokens=history.tokens)
 
         request = await self._with_prompt(request, head, lambda: TokenPlan(path, fields, body), fields, key_headers)
-        may_disaggregate = head.may_disaggregate and not has_several_prompts(fields)
+        may_disaggregate = head.may_disaggregate and not (is_generate or has_several_prompts(fields))
         return request._replace(may_disaggregate=may_disaggregate and not request.is_blind)
 
     async def _with_reported_keys(self, history: History) -> History:

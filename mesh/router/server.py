@@ -43,7 +43,7 @@ from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
-from kvmesh.router.tagging import tagged
+from kvmesh.router.tagging import tagged, with_rank
 from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
@@ -332,6 +332,7 @@ async def _send(
     headers.update(tag_headers)
     if engine.needs_rank:
         headers.setdefault(RANK, str(engine.rank))
+        body = with_rank(request.path, body, engine.rank)
     if request.path in PATHS:  # the router reads these responses
         headers.popall(hdrs.ACCEPT_ENCODING, None)
     answer = await session.request(

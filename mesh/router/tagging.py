@@ -5,6 +5,7 @@
 | vLLM | any | the header ``X-Session-ID`` |
 | | with ``session_id`` in its body, which overrides the header | that field |
 | SGLang | ``/v1/responses``, which ignores the header | a new ``request_id``, which is also the response's id |
+| | ``/generate``, which ignores headers | the field ``routing_key`` |
 | | any other | the routing key's header |
 
 An engine that does not report a `tag_header` gets the request as it came.
@@ -19,6 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from kvmesh.prompts.body import RESPONSES
+from kvmesh.prompts.generate import GENERATE
 from kvmesh.protocol.prompt_tags import (
     RESPONSE_ID_PREFIX,
     SGLANG_0_HEADER,
@@ -50,6 +52,13 @@ def tagged(tag_header: str, tag: PromptTag | None, path: str, headers: Mapping[s
     if tag_header != VLLM_HEADER and path == RESPONSES:
         return TaggedRequest({}, body if tag is None else _with_request_id(body, tag))
 
+    if tag_header != VLLM_HEADER and path == GENERATE and (fields := _fields(body)):
+        key = _text(fields, "routing_key")
+        if (value := with_tag(key, tag)) != key:
+            body = msgspec.json.encode(fields | {"routing_key": value})
+        if not own:  # SGLang may be set to prefer headers, so a client's own one gets the tag too
+            return TaggedRequest({}, body)
+
     if tag_header == VLLM_HEADER and b'"session_id"' in body:
         fields = _fields(body)
         if session_id := _text(fields, "session_id"):
@@ -66,6 +75,14 @@ def tagged(tag_header: str, tag: PromptTag | None, path: str, headers: Mapping[s
 
     value = with_tag(own, tag)
     return TaggedRequest({} if tag is None and value == own else {tag_header: value}, body)
+
+
+def with_rank(path: str, body: bytes, rank: int) -> bytes:
+    """A request for one data-parallel rank. SGLang's ``/generate`` ignores the rank's header, and takes a field."""
+    fields = _fields(body) if path == GENERATE else {}
+    if not fields or "routed_dp_rank" in fields or "data_parallel_rank" in fields:
+        return body
+    return msgspec.json.encode(fields | {"routed_dp_rank": rank})
 
 
 def _with_request_id(body: bytes, tag: PromptTag) -> bytes:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvmesh.engines.sglang import identity as sglang_identity
 from kvmesh.engines.vllm import identity
 from kvmesh.settings import HTTP_PORT_DEFAULT, AgentSettings, NodeSettings, RouterSettings, parse_size
 from kvmesh.web.guard import OPEN_PATH, READY_PATH
@@ -18,10 +19,11 @@ MESH = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
 SERVICE, AGENTS, CONTROLLERS = MESH
 FRONT, ROUTERS = yaml.safe_load_all((DEPLOY / "router.yaml").read_text())
 ENGINE = yaml.safe_load((DEPLOY / "engine-pod.yaml").read_text())
+SGLANG = yaml.safe_load((DEPLOY / "sglang-pod.yaml").read_text())
 FIELDS = {"status.podIP": "10.1.0.5", "spec.nodeName": "node-1.example"}
 
 
-@pytest.mark.parametrize("manifest", [*MESH, FRONT, ROUTERS, ENGINE], ids=lambda manifest: manifest["kind"])
+@pytest.mark.parametrize("manifest", [*MESH, FRONT, ROUTERS, ENGINE, SGLANG], ids=lambda manifest: manifest["kind"])
 def test_manifests_match_kubernetes_schemas(manifest: dict[str, Any]) -> None:
     schemas = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
     schemas.validate(manifest, schemas.latest_version(), strict=True)
@@ -93,6 +95,16 @@ def test_engines_reach_the_agent_of_their_node(monkeypatch: pytest.MonkeyPatch) 
         folders.add(volume["hostPath"]["path"])
         assert {"name": "socket", "mountPath": str(agent.socket.parent)} in one["containers"][0]["volumeMounts"]
     assert len(folders) == 1
+
+
+def test_the_sglang_pod_reaches_the_agent_as_the_vllm_pod_does():
+    (container,), (vllm,) = SGLANG["spec"]["containers"], ENGINE["spec"]["containers"]
+    assert (SGLANG["spec"]["volumes"], container["volumeMounts"]) == (ENGINE["spec"]["volumes"], vllm["volumeMounts"])
+    assert SGLANG["spec"]["securityContext"] == ENGINE["spec"]["securityContext"]
+    assert {"name": "KVMESH_SOCKET", "value": environment_of("vllm")["KVMESH_SOCKET"]} in container["env"]
+
+    extra = json.loads(container["args"][-1].replace("$(POD_IP)", "10.1.0.5"))
+    assert sglang_identity.settings(extra) == {"engine_url": "http://10.1.0.5:8000"}
 
 
 def test_an_engine_can_start_before_the_agent_has_made_the_socket_folder():

@@ -68,17 +68,19 @@ def back_up(pool, _device_pool, host_indices, device_indices, *_, **__):
 def main():
     os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
     models = Path(importlib.util.find_spec("sglang").origin).parent / "srt" / "models"
-    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join({one.stem for one in models.glob("*.py")} - {"llama"})
+    os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join({one.stem for one in models.glob("*.py")} - {"llama", "qwen3"})
 
     from transformers.utils import is_torchvision_available
 
     assert not is_torchvision_available()  # it remembers this, and so does not import the empty package
     sys.meta_path.insert(0, EmptyPackages())
 
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
     from sglang.srt.mem_cache.pool_host import base, common, mha
 
     mha.MHATokenToKVPoolHost.load_to_device_per_layer = load
     mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
+    TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda _: 1  # for the padding of DP attention
     common._cuda_host_register = lambda *_, **__: None
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # else 10 GiB must stay free
     multiprocessing.set_start_method("fork")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+from transformers import LlamaForCausalLM, PreTrainedTokenizerFast
 
 from tests.support.ports import free_port
 from tests.vllm.servers import REQUEST_TIMEOUT_S, Answer, Server
@@ -25,14 +25,14 @@ BACKEND = {
 """As in docs/sglang.md."""
 
 
-def save_model(folder, seed):
+def save_model(folder, seed, model_class=LlamaForCausalLM):
     """Its weights are so large that tokens far back change the answer."""
     torch.manual_seed(seed)
-    config = LlamaConfig(
+    config = model_class.config_class(
         vocab_size=1024, hidden_size=256, intermediate_size=512, num_hidden_layers=4, num_attention_heads=4,
         num_key_value_heads=2, max_position_embeddings=4096, initializer_range=0.08, bos_token_id=1, eos_token_id=2,
     )  # fmt: skip
-    LlamaForCausalLM(config).save_pretrained(folder)
+    model_class(config).save_pretrained(folder)
     words = ["<unk>", "<s>", "</s>", *(f"w{number}" for number in range(1021))]
     tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "<unk>"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()

@@ -15,17 +15,20 @@ import torch
 import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
+from kvmesh.keys.prompts import page_names, salted_chain
 from tests.mesh.engines.sglang.support import (
     LAYERS,
     PAGE,
     contents,
     equal,
     host_pool,
+    memory_to_spare,
     places,
     save_model,
     server_args,
     weights_read,
 )
+from tests.sglang import test_pools
 from tests.support.agents import LocalAgents
 from tests.support.chunks import pair
 from tests.support.cluster import Cluster
@@ -57,8 +60,8 @@ TIMEOUT_S = 20
 class Engine:
     """An engine's cache controller, with a pool for keys and values and one for the windows of other layers."""
 
-    def __init__(self, extra: dict[str, Any]) -> None:
-        self.pools = {PoolName.KV: host_pool("page_first", 1), PoolName.SWA: host_pool("page_first", 2)}
+    def __init__(self, extra: dict[str, Any], pools: Any = None) -> None:
+        self.pools = pools or {PoolName.KV: host_pool("page_first", 1), PoolName.SWA: host_pool("page_first", 2)}
         device = SimpleNamespace(device="cpu", layer_num=LAYERS, register_layer_transfer_counter=lambda _: None)
         device.layer_router = SimpleNamespace(wrapped_view=lambda: None, sub_pools=list)  # for SGLang 1.0
         device.dtype = torch.bfloat16
@@ -84,14 +87,16 @@ class Engine:
 
         names = get_storage_hash_str(RadixKey(list(tokens)), page_size=PAGE)
         extra = [self._window(names[-len(windows) :], windows)] if windows else None
-        self.controller.write_storage(places(*pages), list(tokens), names, extra_pools=extra)
+        self.controller.write_storage(places(*pages), list(tokens), names, extra_pools=self._with_sidecar(extra))
         operation = self.controller.ack_backup_queue.get(timeout=TIMEOUT_S)
         return int(operation.completed_tokens)
 
     def load(self, tokens: Sequence[int], pages: Sequence[int], windows: Sequence[int] = ()) -> int:
         """Load what storage has of a prompt, as before a prefill; how many tokens came."""
         extra = [self._window([""] * len(windows), windows)] if windows else None
-        self.controller.prefetch(CacheRequestHandle("request", 0), RadixKey(list(tokens)), extra_pools=extra)
+        self.controller.prefetch(
+            CacheRequestHandle("request", 0), RadixKey(list(tokens)), extra_pools=self._with_sidecar(extra)
+        )
         operation = self.controller.prefetch_hit_queue.get(timeout=TIMEOUT_S)
         operation.host_indices = places(*pages)[: operation.storage_hit_count]
         self.controller.prefetch_buffer.put(operation)
@@ -103,6 +108,12 @@ class Engine:
                 assert ack.pool_hits.get(PoolName.SWA, 0) == (len(windows) if completed else 0)
             if ack.completed_req:
                 return completed
+
+    def _with_sidecar(self, transfers: list[Any] | None) -> list[Any] | None:
+        """DeepSeek V4's compressed pool has the indexes of the pool of keys and values."""
+        if PoolName.DEEPSEEK_V4_C4 not in self.pools:
+            return transfers
+        return [*(transfers or ()), PoolTransfer(PoolName.DEEPSEEK_V4_C4, indices_from_pool=PoolName.KV)]
 
     def _window(self, names: list[str], pages: Sequence[int]) -> Any:
         return PoolTransfer(
@@ -120,10 +131,10 @@ def start(agents: LocalAgents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)  # nobody to talk to
     engines: list[Engine] = []
 
-    def begin(agent: str | None = None, **extra: Any) -> Engine:
+    def begin(agent: str | None = None, pools: Any = None, **extra: Any) -> Engine:
         if agent is not None:
             extra |= {"socket": str(agents.directory / f"{agent}.sock"), "deadline_s": 10}
-        engines.append(Engine(extra))
+        engines.append(Engine(extra, pools))
         weights_read()
         return engines[-1]
 
@@ -176,6 +187,49 @@ def test_a_hybrid_models_windows_come_with_its_keys_and_values(agents: LocalAgen
     assert other.load(tokens, range(6), [4, 5]) == 4 * PAGE
     assert equal(contents(other.pools[PoolName.KV], 0, 1, 2, 3), contents(one.pools[PoolName.KV], 0, 1, 2, 3))
     assert equal(contents(other.pools[PoolName.SWA], 4, 5), contents(one.pools[PoolName.SWA], 0, 1))
+
+
+def test_deepseek_v4_is_saved_by_one_rank_and_loaded_by_all(agents: LocalAgents, start: Start, monkeypatch) -> None:
+    make_config = HybridCacheController._generate_storage_config
+
+    def rank(number: int) -> Engine:
+        """SGLang calls a pool replicated by the class of its device pool, which needs compiled kernels."""
+
+        def config(*args: Any, **kwargs: Any) -> Any:
+            made = make_config(*args, **kwargs)
+            made.tp_rank, made.tp_size, made.is_mla_model, made.rank_replicated = number, 2, True, True
+            return made
+
+        with memory_to_spare():
+            pools = {PoolName.KV: test_pools.v4_anchor("page_first"), PoolName.SWA: test_pools.v4_states("page_first")}
+            pools[PoolName.DEEPSEEK_V4_C4] = test_pools.v4_paged("page_first")
+        for pool in list(pools.values())[1:]:
+            pool.kv_buffer.random_(256)
+        monkeypatch.setattr(HybridCacheController, "_generate_storage_config", config)
+        return start("a", pools)
+
+    agents.start("a")
+    first, second = rank(0), rank(1)
+    tokens = list(range(4 * PAGE))
+    assert second.load(tokens, range(4), [4, 5]) == 0
+    assert first.save(tokens, [3, 2, 1, 0], [0, 1]) == 4 * PAGE
+
+    assert second.load(tokens, [5, 6, 7, 8], [4, 5]) == 4 * PAGE
+    compressed, windows = (
+        [engine.pools[name] for engine in (second, first)] for name in (PoolName.DEEPSEEK_V4_C4, PoolName.SWA)
+    )
+    assert equal(contents(compressed[0], 5, 6, 7, 8), contents(compressed[1], 3, 2, 1, 0))
+    assert equal(contents(windows[0], 4, 5), contents(windows[1], 0, 1))
+
+
+def test_a_router_computes_the_keys_of_recurrent_states(agents: LocalAgents, start: Start) -> None:
+    agents.start("a")
+    with memory_to_spare():
+        engine = start("a", {PoolName.KV: host_pool("page_first"), PoolName.MAMBA: test_pools.states("page_first")})
+    space = engine.controller.storage_backend._pool("mamba").space()
+    tokens = list(range(5000 * PAGE))
+
+    assert salted_chain(space, tokens, "")[-1] == space.key_of(page_names(b"", tokens, PAGE)[-1].encode())
 
 
 @pytest.mark.slow  # a lost agent is left alone for a second

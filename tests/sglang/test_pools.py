@@ -15,7 +15,7 @@ from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.sglang.support import HEADS, LAYERS, PAGE, PAGES, host_pool, memory_to_spare, storage_config
 
 if True:  # after the support module, which makes SGLang importable
-    from sglang.srt.mem_cache import device_pool_info
+    from sglang.srt.mem_cache import device_pool_info, memory_pool_host
     from sglang.srt.mem_cache.device_pool_info import (
         KVBufferLayout,
         KVBuffers,
@@ -116,6 +116,25 @@ def states(layout: str) -> Any:
     return MambaPoolHost(info, float(PAGES) / 2, 0, device_capacity=2, pin_memory=False, layout=layout)
 
 
+def v4_anchor(layout: str) -> Any:
+    """DeepSeek V4's pool of keys and values, which has no bytes."""
+    return memory_pool_host.LogicalHostPool(PAGES * PAGE, PAGE, layout)
+
+
+def v4_paged(layout: str) -> Any:
+    """Its compressed keys and values, its windows, or its indexer's keys."""
+    rows = [torch.zeros(4, 584, dtype=torch.uint8) for _ in range(LAYERS)]
+    return memory_pool_host.DeepSeekV4PagedHostPool("c4", rows, 584, PAGES, PAGE, layout, pin_memory=False)
+
+
+def v4_states(layout: str) -> Any:
+    """The rings of its compressors."""
+    ring = SimpleNamespace(ring_size=2, kv_score_buffer=SimpleNamespace(kv_score=torch.zeros(8, 8)))
+    ring.pages = torch.zeros(4, 64, dtype=torch.uint8)  # SGLang 1.0 reads this instead
+    layers = [ring] * LAYERS
+    return memory_pool_host.DeepSeekV4StateHostPool("c4_state", layers, PAGES, PAGE, layout, pin_memory=False)
+
+
 @pytest.mark.parametrize(
     ("make", "layout"),
     [
@@ -123,6 +142,11 @@ def states(layout: str) -> Any:
         *((latent, layout) for layout in ("layer_first", "page_first", "page_first_direct")),
         *((uneven, layout) for layout in ("page_first", "page_first_direct")),
         (keys_only, "page_first"),
+        *(
+            (make, layout)
+            for make in (v4_paged, v4_states)
+            for layout in ("layer_first", "page_first", "page_first_direct")
+        ),
         *((indexer, layout) for layout in ("page_first", "page_first_direct")),
         *((states, layout) for layout in ("page_first", "page_first_direct")),
     ],
@@ -166,3 +190,36 @@ def test_fp8_pages_of_nvidia_and_of_each_amd_format_have_their_own_layout(monkey
         found.append(identity._layout(storage_config({}), "1.0.1", pages, identity.KV))
     assert len(set(found)) == layouts
     assert "rocm" not in found[0]
+
+
+@pytest.mark.parametrize(("make", "namespaces"), [(latent, 1), (v4_anchor, 1), (v4_paged, 1), (states, 3)])
+def test_replicated_pools_have_one_namespace_at_all_tensor_parallel_sizes(make, namespaces):
+    with memory_to_spare():
+        pages = HostPages(make("page_first"))
+    configs = [
+        storage_config({}, is_mla_model=True, tp_rank=rank, tp_size=size) for rank, size in ((0, 1), (0, 8), (7, 8))
+    ]
+
+    spaces = {
+        identity.space_of(one, "1.0.1", pages, "kv", identity.ServedModel("m", "r"), tenant="").digest
+        for one in configs
+    }
+    assert len(spaces) == namespaces
+
+
+def test_deepseek_v4s_plain_bytes_are_named_by_what_chooses_their_format(monkeypatch):
+    with memory_to_spare():
+        pages = HostPages(v4_paged("page_first"))
+
+    def layout(dtype="fp8", arguments=""):
+        config, model = (
+            storage_config({}, model_name=f"any-dtype_{dtype}"),
+            identity.ServedModel("m", "r", "", arguments),
+        )
+        return identity.space_of(config, "1.0.1", pages, "deepseek_v4_c4", model, tenant="").layout
+
+    layouts = {layout(), layout(dtype="bf16"), layout(arguments="trtllm")}
+    for variable in ("SGLANG_DSV4_KV_LAYOUT", "SGLANG_DSV4_COMPRESSED_KV_LAYOUT", "SGLANG_HACK_FLASHMLA_BACKEND"):
+        monkeypatch.setenv(variable, "other")
+        layouts.add(layout())
+    assert len(layouts) == 6

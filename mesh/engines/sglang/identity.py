@@ -10,6 +10,7 @@ This module reads SGLang's objects and never imports them, so that tests can rep
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import os
@@ -23,7 +24,7 @@ import torch
 from kvmesh.engines import format_variables
 from kvmesh.engines.foreign_code import code_fingerprint, model_code, package_code
 from kvmesh.engines.settings import COMMON, check_settings
-from kvmesh.engines.sglang.memory import HostPages
+from kvmesh.engines.sglang.memory import DEEPSEEK_V4, HostPages
 from kvmesh.engines.weights import adapter_fingerprint, config_fingerprint, local_model_path, weights_fingerprint
 from kvmesh.keys.namespace import DTYPE_BYTES, Namespace, TensorSpec
 from kvmesh.keys.prompts import SGLANG_LAYOUT
@@ -57,10 +58,15 @@ _FROM_ELSEWHERE = ("modelopt_checkpoint_restore_path", "kt_weight_path", "forwar
 """The arguments by which weights or code come from elsewhere than the model's files."""
 _NOT_FROM_FILES = frozenset({"dummy", "jax", "private", "rdma", "remote", "remote_instance"})
 """The load formats whose weights do not come from the model's files."""
-_REPLICATED = frozenset({"MLATokenToKVPoolHost", "DSAIndexerPoolHost"})
+_REPLICATED = DEEPSEEK_V4 | {"MLATokenToKVPoolHost", "DSAIndexerPoolHost", "QSAIndexerPoolHost"}
 """The pools that are equal on all ranks of tensor parallelism if the model has MLA."""
-_INDEXERS = frozenset({"MHATokenToKOnlyPoolHost", "DSAIndexerPoolHost"})
-"""The pools with the keys of sparse attention's indexers."""
+_INDEXERS = DEEPSEEK_V4 | {"MHATokenToKOnlyPoolHost", "DSAIndexerPoolHost", "QSAIndexerPoolHost"}
+"""The pools that may have the keys of sparse attention's indexers."""
+_V4_FIELDS = (
+    "dsv4_attn_backend", "enable_deepseek_v4_fp4_indexer", "enable_encoder_swa_bounded_replay",
+    "enable_decoder_swa_bounded_replay",
+)  # fmt: skip
+"""The arguments that choose the formats of DeepSeek V4's pools (``mem_cache/deepseek_v4_memory_pool.py``)."""
 _PACKAGES = ("SGLANG_EXTERNAL_MODEL_PACKAGE", "SGLANG_EXTERNAL_MM_PROCESSOR_PACKAGE")
 """The variables with the names of packages that add models to SGLang."""
 
@@ -74,6 +80,8 @@ class ServedModel:
     revision: str
     draft: str = ""
     """The draft model. Its layers may be in the cache, too."""
+    v4_arguments: str = ""
+    """The values of `_V4_FIELDS`."""
 
 
 def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
@@ -137,27 +145,34 @@ def model_of(args: Any, *, name: str | None = None, revision: str | None = None)
     if revision is None and (code := code_fingerprint(_foreign_code(args))):
         how["code"] = code
     weights = revision or weights_fingerprint(local_model_path(args.model_path, args.revision, args.download_dir))
-    return ServedModel(name, f"{weights}-{config_fingerprint(how)}", _draft(args, revision))
+    v4_arguments = " ".join(str(getattr(args, field, None)) for field in _V4_FIELDS)
+    return ServedModel(name, f"{weights}-{config_fingerprint(how)}", _draft(args, revision), v4_arguments)
 
 
 def space_of(
-    config: Any, version: str, pages: HostPages, pool_name: str, model: ServedModel, *, tenant: str
+    config: Any, version: str, pages: HostPages, pool_name: str, model: ServedModel, *, tenant: str, key_tokens: int = 0
 ) -> Namespace:
-    """The namespace of the pages of one pool. `config`: SGLang's `HiCacheStorageConfig`. `version`: SGLang's."""
+    """The namespace of the pages of one pool. `config`: SGLang's `HiCacheStorageConfig`. `version`: SGLang's.
+    `key_tokens`: the tokens that a key stands for, if that is not the pool's page size. A recurrent state has one
+    slot."""
     pool = pages.pool
     replicated = getattr(config, "is_rank_replicated", config.is_mla_model) and pages.kind in _REPLICATED
     layers = pool.layer_num if hasattr(pool, "layer_num") else pool.num_mamba_layers
     drafted = pool_name.startswith("draft") or getattr(pool, "target_layer_num", layers) != layers
     dtype = str(pool.dtype).removeprefix("torch.")
+    layout = _layout(config, version, pages, pool_name)
+    if pages.kind in DEEPSEEK_V4:
+        layout += _v4_format(config, model)
+
     return Namespace(
         model=model.name,
         revision=f"{model.revision} draft {model.draft}" if drafted else model.revision,
         dtype=dtype if dtype in DTYPE_BYTES else "uint8",
-        layers=layers,
+        layers=max(layers, 1),
         kv_heads=getattr(pool, "head_num", 1),
         head_dim=getattr(pool, "head_dim", getattr(pool, "kv_cache_dim", 1)),
-        layout=_layout(config, version, pages, pool_name),
-        chunk_tokens=pages.page_tokens,
+        layout=layout,
+        chunk_tokens=key_tokens or pages.page_tokens,
         shard=(0, 1) if replicated else (config.tp_rank, config.tp_size),
         tenant=tenant,
         tensors={PAGE: TensorSpec("uint8", (pages.page_bytes,))},
@@ -181,6 +196,18 @@ def _layout(config: Any, version: str, pages: HostPages, pool_name: str) -> str:
     if config.attn_cp_size > 1:
         text += f" context {config.attn_cp_rank}/{config.attn_cp_size}"
     return text + _environment(is_indexer=pages.kind in _INDEXERS)
+
+
+def _v4_format(config: Any, model: ServedModel) -> str:
+    """DeepSeek V4's pools are plain bytes. SGLang chooses their formats by its arguments, and where these are "auto" by
+    the GPU. From 1.0 on, its name of the model ends with the KV cache dtype that it has chosen."""
+    _, has_dtype, dtype = (config.model_name or "").rpartition("dtype_")
+    parts = [model.v4_arguments, dtype if has_dtype else ""]
+    if torch.cuda.is_available():
+        parts.append(_rocm_architecture() if torch.version.hip else str(torch.cuda.get_device_capability()))
+
+    digest = hashlib.blake2b(" ".join(parts).encode(), digest_size=8).hexdigest()
+    return f" format {digest}{format_variables.changed_variables(format_variables.SGLANG_V4)}"
 
 
 def _environment(*, is_indexer: bool) -> str:

@@ -4,13 +4,16 @@ SGLang itself says where a page is in memory (`get_page_buffer_meta`, made for z
 it is one range, or one for K and one for V, or as many for each layer. In a chunk they have the order of SGLang's
 `get_data_page`, so a page that came through the plain interface has the same bytes.
 
+DeepSeek V4's pool of keys and values has no bytes: all are in its further pools. Each of its pages is stored as a short
+marker, so that routers, `top` and `explain` have a chain to follow.
+
 The calling thread makes one copy, without holding the interpreter's lock. This module does not use the mesh.
 """
 
 from __future__ import annotations
 
 import ctypes
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -19,12 +22,12 @@ from kvmesh.transport.errors import UnsupportedModelError
 PageBuffers = list[tuple[int, int]]
 """A page in memory: (address, bytes) of each range."""
 
-_KNOWN = frozenset(
-    {
-        "MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost", "MHATokenToKOnlyPoolHost", "MLATokenToKVPoolHost",
-        "DSAIndexerPoolHost", "MambaPoolHost",
-    }
-)  # fmt: skip
+MARKER_POOL: Final = "LogicalHostPool"
+DEEPSEEK_V4: Final = frozenset({MARKER_POOL, "DeepSeekV4PagedHostPool", "DeepSeekV4StateHostPool"})
+_KNOWN = DEEPSEEK_V4 | {
+    "MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost", "MHATokenToKOnlyPoolHost", "MLATokenToKVPoolHost",
+    "DSAIndexerPoolHost", "QSAIndexerPoolHost", "MambaPoolHost",
+}  # fmt: skip
 """The pools whose pages are known to be complete, and to depend only on the tokens up to their end."""
 
 
@@ -41,6 +44,7 @@ class HostPages:
             raise UnsupportedModelError(f"one key names several pages of its {self.kind}")
         self.pool = pool
         self.page_tokens = int(pool.page_size)
+        self.marker = torch.zeros(8, dtype=torch.uint8) if self.kind == MARKER_POOL else None
         try:
             [first] = self.page_buffers(torch.arange(self.page_tokens))
         except Exception as error:  # noqa: BLE001 - each pool has its own error for a layout that no storage can use
@@ -59,6 +63,9 @@ class HostPages:
             raise ValueError(f"{len(host_indices)} tokens are not a multiple of the page size {self.page_tokens}")
         if not len(host_indices):
             return []
+        if self.marker is not None:
+            return [[(self.marker.data_ptr(), self.marker.nbytes)]] * (len(host_indices) // self.page_tokens)
+
         addresses, sizes = self.pool.get_page_buffer_meta(host_indices)
         ranges = list(zip(addresses, sizes, strict=True))
         each = len(ranges) // (len(host_indices) // self.page_tokens)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -28,6 +29,7 @@ from kvmesh.engines.sglang.page_index import PageIndex, PageOverwrittenError
 from kvmesh.keys.namespace import Namespace, with_parents
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 log = logging.getLogger("sglang.kvmesh")
 
@@ -103,6 +105,18 @@ class PoolStorage:
                         break
         return found
 
+    def fetch_times(self, names: Sequence[str]) -> list[float]:
+        """For each of these pages, the seconds that all ranks take to fetch it; infinite if no node has it."""
+        times = [math.inf] * len(names)
+        with self._no_errors("a lookup"):
+            if (space := self.space()) is not None:
+                with self._link.use() as mesh:
+                    for first in range(0, len(names), CHAIN_CHUNKS_MAX):
+                        chain = _keys(space, names[first : first + CHAIN_CHUNKS_MAX])
+                        found = mesh.lookup(space, chain, each=True).fetch_s
+                        times[first : first + len(found)] = [space.shard[1] * one for one in found]
+        return times
+
     def load(self, names: Sequence[str], host_indices: torch.Tensor) -> list[bool]:
         """Copy pages into the pool. `host_indices`: the indexes of their tokens in the pool, page by page.
 
@@ -156,6 +170,9 @@ class PoolStorage:
 
         def copy(index: int, chunk: torch.Tensor) -> None:
             target = targets[index]
+            if self.pages.marker is not None:
+                filled[index] = torch.empty(0, dtype=torch.uint8) if target is None else target
+                return
             if target is None:
                 target = torch.empty(chunk.nbytes, dtype=torch.uint8).view(self.pages.pool.dtype)
             target.view(torch.uint8).view(-1).copy_(chunk)
@@ -168,7 +185,8 @@ class PoolStorage:
         """As `save`, from tensors of a page's size."""
 
         def copy(index: int, chunk: torch.Tensor) -> None:
-            chunk.copy_(values[index].contiguous().view(torch.uint8).view(chunk.shape))
+            page = values[index] if self.pages.marker is None else self.pages.marker
+            chunk.copy_(page.contiguous().view(torch.uint8).view(chunk.shape))
 
         return self._save(names, copy)
 

@@ -113,7 +113,7 @@ class Reporter:
     ) -> None:
         self._link, self._pools, self._serving = link, pools, serving
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
-        self._rate, self._load = PrefillRate(), EngineLoad()
+        self.rate, self._load = PrefillRate(), EngineLoad()
         self._ask_peers_at = 0.0
         self._is_closed = False
         self._thread = supervised_thread("kvmesh-reports", self._run)
@@ -147,7 +147,7 @@ class Reporter:
             return self._load
         if isinstance(report, EngineLoad):
             self._load = report
-            self._rate.observe(report.prefilled_tokens, report.prefilled_s)
+            self.rate.observe(report.prefilled_tokens, report.prefilled_s)
         return report
 
     def _handle(self, report: Report, pools: Mapping[str, PoolStorage], space: Namespace) -> None:
@@ -179,16 +179,16 @@ class Reporter:
             for rank in range(one.shard[1])
         )
         with self._link.use() as mesh:
-            if self._rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
+            if self.rate.measured_tokens_per_s is None and time.monotonic() >= self._ask_peers_at:
                 self._ask_peers_at = time.monotonic() + TELL_INTERVAL_S
-                self._rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill
+                self.rate.assume(mesh.peers_prefill_rate(space))  # an engine that only loads measures no prefill
             mesh.tell_load(
                 load.report.queue_tokens,
-                self._rate.measured_tokens_per_s,
+                self.rate.measured_tokens_per_s,
                 serves=served,
                 url=serving.url,
                 open_requests=load.report.open_requests,
-                report=msgspec.structs.replace(self._rate.add_to(load.report), since_step_s=since_step_s),
+                report=msgspec.structs.replace(self.rate.add_to(load.report), since_step_s=since_step_s),
                 serves_all=len(pools) == serving.stages == 1,
                 # This process does not know the other pipeline stages. They are priced as if they were like its own.
                 namespaces=NamespaceSet(own.groups * serving.stages, is_local=serving.stages == 1),
@@ -227,7 +227,7 @@ class Reporter:
                 loaded_tokens=request.loaded_tokens,
                 load_s=request.loaded_tokens * pool.load_s_per_token,
                 is_warm_up=request.is_warm_up,
-                prefill_tokens_per_s=self._rate.tokens_per_s,
+                prefill_tokens_per_s=self.rate.tokens_per_s,
             )
 
     def _keep(self, pools: Mapping[str, PoolStorage], names: list[str], hint: Hint) -> None:

@@ -105,6 +105,7 @@ class StepWatcher:
             open_requests=len(scheduler.waiting_queue) + len(running),
             slots=scheduler.max_running_requests,
             oldest_wait_s=now - min(self._waiting_since.values(), default=now),
+            rank=_data_parallel_rank(),
             tag_header=self._tag_header,
         )
         with contextlib.suppress(NotImplementedError, AttributeError, TypeError):  # hybrid caches have no single size
@@ -136,6 +137,13 @@ def _routing_key_header() -> str:
     except ImportError:
         return SGLANG_0_HEADER
     return str(ROUTING_KEY_HEADER)
+
+
+def _data_parallel_rank() -> int:
+    """The storage's own configuration has 0 for all replicas of ``--dp-size``."""
+    from sglang.srt.runtime_context import get_parallel
+
+    return int(get_parallel().dp_rank or 0)
 
 
 def _is_bigram(scheduler: Any) -> bool:

@@ -12,9 +12,9 @@ Written for the interface of SGLang 0.5.23 and 1.0.1 (``sglang/srt/mem_cache/hic
 
 from __future__ import annotations
 
-import functools
 import logging
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -30,16 +30,15 @@ from kvmesh.engines.sglang.pool_storage import Backend, PoolStorage
 from kvmesh.engines.sglang.reports import Reporter, Serving
 from kvmesh.engines.sglang.spaces import PoolSpaces
 from kvmesh.engines.sglang.updates import call_after_updates
+from kvmesh.fetch.price import chunks_worth_loading, prefix_costs_s
+from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.transport.errors import UnsupportedModelError
 
 log = logging.getLogger("sglang.kvmesh")
 
-_Lengths = set[int]
 _PAGE_TOKENS_GOOD = 16
 """With smaller pages a warning is logged."""
-_CHECKS_MAX = 256
-"""How often the agent is asked which lengths of a prefix a pool can use that keeps only some of its pages."""
 
 
 class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
@@ -94,8 +93,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
     # --- the pool of keys and values -------------------------------------------------------------------------------
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        """How many of these pages, from the front, can be loaded in time."""
-        return self._pool(KV).count_available(keys)
+        """How many of these pages, from the front, can be loaded in time, and faster than they are prefilled."""
+        found = self._pool(KV).count_available(keys)
+        return max(self._usable_lengths(keys[:found], ()), default=0)
 
     def exists(self, key: str) -> bool:
         """Whether this page can be loaded in time."""
@@ -141,12 +141,9 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
 
         The result has all such lengths, since another rank may not have the longest one.
         """
-        found = self.batch_exists(keys)
-        usable = set(range(1, found + 1))
-        for transfer in pool_transfers or ():
-            usable &= self._usable_lengths(transfer, keys[: max(usable, default=0)])
-        longest = max(usable, default=0)
-        return interface.PoolTransferResult(longest, {KV: found} if found else {}, sorted(usable))
+        found = self._pool(KV).count_available(keys)
+        usable = self._usable_lengths(keys[:found], pool_transfers or ())
+        return interface.PoolTransferResult(max(usable, default=0), {KV: found} if found else {}, usable)
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         """As `batch_get_v1`, for several pools."""
@@ -187,9 +184,14 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
     def _find_model(self) -> identity.ServedModel:
         from sglang.srt.runtime_context import get_server_args
 
-        return identity.model_of(
-            get_server_args(), name=self._settings.get("model"), revision=self._settings.get("revision")
-        )
+        args = get_server_args()
+        if self._settings.get("engine_url") and getattr(args, "disaggregation_mode", "null") != "null":
+            log.warning(
+                "this server refuses the plain requests that kvmesh's router sends: remove engine_url from %s, and put "
+                "SGLang's gateway in front of prefill and decode servers",
+                identity.EXTRA_CONFIG,
+            )
+        return identity.model_of(args, name=self._settings.get("model"), revision=self._settings.get("revision"))
 
     def _add(self, name: str, host_pool: Any) -> None:
         try:
@@ -206,25 +208,49 @@ class MeshStorage(interface.HiCacheStorage):  # type: ignore[misc]
                 "--page-size 64",
                 pages.page_tokens,
             )
-        make = functools.partial(
-            identity.space_of, self._config, __version__, pages, name, tenant=self._settings.get("tenant", "")
-        )
+
+        def make(model: identity.ServedModel) -> Namespace:
+            tenant, key_tokens = self._settings.get("tenant", ""), self._key_tokens()
+            return identity.space_of(
+                self._config, __version__, pages, name, model, tenant=tenant, key_tokens=key_tokens
+            )
+
         self._pools[name] = PoolStorage(self._backend, pages, lambda: self._spaces.of(name, make))
+        if pages.kind == "MambaPoolHost":
+            self._pools[name].window = AttentionWindow(1)  # known before any lookup, unlike a sliding window
 
     def _pool(self, name: str) -> PoolStorage:
         return self._no_pool if self._is_off else self._pools.get(name, self._no_pool)
 
-    def _usable_lengths(self, transfer: Any, keys: Sequence[str]) -> _Lengths:
-        """The lengths of this prefix that one pool can use."""
-        pool = self._pool(str(transfer.name))
-        if transfer.hit_policy == interface.PoolHitPolicy.ALL_PAGES:
-            return set(range(1, pool.count_available(keys) + 1))
-        if transfer.hit_policy == interface.PoolHitPolicy.TRAILING_PAGES:
-            pages = max(1, len(transfer.keys or ()))
-            if (space := pool.space()) is not None:
-                pool.window = AttentionWindow(max(pool.window.reach or 0, pages * space.chunk_tokens))
-            return _window_lengths(pool.count_available, keys, pages)
-        return set()
+    def _usable_lengths(self, keys: Sequence[str], transfers: Iterable[Any]) -> list[int]:
+        """The lengths of a prefix that all pools have, up to the one that saves most time. `keys`: the pages that the
+        pool of keys and values has. SGLang takes the shortest result of all ranks."""
+        pools = [(self._pool(KV), AttentionWindow())]
+        for transfer in transfers:
+            pool = self._pool(str(transfer.name))
+            if transfer.hit_policy == interface.PoolHitPolicy.ALL_PAGES:
+                keys = keys[: pool.count_available(keys)]
+                pools.append((pool, AttentionWindow()))
+            elif transfer.hit_policy == interface.PoolHitPolicy.TRAILING_PAGES:
+                reach = max(1, len(transfer.keys or ())) * self._key_tokens()
+                pool.window = AttentionWindow(max(pool.window.reach or 0, reach))
+                pools.append((pool, AttentionWindow(reach)))
+            else:
+                return []
+        if not keys:
+            return []
+
+        prefill = self._reporter.rate.break_even if self._backend.deadline_s is None else None
+        times = [(window, pool.fetch_times(keys)) for pool, window in pools if prefill or window.reach]
+        costs_s = [self._config.pp_size * one for one in prefix_costs_s(times, len(keys), self._key_tokens())]
+
+        available = [length for length, cost_s in enumerate(costs_s, 1) if cost_s < math.inf]
+        best = chunks_worth_loading(costs_s, self._key_tokens(), prefill, math.inf) if prefill else len(keys)
+        return [length for length in available if length <= best]
+
+    def _key_tokens(self) -> int:
+        """All pools have the keys of the pool of keys and values, whatever their own page size."""
+        return self._pools[KV].pages.page_tokens if KV in self._pools else 0
 
     def _each(
         self, transfers: Any, move: Callable[[PoolStorage, Sequence[str], torch.Tensor], list[bool]]
@@ -248,34 +274,3 @@ def _before(extra_info: Any) -> str | None:
     """The page before those of a call, if SGLang passes it (``hicache_storage_pass_prefix_keys``)."""
     names = getattr(extra_info, "prefix_keys", None)
     return names[-1] if names else None
-
-
-def _window_lengths(find: Callable[[Sequence[str]], int], keys: Sequence[str], window: int) -> _Lengths:
-    """The prefix lengths whose last `window` pages are available.
-
-    The search begins with the longest and ends after `_CHECKS_MAX` calls of `find`, so short ones may be missing.
-    `find` counts how many of some pages are available, from the first on.
-    """
-    lengths: _Lengths = set()
-    end, checks = len(keys), 0
-    while end > 0 and checks < _CHECKS_MAX:
-        first = max(0, end - window)
-        there = find(keys[first:end])
-        checks += 1
-        if there < end - first:
-            end = first + there  # a window with the missing page is of no use
-            continue
-        # These pages are there. How many before them are there without a gap?
-        step = window
-        while first and checks < _CHECKS_MAX:
-            step = min(step, first)
-            checks += 1
-            if find(keys[first - step : first]) == step:
-                first, step = first - step, step * 2
-            elif step == 1:
-                break
-            else:
-                step //= 2
-        lengths.update(range(first + window if first else 1, end + 1))
-        end = first - 1
-    return lengths

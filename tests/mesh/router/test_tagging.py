@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvmesh.prompts.body import CHAT, RESPONSES
+from kvmesh.prompts.generate import as_completion
 from kvmesh.protocol.prompt_tags import SGLANG_HEADER, VLLM_HEADER, PromptTag, split_tag, with_tag
-from kvmesh.router.tagging import tagged
+from kvmesh.router.tagging import tagged, with_rank
 
 TAG = PromptTag(b"p" * 12, b"e" * 12)
 PIECES = st.sampled_from(["a", "-kvmesh-", "0" * 24, "-", "0" * 23])
@@ -44,3 +45,32 @@ def test_sglangs_responses_get_it_in_a_new_request_id():
     ids = [json.loads(tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"input": "x"}').body)["request_id"] for _ in "12"]
     assert (ids[0] != ids[1], ids[0].startswith("resp_"), split_tag(ids[0])[1]) == (True, True, TAG)
     assert tagged(SGLANG_HEADER, TAG, RESPONSES, {}, b'{"request_id": "own"}') == ({}, b'{"request_id": "own"}')
+
+
+def test_sglangs_generate_gets_its_tag_and_its_rank_in_the_body():
+    headers, body = tagged(SGLANG_HEADER, TAG, "/generate", {}, b'{"text": "a", "routing_key": "own"}')
+    fields = json.loads(with_rank("/generate", body, 3))
+
+    assert (headers, split_tag(fields.pop("routing_key"))) == ({}, ("own", TAG))
+    assert fields == {"text": "a", "routed_dp_rank": 3}
+
+
+@pytest.mark.parametrize(
+    ("path", "body"), [("/generate", b'{"routed_dp_rank": 1}'), ("/generate", b"["), (CHAT, b'{"a": 1}')]
+)
+def test_other_bodies_get_no_rank(path, body):
+    assert with_rank(path, body, 3) is body
+
+
+@pytest.mark.parametrize(
+    ("fields", "prompt"),
+    [
+        ({"text": "a"}, "a"),
+        ({"input_ids": [1, 2]}, [1, 2]),
+        ({"text": "a", "image_data": "x"}, None),
+        ({"text": 1}, None),
+    ],
+)
+def test_the_prompt_of_generate(fields, prompt):
+    found = as_completion(json.dumps(fields).encode(), None)
+    assert (found and found.prompt) == prompt

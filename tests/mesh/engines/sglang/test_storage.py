@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
+import kvmesh
 from tests.mesh.engines.sglang import support as engine
 from tests.mesh.engines.sglang.support import contents, equal, host_pool, page_names, places
 from tests.support.agents import LocalAgents
@@ -20,7 +22,6 @@ from tests.support.waiting import wait_until
 
 if True:  # after the support module, which makes SGLang importable
     from kvmesh.engines.sglang import MeshStorage, identity, updates
-    from kvmesh.engines.sglang.storage import _window_lengths
 
 Attach = Callable[..., Any]
 """attach(agent, pool, **what differs): a backend as SGLang makes and registers it."""
@@ -341,20 +342,53 @@ def test_several_pools_are_found_as_far_as_all_have_what_they_need(agents: Local
     assert equal(contents(keys_values, 10, 11), contents(keys_values, 2, 3)), "each pool has its own pages"
 
 
-def test_the_lengths_that_a_pool_allows_are_found_with_few_questions(rng: random.Random) -> None:
-    for _ in range(300):
-        count, window = rng.randrange(1, 60), rng.randrange(1, 6)
-        there = {str(page) for page in range(count) if rng.random() < rng.choice((0.5, 0.9, 1.0))}
+def transfer_of(name: str, keys: Sequence[str], policy: str = "TRAILING_PAGES") -> Any:
+    from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy
 
-        def find(keys: Sequence[str], there: set[str] = there) -> int:
-            return next((place for place, key in enumerate(keys) if key not in there), len(keys))
+    return SimpleNamespace(
+        name=name, keys=keys, host_indices=places(*[0] * len(keys)), hit_policy=PoolHitPolicy[policy]
+    )
 
-        keys = [str(page) for page in range(count)]
-        right = {end for end in range(1, count + 1) if there.issuperset(keys[max(0, end - window) : end])}
-        assert _window_lengths(find, keys, window) == right
-    asked: list[int] = []
-    assert len(_window_lengths(lambda keys: asked.append(1) or len(keys), ["x"] * 5000, 2)) == 5000
-    assert len(asked) < 20
+
+@pytest.mark.parametrize("window", [1, 3])
+def test_all_windows_of_a_long_prompt_are_found_with_one_lookup(agents, attach, rng: random.Random, window) -> None:
+    agents.start("a", memory=16 << 20)
+    storage, names = attach("a", host_pool("page_first")), page_names(400)
+    storage.register_mem_host_pool_v2(host_pool("page_first"), "swa")
+    there = [name for name in names[:100] if rng.random() < 0.8]
+    storage.batch_set_v1(names, places(*[0] * 400))
+    storage.batch_set_v2([transfer_of("swa", there)])
+
+    with mock.patch.object(kvmesh.Mesh, "lookup", autospec=True, side_effect=kvmesh.Mesh.lookup) as lookups:
+        found = storage.batch_exists_v2(names, [transfer_of("swa", [""] * window)])
+
+    usable = [end for end in range(1, 401) if set(there).issuperset(names[max(0, end - window) : end])]
+    assert found.restorable_prefix_pages == usable
+    assert lookups.call_count == 4 + 1  # keys and values are looked up as they are loaded, 128 pages at a time
+
+
+@pytest.mark.parametrize(("tokens_per_s", "pages"), [(10.0, 6), (1e9, 2)], ids=["slow prefill", "fast prefill"])
+def test_a_remote_hit_that_is_slower_than_prefill_is_refused(agents, attach, tokens_per_s, pages) -> None:
+    pair(agents)
+    at_a, names = attach("a", host_pool("page_first")), page_names(6)
+    at_b = attach("b", host_pool("page_first"))
+    at_a.batch_set_v1(names, places(*range(6)))
+    wait_until(lambda: at_b.batch_exists(names) == 6, 10, "b knows what a has")
+    assert at_b.batch_get_v1(names[:2], places(0, 1)) == [True] * 2
+
+    at_b._backend.deadline_s = None
+    at_b._reporter.rate.assume(tokens_per_s)
+    with mock.patch.object(agents.entered["b"].fetcher._surveyor, "rates", lambda keys, *_: [1e6] * len(keys)):
+        assert at_b.batch_exists(names) == at_b.batch_exists_v2(names).kv_hit_pages == pages
+
+
+def test_a_prefill_server_with_an_engine_url_gets_a_warning(agents, attach, model, caplog) -> None:
+    agents.start("a")
+    for mode in ("null", "prefill"):
+        args = engine.server_args(model, disaggregation_mode=mode)
+        attach("a", host_pool("page_first"), args=args, extra={"engine_url": "http://127.0.0.1:1"})
+
+    assert caplog.text.count("put SGLang's gateway in front") == 1
 
 
 def test_a_full_agent_keeps_the_front_of_a_prompt_that_was_saved_in_pieces(agents: LocalAgents, attach: Attach) -> None:
