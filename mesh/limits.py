@@ -6,7 +6,7 @@ from kvmesh.transport.limits import GIB
 
 AGENT_PROTOCOL_VERSION_MIN: Final = 11
 """Clients and agents from this version on work with each other, in the lower one of their versions."""
-AGENT_PROTOCOL_VERSION: Final = 15
+AGENT_PROTOCOL_VERSION: Final = 16
 """Of the messages between a client and its agent, over the unix socket."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096

@@ -56,7 +56,6 @@ Reserve = Callable[[Mappings, int], AbstractContextManager[int]]
 """Reserves so many bytes of an arena for a block, and gives their offset. Raises `KVMeshError` if it cannot."""
 
 _lock = threading.Lock()
-_paths: weakref.WeakSet[CopyPath] = weakref.WeakSet()
 _errors: dict[int, str] = {}
 """By GPU: why it copies as pageable."""
 
@@ -87,10 +86,8 @@ class CopyPath:
     def __init__(self, device: torch.device, test_bytes: int = MIB) -> None:
         self.device = device
         self._test_bytes = test_bytes
-        self.staging_bytes = 0
-        """The GPU memory that it holds."""
-        with _lock:
-            _paths.add(self)
+        self.is_paused = False
+        """The engine sleeps, so the GPU's free memory does not show how much may be registered."""
         self._passed: weakref.WeakKeyDictionary[Arena, Arena] = weakref.WeakKeyDictionary()
         """For the mappings of each arena that has passed the self-test, its pinned one."""
         self._tests: weakref.WeakKeyDictionary[Arena, threading.Thread] = weakref.WeakKeyDictionary()
@@ -167,18 +164,15 @@ class CopyPath:
             error = f"the self-test raised {type(why).__name__}: {why}"
         if error:
             fall_back(self.device.index, error)
-            on_end()
-            return
-        if not registration.has_ended(pinned):
+        elif not registration.has_ended(pinned):
             self._retry(pinned, REGISTER_AGAIN_S)
+        on_end()
 
     def _register(self, mappings: Mappings, reserve: Reserve) -> str:
         """Register what is allocated, and use it from the first self-test on. Returns the error of either."""
         pinned, allocated = mappings.pinned, mappings.pinned.allocated_bytes()
-        with _lock:
-            staging_bytes = sum(path.staging_bytes for path in _paths if path.device == self.device)
         for end in (min(FIRST_BYTES << turn, allocated) for turn in range((allocated // FIRST_BYTES).bit_length() + 1)):
-            if error := registration.register(pinned, end, STEP_BYTES, staging_bytes=staging_bytes):
+            if error := registration.register(pinned, end, STEP_BYTES, is_paused=lambda: self.is_paused):
                 return error
             try:
                 if mappings.writable not in self._passed and (error := self._test(mappings, reserve)):

@@ -226,7 +226,7 @@ class EngineClient(ClusterClient):
         if not paths and torch.cuda.is_available():
             paths = (cuda.default_path(torch.device("cuda", torch.cuda.current_device())),)
         for path in paths:
-            thread = path.start(mappings, self._scratch, self._report_fallback)
+            thread = path.start(mappings, self._scratch, self._report_pinning)
             if wait and thread is not None:
                 thread.join()
         self._report_fallback()
@@ -246,8 +246,19 @@ class EngineClient(ClusterClient):
             finally:
                 connection.notify(protocol.ScratchRequest(0, 0))
 
+    def _report_pinning(self) -> None:
+        """Tell the agent how much of its memory this process has registered, for its metrics and `kvmesh doctor`."""
+        from kvmesh.client import cuda, registration
+
+        self._report_fallback()
+        with suppress(KVMeshError), self._connection() as connection:
+            pinned = connection.arenas.pinned
+            if connection.welcome.version >= protocol.REGISTERED_VERSION and registration.has_begun(pinned):
+                share = 0.0 if cuda.fallback_error() else pinned.registered_bytes / pinned.size_bytes
+                connection.send(protocol.RegisteredReport(0, share, registration.has_ended(pinned)))
+
     def _report_fallback(self) -> None:
-        """Tell the agent if a GPU of this process copies as pageable, for its metrics and for `kvmesh doctor`."""
+        """Tell the agent if a GPU of this process copies as pageable."""
         from kvmesh.client import cuda
 
         if error := cuda.fallback_error():

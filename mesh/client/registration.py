@@ -13,6 +13,9 @@ GPU does not end it. The rules of CUDA that matter here:
   the agent has allocated (`kvmesh.node.prefault`) are registered, and later calls add the others.
 - Registering takes GPU memory for page tables, 8 bytes for each 4 KiB (NVIDIA's driver 595.45, ``uvm_mmu.c``), after
   the engine has sized its KV cache. So the cost is measured, and registering stops within `GPU_BYTES_MAX`.
+- Free memory also changes for other reasons: an engine in sleep mode releases its KV cache, which is not torch's
+  memory. So registering pauses then, counts on the least free memory that it has seen, and ignores outliers of the
+  cost.
 
 Knows nothing of chunks. Any thread may call it.
 """
@@ -22,7 +25,9 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import math
 import os
+import statistics
 import threading
 import time
 import weakref
@@ -40,13 +45,16 @@ PORTABLE: Final = 1
 READ_ONLY: Final = 8
 """cudaHostRegisterReadOnly: required for a mapping without write access."""
 EXIT_WAIT_S: Final = 5.0
-GPU_BYTES_MAX = 448 * MIB
-"""For page tables and staging buffers together. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is
-not torch's (``vllm/v1/worker/extensible_kv_cache.py``)."""
+GPU_BYTES_MAX = 384 * MIB
+"""For page tables. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is not torch's
+(``vllm/v1/worker/extensible_kv_cache.py``)."""
 ENGINE_SHARE: Final = 0.1
 """Free memory beyond this share of the GPU may be used, too."""
 FREE_BYTES_MIN: Final = 256 * MIB
 COST_SHARE_ASSUMED: Final = 8 / 4096
+COST_SHARE_PLAUSIBLE: Final = 8 * COST_SHARE_ASSUMED
+"""A higher cost counts only if most measurements show it."""
+MEDIAN_SAMPLES_MIN: Final = 3
 STEPS_MEASURED = 128
 """Steps between two measurements. They are used as soon as all of them are registered."""
 
@@ -57,8 +65,10 @@ log = logging.getLogger(__name__)
 class _Registration:
     """The part of a mapping that is registered, in steps at these `addresses`."""
 
-    cost_bytes: int = 0
-    """Of GPU memory."""
+    cost_shares: list[float] = field(default_factory=list)
+    """For each measurement: the GPU memory that a registered byte has taken."""
+    spare_bytes: float = math.inf
+    """The least free GPU memory so far, with that of the page tables."""
     is_capped: bool = False
     addresses: list[int] = field(default_factory=list)
     error: str = ""
@@ -85,19 +95,20 @@ def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
 
 
 def register(
-    arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = PORTABLE, *, staging_bytes: int = 0
+    arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = PORTABLE, *, is_paused: Callable[[], bool] = bool
 ) -> str:
     """Register the steps of a mapping that lie in its first `allocated_bytes`, for as long as it lives. Returns CUDA's
-    error; empty if there was none. Call it in a thread of `start_thread`."""
+    error; empty if there was none. Call it in a thread of `start_thread`. It returns early once `is_paused`."""
     with _lock:
         if (done := _registrations.get(arena)) is None:
             done = _registrations[arena] = _Registration()
             mapped, device = arena.view(0, arena.size_bytes), torch.cuda.current_device()
             weakref.finalize(arena, _unregister_soon, device, done.addresses, mapped, os.getpid()).atexit = False
         end = allocated_bytes if allocated_bytes == arena.size_bytes else allocated_bytes // step_bytes * step_bytes
-        while not (done.error or done.is_capped) and (start := arena.registered_bytes) < end:
-            steps, before = range(start, min(start + STEPS_MEASURED * step_bytes, end), step_bytes), _outside_torch()
-            if not _has_room(done.cost_bytes + staging_bytes, (steps.stop - start) * cost_share(arena)):
+
+        while not (done.error or done.is_capped or is_paused()) and (start := arena.registered_bytes) < end:
+            steps = range(start, min(start + STEPS_MEASURED * step_bytes, end), step_bytes)
+            if not _has_room(done, start * cost_share(arena), steps.stop * cost_share(arena)):
                 done.is_capped = True
                 log.warning(
                     "only %.1f of the %.1f GiB of the host memory cache are registered with CUDA, so other copies are "
@@ -105,16 +116,29 @@ def register(
                     start / GIB, arena.size_bytes / GIB, arena.size_bytes * cost_share(arena) / MIB,
                 )  # fmt: skip
                 break
+
+            before = _outside_torch()
             done.error = _register_steps(arena.address, steps, flags, done.addresses)
             arena.registered_bytes = 0 if done.error else steps.stop
-            done.cost_bytes += 0 if done.error else _outside_torch() - before
+            if not done.error and not is_paused():
+                done.cost_shares.append((_outside_torch() - before) / (steps.stop - start))
         return done.error
 
 
 def cost_share(arena: Arena) -> float:
     """The GPU memory that registering takes for each byte: as measured, once something is registered."""
-    size_bytes = arena.registered_bytes
-    return max(_registrations[arena].cost_bytes, 0) / size_bytes if size_bytes else COST_SHARE_ASSUMED
+    shares = _registrations.get(arena, _Registration()).cost_shares
+    if not shares:
+        return COST_SHARE_ASSUMED
+
+    # The driver may allocate page tables for several measurements at once, so the median alone could be 0.
+    mean = statistics.fmean(min(max(share, 0.0), COST_SHARE_PLAUSIBLE) for share in shares)
+    return max(mean, statistics.median(shares)) if len(shares) >= MEDIAN_SAMPLES_MIN else mean
+
+
+def has_begun(arena: Arena) -> bool:
+    """Whether this process has tried to register the mapping."""
+    return arena in _registrations
 
 
 def has_ended(arena: Arena) -> bool:
@@ -127,12 +151,13 @@ def is_registered(arena: Arena) -> bool:
     return arena.registered_bytes == arena.size_bytes
 
 
-def _has_room(taken_bytes: int, more_bytes: float) -> bool:
+def _has_room(done: _Registration, taken_bytes: float, needed_bytes: float) -> bool:
+    """Whether page tables of `taken_bytes` may grow to `needed_bytes`."""
     free_bytes, total_bytes = torch.cuda.mem_get_info()
-    kept_free = (
-        FREE_BYTES_MIN if taken_bytes + more_bytes <= GPU_BYTES_MAX else max(ENGINE_SHARE * total_bytes, 2 * GIB)
-    )
-    return free_bytes - more_bytes >= kept_free
+    done.spare_bytes = min(done.spare_bytes, free_bytes + taken_bytes)
+
+    kept_free = FREE_BYTES_MIN if needed_bytes <= GPU_BYTES_MAX else max(ENGINE_SHARE * total_bytes, 2 * GIB)
+    return done.spare_bytes - needed_bytes >= kept_free
 
 
 def _outside_torch() -> int:

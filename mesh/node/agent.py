@@ -62,9 +62,10 @@ from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
 from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
-from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.loads import EngineLoads
 from kvmesh.routing.reported_prompts import ReportedPrompts
 from kvmesh.sessions.context import AgentContext
+from kvmesh.sessions.gpu_copies import GpuCopies
 from kvmesh.sessions.listener import Listener
 from kvmesh.sessions.socket_file import check_free
 from kvmesh.settings import AgentSettings, parse_disk, parse_url
@@ -104,7 +105,7 @@ class Agent:
         self.journal = Journal(settings.name, self.epoch)
         self._unwritten: list[tuple[Chunk, bool]] = []
         """Chunks that are not in the journal yet, and whether they were admitted or evicted."""
-        self._gpu_fallbacks: dict[ProcessId, str] = {}
+        self._gpu_copies = GpuCopies()
         self._refused_clients = Counter(version=0, user=0)
         by_salt = settings.quota_by == "salt"
         quotas = parse_quotas(settings.quotas, by_salt=by_salt)
@@ -181,10 +182,7 @@ class Agent:
             "inspection": dict(self.inspector.counts),
             "fetch": self.fetcher.stats(),
             "engine_events": self.engine_events.stats(),
-            "gpu": {
-                "fallback_engines": len(self._gpu_fallbacks),
-                "fallbacks": [{"pid": one.pid, "error": error} for one, error in self._gpu_fallbacks.items()],
-            },
+            "gpu": self._gpu_copies.stats(),
             "gets": self.usage.stats(),
             "tags": self.prompts.stats(),
             **({"disk": self.disk.stats()} if self.disk.disks else {}),
@@ -220,7 +218,7 @@ class Agent:
             held=self.held,
             tenants=self.tenants,
             catalog=self.catalog,
-            gpu_fallbacks=self._gpu_fallbacks,
+            gpu_copies=self._gpu_copies,
             refused_clients=self._refused_clients,
         )
         self.listener = Listener(self.settings.socket, context, self.settings.socket_group)

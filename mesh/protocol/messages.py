@@ -54,6 +54,8 @@ PROMPTS_VERSION: Final = 14
 """Has added `PromptReport`."""
 STREAMS_VERSION: Final = 15
 """Has added `stall_s` to gets and prefetches, the last two fields of `GetRequest`, and `RequestReport.is_continued`."""
+REGISTERED_VERSION: Final = 16
+"""Has added `RegisteredReport`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
@@ -129,6 +131,13 @@ class FallbackReport(Message, frozen=True, tag="fallback"):
     """The client's process copies to and from its GPU as pageable, because of this error. No reply."""
 
     error: Annotated[str, msgspec.Meta(max_length=ERROR_CHARS_MAX)]
+
+
+class RegisteredReport(Message, frozen=True, tag="registered"):
+    """The share of the arena that the client's process has registered with CUDA. No reply."""
+
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    has_ended: bool
 
 
 class GetRequest(Message, frozen=True, tag="get"):
@@ -383,6 +392,7 @@ Request = (
     | AbandonRequest
     | ScratchRequest
     | FallbackReport
+    | RegisteredReport
     | GetRequest
     | WatchRequest
     | StopGetRequest

@@ -15,6 +15,7 @@ from kvmesh.queries.tenants import Tenants
 from kvmesh.queries.usage import Usage
 from kvmesh.routing.loads import EngineLoads, ProcessId
 from kvmesh.routing.reported_prompts import ReportedPrompts
+from kvmesh.sessions.gpu_copies import GpuCopies
 from kvmesh.store.arena import Arena
 from kvmesh.store.client_leases import ClientLeaseTable
 from kvmesh.store.inspector import Inspector
@@ -45,8 +46,7 @@ class AgentContext:
     catalog: NamespaceCatalog
     connections: Counter[ProcessId] = field(default_factory=Counter)
     """By the client's process."""
-    gpu_fallbacks: dict[ProcessId, str] = field(default_factory=dict)
-    """By the client's process: why it copies to and from its GPU as pageable."""
+    gpu_copies: GpuCopies = field(default_factory=GpuCopies)
     numbers: Iterator[int] = field(default_factory=itertools.count)
     """For the next sessions."""
     engine_processes: set[ProcessId] = field(default_factory=set)

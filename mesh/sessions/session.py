@@ -103,7 +103,7 @@ class Session(asyncio.Protocol):
             self._context.connections[self._engine] -= 1
             if not self._context.connections[self._engine]:
                 del self._context.connections[self._engine]
-                self._context.gpu_fallbacks.pop(self._engine, None)
+                self._context.gpu_copies.forget(self._engine)
                 self._context.engines.ended(self._engine)
                 if self._engine in self._context.engine_processes:
                     self._context.engine_processes.remove(self._engine)
@@ -208,8 +208,8 @@ class Session(asyncio.Protocol):
             case protocol.ScratchRequest():
                 offset = self._scratch(request.size_bytes)
                 return None if offset is None else protocol.ReserveReply(request.id, [offset])
-            case protocol.FallbackReport():
-                self._context.gpu_fallbacks[self._engine] = request.error
+            case protocol.FallbackReport() | protocol.RegisteredReport():
+                self._context.gpu_copies.add(self._engine, request)
                 return None
             case protocol.OpenSpaceRequest():
                 return protocol.OpenSpaceReply(request.id, self._open_space(request))

@@ -64,6 +64,7 @@ METRICS: Final = (
     MetricSpec("clients", "Open connections from engines and CLI commands", "clients"),
     MetricSpec("refused_clients_total", "Connections of engines that were refused", "refused_clients", "reason"),
     MetricSpec("gpu_fallback_engines", "Engines that fell back to pageable GPU copies", "gpu.fallback_engines"),
+    MetricSpec("gpu_registered_ratio", "Lowest share of the memory that an engine has pinned", "gpu.registered_ratio"),
     MetricSpec("received_bytes_total", "Chunk bytes received from peers", "transport.bytes_read"),
     MetricSpec("sent_bytes_total", "Chunk bytes sent to peers", "transport.bytes_served"),
     MetricSpec("reads_total", "Reads from peers", "fetch.reads"),

@@ -285,6 +285,5 @@ def install(patch: pytest.MonkeyPatch, *, gpus: int = 1) -> Runtime:
         lambda at, _, size: from_address(at, torch.device("cpu"), size),
     )
     patch.setattr(cuda, "_errors", {})
-    patch.setattr(cuda, "_paths", weakref.WeakSet())
     cuda.default_path.cache_clear()
     return new

@@ -91,6 +91,12 @@ class _Pool:
     def is_cached(self, *_: object) -> bool:
         return True
 
+    def protect(self, *_: object) -> None:
+        """There are no windows."""
+
+    def release(self, *_: object, **__: object) -> None:
+        """There are no windows."""
+
     def watch(self, *_: object) -> None:
         pass
 

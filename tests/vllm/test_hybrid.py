@@ -105,7 +105,7 @@ def hybrids(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     flags = (*FLAGS, "--dtype", str(case.dtype).removeprefix("torch."), *case.flags)
     with Plane(folder) as plane, Servers(folder, model) as servers:
         a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
-        extra = {"chunk_tokens": case.chunk_tokens, "deadline_s": 30}
+        extra = {"chunk_tokens": case.chunk_tokens, "checkpoint_tokens": 2 * case.chunk_tokens, "deadline_s": 30}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
         started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
         for server in started:
@@ -124,9 +124,11 @@ def test_hybrid_prompt_computed_by_one_engine_loads_on_another(hybrids: Hybrids,
     assert hybrids.ask(a, prompt).cached == 0
     hybrids.empty(a)
     assert hybrids.ask(b, prompt).cached == 1499 // chunk * chunk
-    # Another prompt with the same beginning goes on from there.
+    # Another prompt with the same beginning goes on from its last checkpoint, and the third from where they part.
     hybrids.empty(b)
-    assert hybrids.ask(b, prompt[:1200] + prompt[:200]).cached == 1200 // chunk * chunk
+    assert hybrids.ask(b, prompt[:1200] + prompt[:500]).cached >= 1200 // (2 * chunk) * 2 * chunk
+    hybrids.empty(b)
+    assert hybrids.ask(b, prompt[:1200] + prompt[200:400]).cached == 1200 // chunk * chunk
     # A prompt whose front is in the engine's own cache.
     hybrids.empty(b)
     hybrids.ask(b, prompt[:900])
@@ -144,6 +146,8 @@ def test_each_state_is_the_one_at_its_boundary(hybrids: Hybrids, prompt: list[in
     answer_of(hybrids.a, prompt, 1)
     hybrids.empty(hybrids.a)
     for end in range(1499 // chunk * chunk, 0, -chunk):
+        answer_of(hybrids.a, prompt[:end] + prompt[::-1], 1)  # it leaves a checkpoint where it parts
+        hybrids.empty(hybrids.a)
         hybrids.empty(hybrids.b)
         hybrids.plain.post("/reset_prefix_cache").close()
         assert hybrids.ask(hybrids.b, prompt[: end + 1], 4).cached == end

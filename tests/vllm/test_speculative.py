@@ -30,7 +30,7 @@ def hybrids(request, tmp_path_factory):
     flags += ("--prefix-cache-retention-interval", str(case.chunk_tokens))  # so that `plain` keeps the same states
     with Plane(folder) as plane, Servers(folder, model) as servers:
         a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
-        extra = {"chunk_tokens": case.chunk_tokens, "deadline_s": 30}
+        extra = {"chunk_tokens": case.chunk_tokens, "checkpoint_tokens": case.chunk_tokens, "deadline_s": 30}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
         started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
         for server in started:

@@ -257,6 +257,7 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
         *map(_check_disk, disks),
         *notes,
         *map(_check_fallback, fallbacks),
+        *_check_registered(stats.get("gpu", {}).get("registered", []), fallbacks),
     ]
 
 
@@ -305,6 +306,24 @@ def check_file_system(path: str, mounts: Path = Path("/proc/self/mounts")) -> Fi
 def _check_fallback(fallback: dict[str, Any]) -> Finding:
     what = f"process {fallback['pid']} uses pageable copies, which are slower: {fallback['error']}"
     return Finding("gpu copies", "warning", what, "run kvmesh doctor --gpu; the engine retries when it restarts")
+
+
+def _check_registered(processes: list[dict[str, Any]], fallbacks: list[dict[str, Any]]) -> list[Finding]:
+    """One finding, about the process that has pinned least. Those that fell back have their own."""
+    fallen_back = {one["pid"] for one in fallbacks}
+    lowest = min(
+        (one for one in processes if one["pid"] not in fallen_back), key=lambda one: one["ratio"], default=None
+    )
+    if lowest is None:
+        return []
+    if lowest["ratio"] == 1:
+        return [Finding("gpu copies", "ok", "the engines have pinned all of the agent's memory")]
+
+    what = f"process {lowest['pid']} has pinned {int(100 * lowest['ratio'])} % of the agent's memory"
+    if not lowest["has_ended"]:
+        return [Finding("gpu copies", "note", f"{what} so far")]
+    advice = "lower --gpu-memory-utilization, or the agent's --memory"
+    return [Finding("gpu copies", "warning", f"{what}; copies of the rest are slower", advice)]
 
 
 def _check_disk(disk: dict[str, Any]) -> Finding:

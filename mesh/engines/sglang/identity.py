@@ -66,7 +66,8 @@ _V4_FIELDS = (
     "dsv4_attn_backend", "enable_deepseek_v4_fp4_indexer", "enable_encoder_swa_bounded_replay",
     "enable_decoder_swa_bounded_replay",
 )  # fmt: skip
-"""The arguments that choose the formats of DeepSeek V4's pools (``mem_cache/deepseek_v4_memory_pool.py``)."""
+"""The arguments that choose the formats of DeepSeek V4's pools
+(``sglang/srt/mem_cache/deepseek_v4_memory_pool.py``)."""
 _PACKAGES = ("SGLANG_EXTERNAL_MODEL_PACKAGE", "SGLANG_EXTERNAL_MM_PROCESSOR_PACKAGE")
 """The variables with the names of packages that add models to SGLang."""
 

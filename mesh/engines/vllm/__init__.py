@@ -10,6 +10,8 @@ not import vLLM, and are tested without it:
 
     scheduler   scheduler.py    which requests wait for which blocks, step by step
                 saves.py        which blocks are saved, and when the workers may read them
+                active_saves.py the saves that have not ended, and their blocks
+                checkpoints.py  where sliding windows and recurrent states are saved
                 lookups.py      looks up prefixes at the agent, in background threads
                 refresher.py    repeats the lookups of waiting requests
                 reports.py      reports the queue, each request and its retention hint to the agent
@@ -18,12 +20,13 @@ not import vLLM, and are tested without it:
                 identity.py     what a cache's bytes depend on
                 kinds.py        the kinds of layers, and which tokens a prefix hit needs of each
                 weight_updates.py   names weights that were updated while the engine runs
-                hybrid_config.py    the settings of vLLM that are changed for hybrid models
     server      media.py        makes multimodal hashes independent of the model's path
     worker      worker.py       loads and saves, in threads of its own
                 forms.py        sorts the layers by the shape of their blocks
                 paged_cache.py  copies blocks between the engine's cache and chunks
+                staging.py      the GPU buffers that all its copies go through
     both        messages.py     what the two sides exchange
+                internals.py    everything that patches vLLM, or reads its private state
 
 Images, audio and video have a connector of their own (`encoder.py`), whose work is done in `outputs.py`.
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -29,13 +28,13 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
-from kvmesh.engines.vllm import forms, hybrid_config, identity, kinds
-from kvmesh.engines.vllm.engine_core import endpoint_of, idle_blocks_watch, linger_watch, shutdown_watch, watch_arrivals
+from kvmesh.engines.vllm import forms, identity, internals, kinds
+from kvmesh.engines.vllm.endpoint import endpoint_of
 from kvmesh.engines.vllm.events import BlockEvents
 from kvmesh.engines.vllm.handover.params import log_unusable_handover
 from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.metadata import BlockPoolAdapter, MeshConnectorMetadata, MeshWorkerMetadata
+from kvmesh.engines.vllm.metadata import MeshConnectorMetadata, MeshWorkerMetadata
 from kvmesh.engines.vllm.reports import Serving
 from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS, take_tag
 from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
@@ -81,9 +80,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     """Shares the engine's KV cache through the local agent of kvmesh.
 
     Settings, all optional, in ``kv_connector_extra_config``: `socket`, the agent's; `model`, `revision` and `tenant`,
-    which identify the namespace; `chunk_tokens`; `tails`; `role`, for routers; `deadline_s`, the longest time that a
-    load may take; `fixed_weights`, a promise that this engine's weights never change while it runs; `training_run`, a
-    name under which engines keep sharing after weight updates.
+    which identify the namespace; `chunk_tokens`; `checkpoint_tokens`; `tails`; `role`, for routers; `deadline_s`, the
+    longest time that a load may take; `fixed_weights`, a promise that this engine's weights never change while it runs;
+    `training_run`, a name under which engines keep sharing after weight updates.
 
     Supports hybrid models (vLLM's hybrid cache manager). `identity.unsupported_reason` lists unshareable caches.
     """
@@ -114,36 +113,27 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             self._settings.get("training_run", ""), self._is_cache_empty, self._rename_weights
         )
         self._steps_left = ENGINE_ASKS_MAX
-        self._is_leaving = shutdown_watch()
-        self._lingers = linger_watch(vllm_config, self._is_leaving)
+        self._is_leaving = internals.shutdown_watch()
+        self._lingers = internals.linger_watch(vllm_config, self._is_leaving)
         self._are_blocks_idle: Callable[[], bool] = bool
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
         if role is base.KVConnectorRole.SCHEDULER:
             warn_if_untested("vLLM", vllm.__version__, log)
-            # By default vLLM fails a request whose load failed. The scheduler reads this setting right after it has
-            # made its connector, so we change it here. A MultiConnector passes us a copy of the configuration, while
-            # the scheduler reads the original: we change that, too, in our caller's frame.
-            transfer.kv_load_failure_policy = "recompute"
-            caller = getattr(inspect.currentframe(), "f_back", None)
-            if (outer := getattr(caller, "f_locals", {}).get("vllm_config")) is not None:
-                outer.kv_transfer_config.kv_load_failure_policy = "recompute"
-                self._is_alone = outer.kv_transfer_config.kv_connector == transfer.kv_connector
+            self._is_alone = internals.recompute_failed_loads(transfer).kv_connector == transfer.kv_connector
             if reason := identity.unsupported_reason(vllm_config, kv_cache_config, vllm.__version__):
                 self._refuse(reason)
             else:
                 self._configure_hybrid_cache()
                 self._watch_weights()
-                watch_arrivals(self._on_arrival)
+                internals.watch_arrivals(self._on_arrival)
                 if self._is_alone:
-                    self._are_blocks_idle = idle_blocks_watch(vllm_config, kv_cache_config)
+                    self._are_blocks_idle = internals.idle_blocks_watch(vllm_config, kv_cache_config)
 
     @safe(lambda: None)
     def _configure_hybrid_cache(self) -> None:
-        config, cache_config = self._vllm_config, self._kv_cache_config
-        hybrid_config.pin_block_size(config, cache_config)
-        if any(kind.reach is not None for kind in kinds.kinds_of(cache_config)):
-            hybrid_config.retain_chunk_ends(config, cache_config, self._chunk_tokens(), vllm.__version_tuple__)
+        if kinds.has_states(self._kv_cache_config):
+            internals.pin_block_size(self._vllm_config)
 
     def _chunk_tokens(self) -> int:
         alignment = kinds.alignment(self._vllm_config, self._kv_cache_config)
@@ -157,6 +147,11 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @classmethod
     def supports_sleep_mode(cls, kv_transfer_config: Any) -> bool:
         """True: nothing uses the cache between `unregister_kv_caches` and `restore_kv_caches`."""
+        return True
+
+    @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
+        """True: a load fills whole blocks with what vLLM wrote. Some models on AMD GPUs need it for fast kernels."""
         return True
 
     # --- the worker side -------------------------------------------------------------------------------------------
@@ -290,10 +285,10 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     def _make_scheduler(self, specs: Iterable[WorkerCacheSpec]) -> None:
         config, settings = self._vllm_config, self._settings
-        pool, self._block_ids_of = (
-            BlockPoolAdapter(self._kv_cache_manager.block_pool),
-            self._kv_cache_manager.get_block_ids,
-        )
+        is_sparse = self._kv_cache_config.prefix_cache_retention_interval == 0
+        pool = internals.BlockPoolAdapter(self._kv_cache_manager.block_pool, may_evict=is_sparse)
+        self._block_ids_of = self._kv_cache_manager.get_block_ids
+
         caches = {spec.id: spec for spec in sorted(specs, key=lambda spec: spec.id)}
         chunk_tokens = self._chunk_tokens()
         revision = settings.get("revision")
@@ -316,6 +311,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
                 num_blocks=self._kv_cache_config.num_blocks,
                 tail_tokens=kinds.alignment(config, self._kv_cache_config),
                 tails=settings.get("tails", True),
+                step_tokens=config.scheduler_config.max_num_batched_tokens,
+                checkpoint_tokens=settings.get("checkpoint_tokens"),
                 has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
                 lookahead_tokens=identity.lookahead_tokens(config),
                 loads=self._kv_transfer_config.is_kv_consumer,
@@ -463,8 +460,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             and not getattr(self._kv_transfer_config, "enable_kv_checksum", None)
             and (whole := worker.take_whole_loads())
         ):
-            # Without polling, the output has only what had ended at its step's launch. vLLM reads it after this hook.
-            connector_output.finished_recving = {*(connector_output.finished_recving or ()), *whole}
+            internals.add_finished_loads(connector_output, whole)
             (report := report or StepReport()).load_s.update(whole)
         if self._connector_scheduler is not None:
             self._connector_scheduler.update_connector_output(report, connector_output.finished_recving or ())
@@ -518,7 +514,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     @safe(lambda: False)
     def _is_cache_empty(self) -> bool:
-        return BlockPoolAdapter(self._kv_cache_manager.block_pool).is_empty
+        return internals.is_empty(self._kv_cache_manager.block_pool)
 
     def _rename_weights(self) -> None:
         if self._connector_scheduler is not None:

@@ -23,9 +23,10 @@ import torch
 
 from kvmesh.engines.vllm import identity, kinds
 from kvmesh.engines.vllm.kinds import LayerKind
-from kvmesh.engines.vllm.messages import WorkerCacheSpec
+from kvmesh.engines.vllm.messages import WorkerCacheSpec, saved_blocks
 from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.engines.vllm.staging import StagingBuffers
 from kvmesh.transport.errors import UnsupportedModelError
 
 FORMS_MAX: Final = 64
@@ -50,13 +51,17 @@ def worker_caches(
     found: list[tuple[WorkerCacheSpec, PagedCache]] = []
     spaces: set[bytes] = set()
     replay = kinds.replay_tokens(cache_config)
-    for number, kind, layers, is_alone in (forms := list(_forms(config, cache_config, tensors))):
+    forms = list(_forms(config, cache_config, tensors))
+    staging = StagingBuffers() if len(forms) > 1 else None
+
+    for number, kind, layers, is_alone in forms:
+        block_tokens = kinds.block_tokens(config, kind.spec)
         cache = PagedCache(
             layers=[tensors[name] for name in layers],
             num_blocks=cache_config.num_blocks,
             rows=list(layers.values()),
-            kinds=len(forms),
-            chunk_blocks=chunk_tokens // kinds.block_tokens(config, kind.spec),
+            chunk_blocks=saved_blocks(chunk_tokens, block_tokens, kind.reach),
+            staging=staging,
         )
         spec = identity.worker_cache_spec(
             config=config,
@@ -72,7 +77,7 @@ def worker_caches(
         if replay:  # KV cache after a replayed window differs slightly from that of a full prefill
             spec = replace(spec, layout=f"{spec.layout} replay {replay}")
         if cache.device.type == "cpu" and kinds.has_states(cache_config):
-            # Chunks that were stored without `hybrid_config.pin_block_size` may be wrong.
+            # Chunks that were stored without `internals.pin_block_size` may be wrong.
             spec = replace(spec, layout=f"{spec.layout} aligned")
         space = space_of(spec, "model", "", "", chunk_tokens).digest
         if not is_alone or space in spaces or _order_may_vary(cache_config, list(layers), spec.stage):

@@ -4,9 +4,7 @@ A batch crosses the bus through a staging buffer, and one kernel scatters or gat
 index over heads, layers and blocks: torch halves an operation until each operand spans under 2 GiB, and only the
 indexed dimension does not count. After a fallback (`kvmesh.client.cuda`) each layer of each chunk has its own call.
 
-Each staging buffer has a stream of its own beside the model's. So one batch is transferred while another is scattered,
-a load does not wait behind saves, and a buffer is reused in stream order, without a wait. The buffers are allocated at
-startup: while the engine serves, the GPU may be out of memory.
+A chunk that is larger than a staging buffer (`staging`) is cut between its heads, or between the layers of a head.
 
 Nothing here waits for the model. `MeshConnectorWorker` does, before it starts a copy.
 """
@@ -18,18 +16,27 @@ import math
 import queue
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
 
 from kvmesh.client import cuda
-
-LOAD_BUFFERS: Final = 2
+from kvmesh.engines.vllm.staging import StagingBuffer, StagingBuffers
 
 BlockIds = Sequence[Sequence[int]]
 Wait = Callable[[], object]
 """Returns when a copy is done."""
+
+
+class _Cut(NamedTuple):
+    """Some layers of some heads, which are contiguous in a chunk."""
+
+    heads: slice
+    layers: slice
+
+
+_WHOLE: Final = _Cut(slice(None), slice(None))
 
 
 class GpuBlocks(cuda.CopyPath):
@@ -39,87 +46,128 @@ class GpuBlocks(cuda.CopyPath):
         self,
         layers: Sequence[torch.Tensor],
         rows: Sequence[int],
-        batch_blocks: int,
+        staging: StagingBuffers,
         awake: Callable[[], AbstractContextManager[None]],
     ) -> None:
         """`layers`: a view ``[blocks, heads, kernel blocks, tokens, bytes]`` for each. `rows`: see `PagedCache`.
-        `batch_blocks`: the most blocks that a batch has. `awake` keeps the engine from sleeping during a copy."""
-        self._pages, self._awake = _Pages(_words(layers), rows), awake
-        block_bytes = layers[0][0].nbytes * len(layers)
-        test_blocks = min(batch_blocks, -(-2 * cuda.STEP_BYTES // block_bytes))  # enough for a whole step
+        `awake` keeps the engine from sleeping during a copy."""
+        self._pages = _Pages(_words(layers), rows)
+        self._awake = awake
+        self._heads = layers[0].shape[1]
+        self._page_bytes = layers[0][0, 0].nbytes
+        self.staging = staging
+
+        # The self-test has enough blocks for a whole step of registration, of as many heads and layers as fit.
+        first = self._cuts((0, self._heads), blocks=1)[0]
+        self._test_shape = (first.heads.stop, first.layers.stop)
+        block_bytes = math.prod(self._test_shape) * self._page_bytes
+        test_blocks = min(staging.buffer_bytes // block_bytes, -(-2 * cuda.STEP_BYTES // block_bytes))
         super().__init__(layers[0].device, block_bytes * test_blocks)
-        self._saves, self._loads = queue.SimpleQueue[_Staging](), queue.SimpleQueue[_Staging]()
-        self._buffers = [_Staging(self.device, block_bytes * batch_blocks) for _ in range(1 + LOAD_BUFFERS)]
-        for number, staging in enumerate(self._buffers):
-            (self._loads if number else self._saves).put(staging)
-        self.staging_bytes = sum(staging.buffer.nbytes for staging in self._buffers)
+        staging.allocate(self.device)
 
     def read(self, block_ids: BlockIds, chunks: Sequence[torch.Tensor]) -> None:
         """See `PagedCache.read`."""
-        self.run(chunks, lambda host: self._gather(host, self._pages, len(chunks), block_ids))
+        for cut, views in self._copies(chunks, (0, self._heads), len(block_ids[0]) // len(chunks)):
+            self.run(views, functools.partial(self._gather, self._pages, len(chunks), cut, block_ids))
 
     def write(self, chunks: Sequence[torch.Tensor], heads: tuple[int, int], skip: int, block_ids: BlockIds) -> Wait:
         """See `PagedCache.write`."""
-        scatter = functools.partial(self._scatter, self._pages, len(chunks), slice(*heads), skip, block_ids)
-        wait = self.run(chunks, scatter)
+        launches = [
+            functools.partial(
+                self.run, views, functools.partial(self._scatter, self._pages, len(chunks), cut, skip, block_ids)
+            )
+            for cut, views in self._copies(chunks, heads, (skip + len(block_ids[0])) // len(chunks))
+        ]
+
+        def launch_all() -> list[Wait]:
+            try:
+                return [launch() for launch in launches]
+            except BaseException:
+                self.synchronize()  # the earlier pieces still use the chunk
+                raise
+
+        waits = launch_all()
 
         def finish() -> None:
             try:
-                wait()
+                for wait in waits:
+                    wait()
             except RuntimeError as error:
                 cuda.fall_back(self.device.index, str(error))
                 with self._awake():
-                    self.run(chunks, scatter)()
+                    if len(waits) > 1:
+                        self.synchronize()
+                    for wait in launch_all():
+                        wait()
 
         return finish
 
     def synchronize(self) -> None:
         """Wait for all copies that were launched."""
-        for staging in self._buffers:
-            staging.synchronize()
+        self.staging.synchronize()
 
     # --- the self-test: a staging buffer stands in for the engine's blocks -----------------------------------------
     @contextmanager
     def scratch(self) -> Iterator[torch.Tensor]:
         """See `CopyPath`."""
-        with self._awake():
-            staging = self._loads.get()
-            try:
-                staging.synchronize()
-                yield staging.buffer[: self._test_bytes]
-            finally:
-                self._loads.put(staging)
+        with self._awake(), self.staging.borrowed() as buffer:
+            yield buffer[: self._test_bytes]
 
     def upload(self, host: cuda.HostBytes, into: torch.Tensor) -> None:
         """See `CopyPath`."""
         pages, block_ids = self._as_cache(into)
-        self._scatter(pages, 1, slice(None), 0, block_ids, host)()
+        self._scatter(pages, 1, _WHOLE, 0, block_ids, host)()
 
     def download(self, host: cuda.HostBytes, source: torch.Tensor) -> None:
         """See `CopyPath`."""
         pages, block_ids = self._as_cache(source)
-        self._gather(host, pages, 1, block_ids)
+        self._gather(pages, 1, _WHOLE, block_ids, host)
 
     def _as_cache(self, scratch: torch.Tensor) -> tuple[_Pages, BlockIds]:
-        chunk = self._pages.shaped(scratch, (*self._pages.offsets.shape[:2], -1))
+        chunk = self._pages.shaped(scratch, (*self._test_shape, -1))
         return _Pages(chunk.permute(1, 2, 0, 3, 4, 5).unbind(), [0] * chunk.shape[1]), [range(chunk.shape[2])]
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _gather(self, host: cuda.HostBytes, pages: _Pages, chunks: int, block_ids: BlockIds) -> None:
+    def _cuts(self, heads: tuple[int, int], blocks: int) -> list[_Cut]:
+        """The pieces of a chunk with these heads and so many blocks, in their order. Each fits into a buffer."""
+        layers = len(self._pages.layers)
+        fitting = self.staging.buffer_bytes // (blocks * self._page_bytes)
+        head_step, layer_step = max(fitting // layers, 1), min(fitting, layers)
+        return [
+            _Cut(slice(head, min(head + head_step, heads[1])), slice(layer, min(layer + layer_step, layers)))
+            for head in range(*heads, head_step)
+            for layer in range(0, layers, layer_step)
+        ]
+
+    def _copies(
+        self, chunks: Sequence[torch.Tensor], heads: tuple[int, int], blocks: int
+    ) -> list[tuple[_Cut, Sequence[torch.Tensor]]]:
+        """A batch as one copy, or a large chunk as several, each with its bytes."""
+        cuts = self._cuts(heads, blocks)
+        if len(cuts) == 1:
+            return [(cuts[0], chunks)]
+
+        [chunk] = chunks
+        pages = [(cut.heads.stop - cut.heads.start) * (cut.layers.stop - cut.layers.start) for cut in cuts]
+        pieces = chunk.view(-1).split([count * blocks * self._page_bytes for count in pages])  # type: ignore[no-untyped-call]
+        return [(cut, [piece]) for cut, piece in zip(cuts, pieces, strict=True)]
+
+    def _gather(self, pages: _Pages, chunks: int, cut: _Cut, block_ids: BlockIds, host: cuda.HostBytes) -> None:
         flat = None if self.error else pages.flat
 
         def gather(index: torch.Tensor, buffer: torch.Tensor) -> None:
             if flat is not None:
                 torch.index_select(flat, 0, index.view(-1), out=pages.shaped(buffer, (-1,)))
             for ids, chunk in zip(index, pages.shaped(buffer, index.shape), strict=True) if flat is None else ():
-                for number, layer in enumerate(pages.layers):
-                    torch.index_select(layer.transpose(0, 1), 1, ids[0, number], out=chunk[:, number])
+                for number, layer in enumerate(pages.layers[cut.layers]):
+                    torch.index_select(layer.transpose(0, 1)[cut.heads], 1, ids[0, number], out=chunk[:, number])
             host.download(buffer)
 
-        self._launch(self._saves, host, pages.index(block_ids, chunks, slice(None), is_flat=flat is not None), gather)()
+        index = pages.index(block_ids, chunks, cut, is_flat=flat is not None)
+        self._launch(self.staging.for_saves, host, index, gather)()
 
     def _scatter(
-        self, pages: _Pages, chunks: int, heads: slice, skip: int, block_ids: BlockIds, host: cuda.HostBytes
+        self, pages: _Pages, chunks: int, cut: _Cut, skip: int, block_ids: BlockIds, host: cuda.HostBytes
     ) -> Wait:
         flat = None if self.error else pages.flat
 
@@ -132,15 +180,16 @@ class GpuBlocks(cuda.CopyPath):
                 if flat is not None:
                     flat.index_put_((index[part],), batch[part])
                 for ids, chunk in zip(index[part], batch[part], strict=True) if flat is None else ():
-                    for number, layer in enumerate(pages.layers):
-                        layer.transpose(0, 1)[heads].index_copy_(1, ids[0, number], chunk[:, number])
+                    for number, layer in enumerate(pages.layers[cut.layers]):
+                        layer.transpose(0, 1)[cut.heads].index_copy_(1, ids[0, number], chunk[:, number])
 
         padded = [[0] * skip + [*row] for row in block_ids] if skip else block_ids
-        return self._launch(self._loads, host, pages.index(padded, chunks, heads, is_flat=flat is not None), scatter)
+        index = pages.index(padded, chunks, cut, is_flat=flat is not None)
+        return self._launch(self.staging.for_loads, host, index, scatter)
 
     def _launch(
         self,
-        free: queue.SimpleQueue[_Staging],
+        free: queue.SimpleQueue[StagingBuffer],
         host: cuda.HostBytes,
         index: torch.Tensor,
         work: Callable[[torch.Tensor, torch.Tensor], None],
@@ -160,21 +209,6 @@ class GpuBlocks(cuda.CopyPath):
         finally:
             free.put(staging)
         return lambda _in_use=(host, index): wait()  # type: ignore[misc]
-
-
-class _Staging:
-    """A buffer and its stream. Devices without CUDA have no stream here."""
-
-    def __init__(self, device: torch.device, size_bytes: int) -> None:
-        self.stream: Any = None
-        if device.type == "cuda":
-            lowest, _ = torch.cuda.Stream.priority_range()  # type: ignore[call-arg]
-            self.stream = torch.cuda.Stream(device, priority=lowest)  # type: ignore[no-untyped-call]
-        with torch.cuda.stream(self.stream):
-            self.buffer = torch.empty(size_bytes, dtype=torch.uint8, device=device)
-
-    def synchronize(self) -> None:
-        (self.stream or torch.get_device_module(self.buffer.device)).synchronize()
 
 
 class _Pages:
@@ -208,12 +242,14 @@ class _Pages:
         except (AttributeError, RuntimeError):
             self.flat = None
 
-    def index(self, block_ids: BlockIds, chunks: int, heads: slice, *, is_flat: bool) -> torch.Tensor:
+    def index(self, block_ids: BlockIds, chunks: int, cut: _Cut, *, is_flat: bool) -> torch.Tensor:
         """``[chunks, heads, layers, blocks]``: the row of each page in `flat`, or else its block."""
         if min(map(min, block_ids)) < 0 or max(map(max, block_ids)) >= self._blocks:  # `flat` would not notice
             raise IndexError(f"a block id is outside the {self._blocks} blocks of the KV cache")
-        blocks = np.array(block_ids)[self._rows].reshape(len(self._rows), chunks, 1, -1).transpose(1, 2, 0, 3)
-        parts = (blocks * self._by_block, self.offsets[heads]) if is_flat else (blocks, 0 * self.offsets[heads])
+
+        rows, offsets = self._rows[cut.layers], self.offsets[cut.heads, cut.layers]
+        blocks = np.array(block_ids)[rows].reshape(len(rows), chunks, 1, -1).transpose(1, 2, 0, 3)
+        parts = (blocks * self._by_block, offsets) if is_flat else (blocks, 0 * offsets)
         return torch.from_numpy(np.add(*parts, order="C"))
 
     def shaped(self, buffer: torch.Tensor, shape: Sequence[int]) -> torch.Tensor:

@@ -322,6 +322,7 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     where = "kv_connector_extra_config"
     own = {
         "chunk_tokens": int,
+        "checkpoint_tokens": int,
         "fixed_weights": bool,
         "training_run": str,
         "engine_url": str,
@@ -332,6 +333,8 @@ def settings(extra: Mapping[str, Any]) -> dict[str, Any]:
     found = check_settings(extra, COMMON | own, where)
     if found.get("fixed_weights") and found.get("training_run"):
         raise ValueError(f"{where}: 'training_run' is for weights that change: remove it or 'fixed_weights'")
+    if found.get("checkpoint_tokens", 1) < 1:
+        raise ValueError(f"{where}: 'checkpoint_tokens' must be 1 or more; without it, the model's sizes decide")
     if found.get("role", "both") not in ROLES:
         raise ValueError(f"{where}: 'role' cannot be {found['role']!r}; valid: {', '.join(ROLES)}")
     if url := found.get("engine_url"):

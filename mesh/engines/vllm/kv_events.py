@@ -15,6 +15,7 @@ from vllm.v1.core.kv_cache_utils import (
 )
 
 from kvmesh.engines.link import AgentLink
+from kvmesh.engines.vllm import internals
 from kvmesh.engines.vllm.events import BlockEvents
 
 
@@ -50,7 +51,7 @@ def removed(name: Any) -> BlockRemoved:
 
 def was_emptied(pool: Any) -> bool:
     """Whether vLLM is about to announce that its cache was emptied."""
-    return any(isinstance(event, AllBlocksCleared) for event in pool.kv_event_queue)
+    return any(isinstance(event, AllBlocksCleared) for event in internals.queued_events(pool))
 
 
 def block_events(link: AgentLink) -> BlockEvents:

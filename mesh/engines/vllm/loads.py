@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadPart, WorkerCacheSpec
-from kvmesh.engines.vllm.saves import BlockIds
+from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, BlockIds, HeadSlice, LoadPart, WorkerCacheSpec
 
 
 def load_parts(

@@ -90,6 +90,8 @@ class PrefixLookup:
     """How many leading chunks can be loaded for every worker."""
     local_chunks: int = 0
     """How many of the loadable chunks this node holds."""
+    attention_chunks: int = 0
+    """How many leading chunks the mesh has of full attention. A hybrid model may lack the window or state there."""
     tail_chunks: int = 0
     """How many short chunks can be loaded after the loadable chunks."""
     is_tail_local: bool = False
@@ -292,6 +294,10 @@ class LookupClient:
             offered.append(chunks)
             if not chunks:
                 break
+
+        if any(cache.reach is None for cache, _, _ in sources):
+            lookup.attention_chunks = max(lookup.attention_chunks, chunks)
+
         costs_s = prefix_costs_s(times, chunks, chunk_tokens)
         chunks = chunks_worth_loading(costs_s, chunk_tokens, prefill, deadline_s)
         reason = ""  # the agent itself knows the miss reason of the first source

@@ -11,42 +11,21 @@ Runs in vLLM's API server.
 from __future__ import annotations
 
 import hashlib
-import logging
-from functools import cache, wraps
+from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from kvmesh.engines.vllm import internals
 from kvmesh.engines.weights import local_model_path, processor_fingerprint, weight_files
 
 _END_BYTES = 1 << 16
 NAMED_BY_CLIENT: Final = "named by the client: "
 """The prefix of identifiers that a client has chosen, and that are not content hashes."""
 
-log = logging.getLogger("vllm.kvmesh")
-
 
 def name_models_by_content() -> None:
-    """Wrap vLLM's ``ProcessorInputs.get_mm_hashes``. Does nothing if this vLLM has no such method."""
-    try:
-        from vllm.multimodal.processing.inputs import ProcessorInputs
-
-        original = ProcessorInputs.get_mm_hashes
-    except (ImportError, AttributeError) as error:
-        log.debug("multimodal hashes depend on the model's path: %s", error)
-        return
-    if hasattr(original, "__wrapped__"):
-        return
-
-    @wraps(original)
-    def get_mm_hashes(self: Any, model_id: str, *args: Any, **kwargs: Any) -> Any:
-        hashes = original(self, model_content(model_id), *args, **kwargs)
-        for modality, names in (getattr(self, "mm_uuid_items", None) or {}).items():
-            for index, name in enumerate(names if modality in hashes else ()):
-                if name is not None and not hashes[modality][index].startswith(NAMED_BY_CLIENT):
-                    hashes[modality][index] = f"{NAMED_BY_CLIENT}{hashes[modality][index]}"
-        return hashes
-
-    ProcessorInputs.get_mm_hashes = get_mm_hashes
+    """Change how this process hashes multimodal inputs."""
+    internals.wrap_media_hashes(model_content, NAMED_BY_CLIENT)
 
 
 def model_content(model: str) -> str:

@@ -19,11 +19,20 @@ from kvmesh.keys.parts import Part
 CacheId = tuple[int, int]
 """(form of layers, rank of the worker). Most models have layers of one form, number 0."""
 
+BlockIds = Sequence[Sequence[int]]
+"""The blocks of a request: a list for each of vLLM's KV cache groups."""
+
 BESIDE_CHUNKS = 64
 """How many positions before its own a save names in `SaveJob.beside`. The agent finds the earlier ones itself."""
 
 NULL_BLOCK_ID = 0
 """vLLM's null block: it stands in a list of block ids where the request has no block."""
+
+
+def saved_blocks(chunk_tokens: int, block_tokens: int, reach: int | None) -> int:
+    """How many blocks at the end of a chunk are saved: those that a hit needs which ends with this chunk."""
+    whole = chunk_tokens // block_tokens
+    return whole if reach is None else min(whole, -(-reach // block_tokens))
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +81,7 @@ class WorkerCacheSpec:
         Blocks are left out if a hit that ends with their chunk does not need them.
         """
         whole = chunk_tokens // self.block_tokens
-        kept = whole if self.reach is None else min(whole, -(-self.reach // self.block_tokens))
+        kept = saved_blocks(chunk_tokens, self.block_tokens, self.reach)
         return [index for chunk in chunks for index in range((chunk + 1) * whole - kept, (chunk + 1) * whole)]
 
     @property

@@ -17,15 +17,12 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 import torch
 
 from kvmesh.engines.vllm.gpu_blocks import BlockIds, GpuBlocks, Wait
+from kvmesh.engines.vllm.staging import StagingBuffers
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
-
-BATCH_BYTES: Final = 64 << 20
-"""Of one copy to or from a GPU, shared by a worker's kinds of layers. A batch has whole chunks, and at least one."""
 
 
 class PagedCache:
@@ -41,12 +38,12 @@ class PagedCache:
         rows: Sequence[int] = (),
         *,
         chunk_blocks: int = 1,
-        kinds: int = 1,
+        staging: StagingBuffers | None = None,
     ) -> None:
         """`layers`: a view ``[blocks, heads, tokens, content]`` for each layer. One block of the engine may be several
         consecutive blocks of the kernel. `rows`: for each layer, which list of block ids is its own; by default the
-        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU. `kinds`: how many caches the
-        worker has.
+        first. `chunk_blocks`: the most blocks that a chunk has, for the buffers on a GPU. `staging`: those that all
+        caches of the worker share; by default it has its own.
 
         Raises `UnsupportedModelError` if the layers' tensors differ in shape, strides, dtype or device.
         """
@@ -63,14 +60,26 @@ class PagedCache:
         self.head_bytes = first[0, 0].numel() * first.element_size() * (first.shape[0] // num_blocks)
         views = [_heads_first(layer.view(torch.uint8), num_blocks) for layer in layers]
         self._rows = rows or [0] * len(layers)
-        fitting = min(BATCH_BYTES // kinds // (self.heads * self.head_bytes * len(layers)), num_blocks) // chunk_blocks
-        self.batch_chunks = 1 if self.device.type == "cpu" else max(fitting, 1)
-        batch_blocks = self.batch_chunks * chunk_blocks
-        self.gpu = None if self.device.type == "cpu" else GpuBlocks(views, self._rows, batch_blocks, self._awake)
+        self.batch_chunks = 1
+        self.gpu: GpuBlocks | None = None
+        if self.device.type != "cpu":
+            staging = self._fit_batches(staging, num_blocks, chunk_blocks)
+            self.gpu = GpuBlocks(views, self._rows, staging, self._awake)
+
         self._layers = [layer.numpy() for layer in views] if self.gpu is None else []
         self._changed = threading.Condition()
         self._copies = 0
         self._asleep = False
+
+    def _fit_batches(self, shared: StagingBuffers | None, num_blocks: int, chunk_blocks: int) -> StagingBuffers:
+        """Set `batch_chunks`. Returns the shared buffers, or new ones of a batch's size."""
+        buffer_bytes = (shared or StagingBuffers()).buffer_bytes
+        if self.head_bytes * chunk_blocks > buffer_bytes:
+            raise UnsupportedModelError("one head of a chunk's layer exceeds a staging buffer: lower chunk_tokens")
+
+        chunk_bytes = self.heads * self.layers * self.head_bytes * chunk_blocks
+        self.batch_chunks = max(min(buffer_bytes // chunk_bytes, num_blocks // chunk_blocks), 1)
+        return shared or StagingBuffers(min(self.batch_chunks * chunk_bytes, buffer_bytes))
 
     @property
     def layers(self) -> int:
@@ -83,12 +92,15 @@ class PagedCache:
             self._asleep = True
             self._changed.wait_for(lambda: not self._copies)
         if self.gpu is not None:
+            self.gpu.is_paused = True
             self.gpu.synchronize()
 
     def wake(self) -> None:
         """Allow copies again: the cache's memory is back, at the same addresses."""
         with self._changed:
             self._asleep = False
+        if self.gpu is not None:
+            self.gpu.is_paused = False
 
     @contextlib.contextmanager
     def _awake(self) -> Iterator[None]:

@@ -82,8 +82,14 @@ class RequestTracker:
     """The tail at the end of the prompt needs no further save."""
     tail_keys: list[list[bytes]] = field(default_factory=list)
     """The chains of the request's saved tails."""
-    pending_saves: list[int] = field(default_factory=list)
-    """Saves, by `job_id`, that wait for the output of their step."""
+    pending_saves: list[Any] = field(default_factory=list)
+    """The `ActiveSave`s that wait for the output of their step."""
+    end_saves: list[Any] = field(default_factory=list)
+    """The `ActiveSave`s of the response's latest window or state. They start if the request ends there."""
+    junctions: set[int] = field(default_factory=set)
+    """See `checkpoints`."""
+    vllm_junction_tokens: int = 0
+    """The junction that vLLM has found in its own prefix cache; 0: none."""
 
     @property
     def awaits_handover(self) -> bool:

@@ -6,12 +6,11 @@ These rules keep wrong bytes out of the mesh:
   has written it, it contains no draft token, and it does not change any more.
 - Blocks that a request found in vLLM's prefix cache may still be computed by another request in the same step. So
   nothing of a request is saved before its own first output.
-- Blocks are not held while they are saved: vLLM has all of its cache for requests, and may empty it at any time. It
-  calls back when it reuses one of the blocks. Then the save is cancelled, and the workers learn of that before the step
-  that overwrites the block.
+- Blocks are not held while they are saved. A save is cancelled if vLLM reuses one of them (`active_saves`).
 - Sliding-window and recurrent layers release blocks while the request runs: as soon as vLLM has processed the output of
   the step that filled them. So these saves are recorded with that step, while the request still has the blocks. They
-  start after its output.
+  start after its output. They are made only at `checkpoints`. The end of a response is not known in advance, so its
+  latest window or state is recorded, and replaced by the next.
 - A draft model's layers have read some tokens beyond a chunk, so its save also waits until these are accepted.
 - With speculative decoding, the block of a recurrent state holds drafts until vLLM has copied the accepted state there.
   So states are never taken by position: vLLM reports each state's block. It may do so after a step's output, and
@@ -26,16 +25,16 @@ Runs in the scheduler's thread, and never waits.
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final
 
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.active_saves import ActiveSave, ActiveSaves, BlockPool
 from kvmesh.engines.vllm.chains import TAIL_TTL_S, chain_of, tail_of
+from kvmesh.engines.vllm.checkpoints import Checkpoints, chunks_of
 from kvmesh.engines.vllm.hints import hint_of
-from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, NULL_BLOCK_ID, HeadSlice, SaveJob, WorkerCacheSpec
+from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, NULL_BLOCK_ID, BlockIds, HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LOOKUP_FRESH_S
 from kvmesh.engines.vllm.request_tracker import RequestTracker
 from kvmesh.keys.namespace import ROOT_KEY
@@ -43,56 +42,21 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 BoundaryStates = Sequence[tuple[int, int, int]]
 """The recurrent states that a step leaves: (KV cache group, block, tokens up to there)."""
-BlockIds = Sequence[Sequence[int]]
-"""The blocks of a request: a list for each of vLLM's KV cache groups."""
 
 RESAVED_CHUNKS_MAX: Final = 64
 """A save of more cached chunks than this waits for a lookup that is under way."""
 HIT_ENDS_MAX: Final = 4096
 """How many hits' last chunks are remembered, so that the tail after each is saved speculatively only once."""
 
-_job_ids = itertools.count()
-"""Unique per process, even with several engines: `metadata.MeshConnectorMetadata` cancels saves in all its workers."""
-
-
-class BlockPool(Protocol):
-    """vLLM's block pool."""
-
-    @property
-    def free(self) -> int:
-        """The blocks that no request uses."""
-
-    def is_cached(self, block: int, request: Any, tokens: int) -> bool:
-        """Whether vLLM's prefix cache has this block as the end of the first `tokens` tokens of the request."""
-
-    def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
-        """Call `reused` with the first of these blocks that another request gets. It may be called for each."""
-
-
-@dataclass(slots=True)
-class _ActiveSave:
-    """A save that the workers have not ended, or that waits for the output of its step."""
-
-    tracker: RequestTracker
-    kind: int
-    chunks: range
-    """The chunks' indexes in the prompt."""
-    block_ids: BlockIds
-    keys: Sequence[bytes] = ()
-    """The chunk keys of the first worker that saves. Empty while the save waits for an output."""
-    is_cancelled: bool = False
-    """vLLM has reused one of the save's blocks."""
-    is_tail: bool = False
-    """If true, `chunks` are indexes of short chunks within the tail."""
-
 
 class SavePlanner:
-    """Tracks one engine's saves until all workers have finished them. `caches`: the caches of all workers."""
+    """Plans one engine's saves. `caches`: the caches of all workers."""
 
     def __init__(
         self,
         pool: BlockPool,
         caches: Iterable[WorkerCacheSpec],
+        checkpoints: Checkpoints,
         rate: PrefillRate,
         counts: Counter[str],
         *,
@@ -101,28 +65,17 @@ class SavePlanner:
     ) -> None:
         """`counts`: see `stats`. `lookahead_tokens`: see `Namespace.lookahead_tokens`."""
         self._pool = pool
-        self._savers = _savers(caches)
+        self._savers = savers_of(caches)
+        self._checkpoints = checkpoints
         self._rate = rate
-        self._counts = counts
         self._chunk_tokens = chunk_tokens
         self._lookahead_tokens = lookahead_tokens
-        self._active: dict[int, _ActiveSave] = {}
-        """By `job_id`."""
-        self._readers: dict[int, list[int]] = {}
-        """For each block the saves that read it. Some of them may have ended."""
-        self._new: dict[int, SaveJob] = {}
-        self._cancelled: list[int] = []
-        self._completed: Counter[int] = Counter()
         self._hit_ends: OrderedDict[bytes, None] = OrderedDict()
-
-    @property
-    def has_active_saves(self) -> bool:
-        """Whether some worker has not ended all saves yet. Cancelled saves count, too."""
-        return bool(self._active)
+        self.active = ActiveSaves(pool, self._savers, counts)
 
     def saving_upto(self, tracker: RequestTracker) -> dict[tuple[int, bool], int]:
         """By form of layers, and whether it is the tail: where the active saves of a request end, in chunks."""
-        saves = (save for save in self._active.values() if save.tracker is tracker and not save.is_cancelled)
+        saves = (save for save in self.active if save.tracker is tracker and not save.is_cancelled)
         return {
             (save.kind, save.is_tail): save.chunks.stop for save in sorted(saves, key=lambda save: save.chunks.stop)
         }
@@ -132,92 +85,81 @@ class SavePlanner:
         """The caches that are saved."""
         return [cache for caches in self._savers.values() for cache in caches]
 
-    def take_new(self) -> tuple[list[SaveJob], list[int]]:
-        """The saves that the workers have to start, and those that they have to cancel."""
-        new, self._new = list(self._new.values()), {}
-        cancelled, self._cancelled = self._cancelled, []
-        return new, cancelled
-
-    def count_completed(self, counts: Counter[int]) -> None:
-        """Record finished saves. `counts`: by `job_id`, how many more workers have finished each."""
-        self._completed.update(counts)
-        for job_id in counts:
-            if self._completed[job_id] >= len(self._savers[self._active[job_id].kind]):
-                del self._completed[job_id], self._active[job_id]
-
-    def _reused(self, block: int) -> None:
-        """Cancel the saves that read this block: vLLM is about to overwrite it."""
-        for job_id in self._readers.pop(block, ()):
-            save = self._active.get(job_id)
-            if save is None or save.is_cancelled:
-                continue
-            save.is_cancelled = True
-            if self._savers[save.kind][0].reach is None and not save.is_tail:
-                save.tracker.saved_chunks = min(save.tracker.saved_chunks, save.chunks.start)
-            if save.keys and self._new.pop(job_id, None) is None:
-                self._cancelled.append(job_id)
-            else:  # the save was not sent to the workers yet
-                self._drop(job_id)
-
-    def _drop(self, job_id: int) -> None:
-        save = self._active.pop(job_id)
-        chunks = len(save.chunks) * len(self._savers[save.kind])
-        self._counts["computed_chunks"] += 0 if save.keys else chunks
-        self._counts["dropped_chunks"] += chunks
-
+    # --- before a step -----------------------------------------------------------------------------------------------
     def add_pending_saves(
         self, tracker: RequestTracker, tokens: int, block_ids_of: Callable[[], BlockIds], states: BoundaryStates
     ) -> None:
         """Before a step computes `tokens` tokens of a request, record saves of blocks that vLLM releases after it."""
         first = tracker.request.num_computed_tokens
-        chunks = range(first // self._chunk_tokens, (first + tokens) // self._chunk_tokens)
         for cache, *_ in self._savers.values():
             if cache.is_state and states:
                 self._add_states(tracker, cache, states)
-            elif not cache.is_state and cache.reach is not None and chunks:
-                self._add_windows(tracker, cache, chunks, block_ids_of())
-        self.stop_at_handover(tracker, first + tokens)
-        if tracker.hands_over and first <= (end := self._handed_tokens(tracker)) < first + tokens:
-            for save in self._tail_saves(tracker, end, block_ids_of()):  # this step still has the blocks to hand over
-                self._add_waiting(save)
+            elif not cache.is_state and cache.reach is not None:
+                self._add_windows(tracker, cache, range(first, first + tokens), block_ids_of)
 
-    def _add_windows(self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds) -> None:
-        if self._chunk_block_ids(cache, chunks[:1], block_ids) is None:
-            chunks = chunks[1:]  # vLLM has released a part of the first chunk in an earlier step
-        # The last chunks' lookahead tokens may be drafts, or never come. A separate save keeps the others from waiting.
-        known = max(0, (tracker.request.num_tokens - self._lookahead_tokens) // self._chunk_tokens - chunks.start)
-        for some in filter(None, (chunks[:known], chunks[known:])):
-            self._add_pending(tracker, cache, some, self._chunk_block_ids(cache, some, block_ids))
+        if tracker.hands_over and first <= (end := self._handed_tokens(tracker)) < first + tokens:
+            tails = self._tail_saves(tracker, end, block_ids_of())  # this step still has the blocks to hand over
+            tracker.pending_saves += map(self.active.add, tails)
+
+    def _add_windows(
+        self, tracker: RequestTracker, cache: WorkerCacheSpec, tokens: range, block_ids_of: Callable[[], BlockIds]
+    ) -> None:
+        size, request = self._chunk_tokens, tracker.request
+        first, end = tokens.start // size, min(tokens.stop // size, CHAIN_CHUNKS_MAX)
+        if tokens.start == tracker.cached_tokens and tracker.loaded_from is None:
+            first = chunks_of(cache, first, size).start  # the window of a hit in vLLM's own cache
+        if first >= end:
+            return
+
+        # The last chunk may end in drafts or lack its lookahead tokens. Then the response ends one chunk earlier.
+        first_of_end = max(chunks_of(cache, end - 1, size).start, request.num_prompt_tokens // size)
+        wanted = self._checkpoints.wanted_chunks(tracker, cache, range(first, end))
+        for_end = set(range(max(first_of_end, first), end)) - wanted
+        if not wanted and not for_end:
+            return
+
+        block_ids = block_ids_of()
+        for index in sorted(for_end):
+            if (blocks := self._chunk_block_ids(cache, range(index, index + 1), block_ids)) is not None:
+                tracker.end_saves.append(
+                    self.active.add(ActiveSave(tracker, cache.kind, range(index, index + 1), blocks))
+                )
+
+        # Chunks whose lookahead tokens are not known get a separate save, so that the others need not wait.
+        known = (request.num_tokens - self._lookahead_tokens) // size
+        held = {index for index in wanted if self._chunk_block_ids(cache, range(index, index + 1), block_ids)}
+        for chunks in _runs(held, cut_at=known):
+            blocks = self._chunk_block_ids(cache, chunks, block_ids)
+            assert blocks is not None
+            tracker.pending_saves.append(self.active.add(ActiveSave(tracker, cache.kind, chunks, blocks)))
 
     def _add_states(self, tracker: RequestTracker, cache: WorkerCacheSpec, states: BoundaryStates) -> None:
         by_tokens: dict[int, dict[int, int]] = {}
         for group, block, tokens in states:
             if self._pool.is_cached(block, tracker.request, tokens):
                 by_tokens.setdefault(tokens, {})[group] = block
+
         for tokens, blocks in by_tokens.items():
-            if tokens % self._chunk_tokens == 0 and all(group in blocks for group in cache.groups):
-                end = tokens // self._chunk_tokens
-                self._add_pending(tracker, cache, range(end - 1, end), [[blocks[group]] for group in cache.groups])
+            end, rest = divmod(tokens, self._chunk_tokens)
+            if rest or end > CHAIN_CHUNKS_MAX or not all(group in blocks for group in cache.groups):
+                continue
 
-    def _add_pending(
-        self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds | None
-    ) -> None:
-        if block_ids is not None and chunks.stop <= CHAIN_CHUNKS_MAX:
-            self._add_waiting(_ActiveSave(tracker, cache.kind, chunks, block_ids))
-
-    def _add_waiting(self, save: _ActiveSave) -> None:
-        job_id = next(_job_ids)
-        self._watch(job_id, save.block_ids)
-        self._active[job_id] = save
-        save.tracker.pending_saves.append(job_id)
+            save = ActiveSave(tracker, cache.kind, range(end - 1, end), [[blocks[group]] for group in cache.groups])
+            save.evicts = end not in self._checkpoints.fixed(tracker) and tokens != tracker.cached_tokens
+            if self._checkpoints.wanted_chunks(tracker, cache, save.chunks):
+                tracker.pending_saves.append(self.active.add(save))
+            elif tokens > tracker.request.num_prompt_tokens:
+                tracker.end_saves.append(self.active.add(save))
 
     def drop_pending_saves(self, tracker: RequestTracker) -> None:
-        """The request has finished or lost its blocks: drop the saves that wait for an output."""
-        for job_id in tracker.pending_saves:
-            if job_id in self._active:
-                self._drop(job_id)
-        tracker.pending_saves = []
+        """The request has finished or lost its blocks: give up the saves that have not started."""
+        for save in filter(self.active.__contains__, tracker.pending_saves):
+            self.active.drop(save)
+        for save in filter(self.active.__contains__, tracker.end_saves):
+            self.active.remove(save)
+        tracker.pending_saves, tracker.end_saves = [], []
 
+    # --- after a step's output ---------------------------------------------------------------------------------------
     def save(self, tracker: RequestTracker, block_ids_of: Callable[[], BlockIds], *, is_end: bool = False) -> None:
         """Save the chunks of a request that were completed since the last call.
 
@@ -225,35 +167,76 @@ class SavePlanner:
         """
         if not (final := self._final_tokens(tracker)):
             return
+
         chunks = min(final // self._chunk_tokens, CHAIN_CHUNKS_MAX)
-        first = tracker.saved_chunks = max(tracker.saved_chunks, _held_chunks(tracker))
-        # A repeated lookup is about to show which chunks of a long hit the mesh has. Without it, all would be saved.
-        may_wait = tracker.newer is not None and not is_end and not tracker.hands_over
-        if chunks > first and not (
-            may_wait and tracker.cached_tokens // self._chunk_tokens - first > RESAVED_CHUNKS_MAX
-        ):
-            self._extend_keys(tracker, chunks)
-            tracker.saved_chunks = chunks
-            for cache, *_ in self._savers.values():
-                if cache.reach is None:
-                    new = range(first, chunks)
-                    if (block_ids := self._chunk_block_ids(cache, new, block_ids_of())) is not None:
-                        self._start(next(_job_ids), _ActiveSave(tracker, cache.kind, new, block_ids))
-        # The output for these chunks is processed, so their pending saves can start.
-        waiting = {job_id: self._active[job_id] for job_id in tracker.pending_saves if job_id in self._active}
-        tracker.pending_saves = [job_id for job_id, one in waiting.items() if one.is_tail or one.chunks.stop > chunks]
-        ready = {job_id: self._active.pop(job_id) for job_id in waiting if job_id not in tracker.pending_saves}
-        if ready:
-            self._extend_keys(tracker, chunks)
-        for job_id, save in ready.items():
-            self._start(job_id, save)
+        self._save_full_attention(tracker, chunks, block_ids_of, is_end=is_end)
+        if is_end:
+            self._keep_end_saves(tracker, chunks)
+        self._start_pending_saves(tracker, chunks)
+
         if not tracker.has_saved_hit_end and not tracker.hands_over:
             self._save_hit_end(tracker, final, block_ids_of)
+
         prompt_tokens: int = tracker.request.num_tokens - tracker.request.num_output_tokens
         if not tracker.has_passed_prompt and final >= prompt_tokens:
             tracker.has_passed_prompt = True
             if self._rate.waiting_requests and not tracker.hands_over and prompt_tokens >= self._chunk_tokens:
                 self._save_tail(tracker, prompt_tokens, block_ids_of())
+
+    def _save_full_attention(
+        self, tracker: RequestTracker, chunks: int, block_ids_of: Callable[[], BlockIds], *, is_end: bool
+    ) -> None:
+        first = tracker.saved_chunks = max(tracker.saved_chunks, _held_chunks(tracker))
+        # A repeated lookup is about to show which chunks of a long hit the mesh has. Without it, all would be saved.
+        may_wait = tracker.newer is not None and not is_end and not tracker.hands_over
+        is_long_hit = tracker.cached_tokens // self._chunk_tokens - first > RESAVED_CHUNKS_MAX
+        if chunks <= first or (may_wait and is_long_hit):
+            return
+
+        self._extend_keys(tracker, chunks)
+        tracker.saved_chunks = chunks
+        new = range(first, chunks)
+        for cache, *_ in self._savers.values():
+            if cache.reach is None and (block_ids := self._chunk_block_ids(cache, new, block_ids_of())) is not None:
+                self._start(ActiveSave(tracker, cache.kind, new, block_ids))
+
+    def _start_pending_saves(self, tracker: RequestTracker, chunks: int) -> None:
+        """Start the pending saves of the first `chunks` chunks, whose output is processed."""
+        ready = [save for save in tracker.pending_saves if not save.is_tail and save.chunks.stop <= chunks]
+        if ready:
+            self._extend_keys(tracker, chunks)
+        for save in ready:
+            if save in self.active:
+                self._start(save)
+            tracker.pending_saves.remove(save)
+        tracker.pending_saves = [save for save in tracker.pending_saves if save in self.active]
+
+    def replace_end_saves(self, tracker: RequestTracker) -> None:
+        """Forget the windows and states of a response that a later one with final tokens has replaced."""
+        if not tracker.end_saves:
+            return
+
+        chunks = self._final_tokens(tracker) // self._chunk_tokens
+        saves = [save for save in tracker.end_saves if save in self.active]
+        latest_state = max((save.chunks.stop for save in saves if save.chunks.stop <= chunks), default=0)
+
+        tracker.end_saves = []
+        for save in saves:
+            cache = self._savers[save.kind][0]
+            needed = chunks_of(cache, latest_state if cache.is_state else chunks, self._chunk_tokens)
+            if save.chunks.stop <= needed.start:
+                self.active.remove(save)
+            else:
+                tracker.end_saves.append(save)
+
+    def _keep_end_saves(self, tracker: RequestTracker, chunks: int) -> None:
+        """The response ends after `chunks` chunks: its last window or state is a checkpoint."""
+        self.replace_end_saves(tracker)
+        kept = [save for save in tracker.end_saves if save.chunks.stop <= chunks]
+        for save in kept:
+            save.evicts = False
+            tracker.end_saves.remove(save)
+        tracker.pending_saves += kept
 
     def next_save_at(self, tracker: RequestTracker, *, saves: bool) -> int:
         """How many tokens a decoding request must have computed before `save` or `add_pending_saves` can have work
@@ -307,20 +290,9 @@ class SavePlanner:
             if final >= self._chunk_tokens:  # shorter prompts are not looked up
                 self._save_tail(tracker, final, block_ids)
         elif final >= (end := self._handed_tokens(tracker)):
-            for job_id in [one for one in tracker.pending_saves if one in self._active and self._active[one].is_tail]:
-                tracker.pending_saves.remove(job_id)
-                self._start_tail(job_id, self._active.pop(job_id), end)
-
-    def stop_at_handover(self, tracker: RequestTracker, computed: int) -> None:
-        """Have vLLM end a step where a decode engine will continue: recurrent states exist only at the ends of steps.
-
-        vLLM stops at a request's ``shared_prefix_boundary``, which its own offloading connector sets, too. A boundary
-        that it has found itself comes first. `computed`: the tokens that the request has before its next step.
-        """
-        if tracker.hands_over and any(cache.is_state for cache in self.savers):
-            end = self._handed_tokens(tracker)
-            if not computed < getattr(tracker.request, "shared_prefix_boundary", 0) < end:
-                tracker.request.shared_prefix_boundary = end
+            for save in [one for one in tracker.pending_saves if one.is_tail and one in self.active]:
+                self._start_tail(save, end)
+                tracker.pending_saves.remove(save)
 
     def _handed_tokens(self, tracker: RequestTracker) -> int:
         """How many tokens of the prompt a decode engine loads."""
@@ -331,9 +303,9 @@ class SavePlanner:
 
     def _save_tail(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> None:
         for save in self._tail_saves(tracker, end, block_ids):
-            self._start_tail(next(_job_ids), save, end)
+            self._start_tail(save, end)
 
-    def _tail_saves(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> list[_ActiveSave]:
+    def _tail_saves(self, tracker: RequestTracker, end: int, block_ids: BlockIds) -> list[ActiveSave]:
         """The saves of the whole blocks between the last whole chunk and the token `end`. Empty if vLLM has released a
         sliding window that a hit at `end` needs."""
         size, chunks = tracker.lookup.tail_tokens if tracker.lookup else 0, end // self._chunk_tokens
@@ -347,13 +319,13 @@ class SavePlanner:
             )
             if (blocks := self._chunk_block_ids(cache, own, block_ids, size)) is not None:
                 saves.append(
-                    _ActiveSave(tracker, kind, range(own.start - first, own.stop - first), blocks, is_tail=True)
+                    ActiveSave(tracker, kind, range(own.start - first, own.stop - first), blocks, is_tail=True)
                 )
             elif cache.window.needed_tokens(own.stop * size):
                 return []
         return saves
 
-    def _start_tail(self, job_id: int, save: _ActiveSave, end: int) -> None:
+    def _start_tail(self, save: ActiveSave, end: int) -> None:
         tracker, chunks = save.tracker, end // self._chunk_tokens
         assert tracker.lookup is not None
         self._extend_keys(tracker, chunks)
@@ -364,20 +336,22 @@ class SavePlanner:
             for cache in self._savers[save.kind]
         }
         tracker.tail_keys += [list(tail.keys) for tail in tails.values()]
-        self._start(job_id, save, tails)
+        self._start(save, tails)
 
-    def _start(self, job_id: int, save: _ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
-        """Queue a save for the workers. It is marked active last, since after an exception it would never finish."""
+    def _start(self, save: ActiveSave, tails: dict[int, HeadSlice] | None = None) -> None:
+        """Queue a save for the workers. A new one becomes active last, since after an exception it would never end."""
         tracker, savers = save.tracker, self._savers[save.kind]
         slices = {
             rank: one.piece(save.chunks.start, save.chunks.stop)
             for rank, one in (tails or {cache.rank: _slice(tracker, cache) for cache in savers}).items()
         }
         keys = slices[savers[0].rank].keys
-        others = [other.keys for other in self._active.values() if keys[0] in other.keys and not other.is_cancelled]
+        others = [other.keys for other in self.active if keys[0] in other.keys and not other.is_cancelled]
         if not (tracker.is_kept or tracker.label) and any(keys[-1] in other for other in others):
+            if save in self.active:
+                self.active.remove(save)
             return  # another request saves the same chunks
-        save.keys = keys
+
         first, *more = self.savers
         chain = _slice(tracker, first).keys
         start = len(chain) if save.is_tail else save.chunks.start
@@ -388,18 +362,11 @@ class SavePlanner:
         deadline_s = 0.0 if tracker.is_kept else self._rate.deadline_s(tokens, position)
         rate = self._rate.break_even_at(position if save.is_tail else position + tokens / 2)
         ttl_s = _tail_ttl_s(tracker) if save.is_tail else None
-        job = SaveJob(job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside)
 
-        self._watch(job_id, save.block_ids)
-        self._active[job_id], self._new[job_id] = save, job
-        self._counts["computed_chunks"] += len(keys) * len(savers)
-
-    def _watch(self, job_id: int, block_ids: BlockIds) -> None:
-        blocks = [block for row in block_ids for block in row]
-        self._pool.watch(blocks, self._reused)
-        for block in blocks:
-            others = [other for other in self._readers.get(block, ()) if other in self._active and other != job_id]
-            self._readers[block] = [*others, job_id]
+        if save not in self.active:
+            self.active.add(save)
+        job = SaveJob(save.job_id, save.kind, slices, save.block_ids, deadline_s, rate, ttl_s, tracker.label, beside)
+        self.active.start(save, job)
 
     def _chunk_block_ids(
         self, cache: WorkerCacheSpec, chunks: range, block_ids: BlockIds, tail_tokens: int = 0
@@ -446,7 +413,14 @@ def _held_chunks(tracker: RequestTracker) -> int:
     return lookup.local_chunks if tracker.is_kept else lookup.loadable_chunks
 
 
-def _savers(caches: Iterable[WorkerCacheSpec]) -> dict[int, list[WorkerCacheSpec]]:
+def _runs(indexes: set[int], cut_at: int) -> Iterator[range]:
+    """The ranges of consecutive indexes. None of them spans `cut_at`."""
+    starts = [index for index in sorted(indexes) if index - 1 not in indexes or index == cut_at]
+    ends = [index + 1 for index in sorted(indexes) if index + 1 not in indexes or index + 1 == cut_at]
+    return map(range, starts, ends)
+
+
+def savers_of(caches: Iterable[WorkerCacheSpec]) -> dict[int, list[WorkerCacheSpec]]:
     """The caches that are saved, by form of layers. Of workers with the same heads of the same layers, only the first
     one saves."""
     first: dict[tuple[int, tuple[int, int], tuple[int, int]], WorkerCacheSpec] = {}

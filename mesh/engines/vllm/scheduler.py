@@ -36,7 +36,9 @@ import msgspec
 from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
+from kvmesh.engines.vllm.active_saves import BlockPool
 from kvmesh.engines.vllm.chains import Media
+from kvmesh.engines.vllm.checkpoints import Checkpoints
 from kvmesh.engines.vllm.handover.params import handover_of, is_for_decoder
 from kvmesh.engines.vllm.handover.wait import HandoverWait
 from kvmesh.engines.vllm.handover_sender import HandoverSender
@@ -44,11 +46,11 @@ from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.lookup_wait import LookupWait
 from kvmesh.engines.vllm.lookups import QUEUE_HEAD_REQUESTS, FindSpaces, LookupClient, PrefixLookup, tail_slice
-from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
+from kvmesh.engines.vllm.messages import BlockIds, HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.refresher import LookupRefresher
 from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report, tagged_report
 from kvmesh.engines.vllm.request_tracker import RequestTracker
-from kvmesh.engines.vllm.saves import BlockIds, BlockPool, BoundaryStates, SavePlanner
+from kvmesh.engines.vllm.saves import BoundaryStates, SavePlanner, savers_of
 from kvmesh.engines.vllm.step_timer import StepTimer
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.protocol.reasons import Reason
@@ -81,6 +83,10 @@ class SchedulerSettings:
     """The length of a tail's short chunks (`chains`)."""
     tails: bool = True
     """Without, only handovers have a tail."""
+    step_tokens: int = 0
+    """The most tokens that a step computes."""
+    checkpoint_tokens: int | None = None
+    """The interval between checkpoints (`checkpoints`); by default it follows from their size."""
     has_one_group: bool = True
     """vLLM has no other KV cache group, not even one that is not shared."""
     lookahead_tokens: int = 0
@@ -122,9 +128,19 @@ class MeshConnectorScheduler:
         )
         self.counts: Counter[str] = Counter()
         """See `stats`."""
+        self._is_hybrid = not is_full_attention
+        self._checkpoints = Checkpoints(
+            [cache for same_form in savers_of(caches).values() for cache in same_form] if settings.saves else [],
+            chunk_tokens=self._chunk_tokens,
+            block_tokens=settings.tail_tokens,
+            step_tokens=settings.step_tokens,
+            lookahead_tokens=self._lookahead_tokens,
+            interval_tokens=settings.checkpoint_tokens,
+        )
         self._saves = SavePlanner(
             pool,
             caches,
+            self._checkpoints,
             self._rate,
             self.counts,
             chunk_tokens=self._chunk_tokens,
@@ -189,9 +205,17 @@ class MeshConnectorScheduler:
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> int | None:
         """How many tokens can be loaded after the first `computed`, which vLLM has. None: not known yet."""
         self._quiet_tokens.pop(request.request_id, None)  # the request may have been preempted
-        if (tracker := self._requests.get(request.request_id)) is not None:
-            self._saves.stop_at_handover(tracker, computed)
-        if tracker is None or tracker.bypass or not self._settings.loads:
+        if (tracker := self._requests.get(request.request_id)) is None:
+            return 0
+
+        tokens = self._offer(tracker, computed)
+        if tokens is not None and self._is_hybrid:
+            self._checkpoints.begin(tracker, computed + tokens, is_loaded=tokens > 0)
+        return tokens
+
+    def _offer(self, tracker: RequestTracker, computed: int) -> int | None:
+        request = tracker.request
+        if tracker.bypass or not self._settings.loads:
             return 0
         if tracker.preemptions_at_lookup != request.num_preemptions:
             self._look_up(tracker)  # preempted: the request has more tokens than at its last lookup
@@ -259,7 +283,6 @@ class MeshConnectorScheduler:
         self.counts["loads"] += 1
         self._waiting.pop(request.request_id, None)
         tracker.loaded_from, tracker.load_reason = first, ""
-        self._saves.stop_at_handover(tracker, first + tokens)
 
         def whole(cache: WorkerCacheSpec) -> Sequence[HeadSlice]:
             return self._lookups.head_slices(lookup, cache.id, lookup.writer_tp_size)
@@ -377,7 +400,7 @@ class MeshConnectorScheduler:
             )
         plan = StepPlan(
             self._new_loads,
-            *self._saves.take_new(),
+            *self._saves.active.take_new(),
             released=self._sender.take_released(),
             are_blocks_idle=are_blocks_idle and self._reports_invalid_blocks,  # a sliding window frees blocks early
         )
@@ -402,7 +425,9 @@ class MeshConnectorScheduler:
         self._save(tracker, functools.partial(block_ids_of, request.request_id), computes, states)
         left: int = request.num_tokens - request.num_computed_tokens  # tokens scheduled beyond these are drafts
         save_at = self._saves.next_save_at(tracker, saves=self._settings.saves) if left <= 1 else 0
-        self._quiet_tokens[request.request_id] = save_at - request.num_computed_tokens - computes
+        computed = request.num_computed_tokens + computes
+        self._checkpoints.advance(tracker, computed)
+        self._quiet_tokens[request.request_id] = int(min(save_at, self._checkpoints.advances_at(computed))) - computed
         return computes if left <= 1 else max(0, computes - left)
 
     def _begin_running(self, tracker: RequestTracker) -> None:
@@ -493,6 +518,7 @@ class MeshConnectorScheduler:
                     elif self._clock() - lookup.asked_at > ENGINE_ASK_AGAIN_S:  # the weights were being read
                         self._look_up(tracker)
                 if computes:
+                    self._saves.replace_end_saves(tracker)
                     self._saves.add_pending_saves(tracker, computes, block_ids_of, states)
             except Exception:
                 # Do not raise: the loads of this step must still go out. The request's save is not retried.
@@ -519,7 +545,7 @@ class MeshConnectorScheduler:
         self._step_timer.processed(self._clock())
         if report is not None:
             self._lookups.nodes.update(report.nodes)
-            self._saves.count_completed(report.completed_saves)
+            self._saves.active.count_completed(report.completed_saves)
             self._sender.update()
             self.counts += report.counts
             for request_id, took_s in report.load_s.items():
@@ -543,7 +569,7 @@ class MeshConnectorScheduler:
     @property
     def has_active_saves(self) -> bool:
         """Whether the engine must keep stepping: the workers report finished saves only with a step's output."""
-        return self._saves.has_active_saves or self._sender.is_busy
+        return bool(self._saves.active) or self._sender.is_busy
 
     def take_counts(self) -> Counter[str]:
         """The counts since the last call, for the engine's metrics."""

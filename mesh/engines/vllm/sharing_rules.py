@@ -12,6 +12,8 @@ from __future__ import annotations
 import secrets
 from typing import Any, Final
 
+from kvmesh.engines.vllm import internals
+
 POSITION_DELTA: Final = "mrope_position_delta"
 """In ``kv_transfer_params``. From vLLM 0.35 on it shifts all positions of an M-RoPE model's request without media."""
 READ_ONLY: Final = "diffusion_read_only"
@@ -24,10 +26,7 @@ _PRIVATE_SALT: Final = secrets.token_hex(16)
 def isolate_if_unshareable(request: Any) -> bool:
     """Whether a new request must bypass the mesh. Call it before vLLM looks the request up in its prefix cache."""
     if difference := _difference_from_plain(request):
-        # As vLLM's own ``PrefixLMScheduler._salt_by_kind``.
-        request.cache_salt = f"{_PRIVATE_SALT} {difference} {request.cache_salt or ''}"
-        request.block_hashes.clear()
-        request.update_block_hashes()
+        internals.change_salt(request, f"{_PRIVATE_SALT} {difference} {request.cache_salt or ''}")
     return not is_shareable(request)
 
 

@@ -17,7 +17,6 @@ Runs in the scheduler's thread, as the engine core's utility calls do.
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import logging
@@ -25,7 +24,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvmesh.engines.vllm.engine_core import calling_engine
+from kvmesh.engines.vllm import internals
 
 DEFAULT_VERSIONS: Final = ("", "default")
 NAME_CHARS_MAX: Final = 128
@@ -98,23 +97,12 @@ class WeightUpdates:
 
 def watch_engine(updates: WeightUpdates) -> bool:
     """Hook `updates` into the engine core that is constructing the caller. False if none is on the call stack."""
-    if (engine := calling_engine()) is None:
-        return False
-    set_version, call_workers = engine.set_weight_version, engine.collective_rpc
 
-    @functools.wraps(set_version)
-    def set_weight_version(weight_version: str) -> None:
-        set_version(weight_version)
-        updates.version_set(str(weight_version))
-
-    @functools.wraps(call_workers)
-    def collective_rpc(method: Any, *args: Any, **kwargs: Any) -> Any:
+    def on_worker_call(method: Any) -> None:
         if method in UPDATE_CALLS:
             updates.update_began()
-        return call_workers(method, *args, **kwargs)
 
-    engine.set_weight_version, engine.collective_rpc = set_weight_version, collective_rpc
-    return True
+    return internals.watch_weights(updates.version_set, on_worker_call)
 
 
 def _digest(name: str) -> str:

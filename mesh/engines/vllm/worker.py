@@ -162,6 +162,8 @@ class MeshConnectorWorker:
         """The cache's memory is allocated again."""
         for cache in self._caches.values():
             cache.wake()
+        if self._may_pin:
+            self._loads.threads.submit(self._connect)  # registration has paused during the sleep
 
     def close(self) -> None:
         """Start nothing more, and disconnect from the agent. Transfers that run end with their current piece."""

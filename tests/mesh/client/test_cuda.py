@@ -9,6 +9,7 @@ import resource
 import threading
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from kvmesh.client import cuda, registration
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.staging import StagingBuffers
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import TensorSpec
 from kvmesh.node.prefault import prefault
@@ -240,11 +242,70 @@ def test_the_arena_of_a_restarted_agent_is_tested_again(mesh, agents, runtime):
 def test_registering_stops_within_the_margin_of_the_engine(mesh, runtime, monkeypatch, caplog, free_bytes, steps):
     _, cache = cache_of(2, 1, blocks=4)
     monkeypatch.setattr(registration, "STEPS_MEASURED", 4)
-    monkeypatch.setattr(registration, "GPU_BYTES_MAX", cache.gpu.staging_bytes + MIB // 512)
+    monkeypatch.setattr(registration, "GPU_BYTES_MAX", MIB // 512)
     runtime.free_bytes = free_bytes
     mesh.start_pinning(cache.gpu, wait=True)
     assert (len(runtime.registered), cache.gpu.has_passed()) == (steps, True)
     assert caplog.text.count("Lower --gpu-memory-utilization") == (steps < 32)
+
+    stats = wait_until(lambda: (stats := mesh.stats())["gpu"]["registered"] and stats, 10, "the agent knows")
+    assert f"kvmesh_gpu_registered_ratio {steps / 32}".encode() in exposition_text(stats, {}, "")[0]
+    [finding] = checks._check_registered(stats["gpu"]["registered"], [])
+    assert (finding.status, f"{100 * steps // 32} %" in finding.what) == (
+        ("warning", True) if steps < 32 else ("ok", False)
+    )
+
+
+def test_nothing_is_registered_while_the_engine_sleeps(mesh, runtime, monkeypatch):
+    monkeypatch.setattr(cuda, "REGISTER_AGAIN_S", 0.0)
+    _, cache = cache_of(2, 1, blocks=4)
+
+    cache.sleep()
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert not runtime.registered
+
+    cache.wake()
+    mesh.start_pinning(cache.gpu, wait=True)
+    assert (len(runtime.registered), cache.gpu.has_passed()) == (32, True)
+
+
+def test_the_caches_of_a_worker_pass_their_self_tests_with_shared_buffers(mesh, runtime):
+    staging = StagingBuffers(3 * 4096)
+    layers = [list(GpuTensor(torch.zeros(4, 4, 2, 16, 256, dtype=torch.uint8), 3)) for _ in range(4)]
+    caches = [PagedCache(own, 4, staging=staging) for own in layers]
+
+    mesh.start_pinning(*(cache.gpu for cache in caches))
+
+    wait_until(lambda: all(cache.gpu.has_passed() for cache in caches), 20, "all have passed")
+
+
+GIB = 1 << 30
+
+
+@pytest.mark.parametrize(
+    "free_bytes",
+    [
+        lambda _: 3 * GIB,
+        lambda done: (3 if done <= 8 * GIB else 70) * GIB,
+        lambda done: (70 if done <= 8 * GIB else 3) * GIB,
+        lambda done: (70 if not done else 3) * GIB,
+        lambda done: 3 * GIB - (done > 8 * GIB) * 170 * MIB,
+    ],
+    ids=["awake", "falls asleep", "wakes up", "wakes up at once", "another allocation"],
+)
+def test_other_changes_of_free_memory_do_not_move_the_limit_of_registration(monkeypatch, free_bytes):
+    """Of 1 TiB, which is only counted. Its page tables take 1/512."""
+    arena, registered = mock.Mock(size_bytes=1024 * GIB, registered_bytes=0, address=0), [0]
+    monkeypatch.setattr(registration, "_register_steps", lambda _, offsets, *__: registered.append(offsets.stop) or "")
+    monkeypatch.setattr(
+        torch.cuda, "mem_get_info", lambda: (free_bytes(registered[-1]) - registered[-1] // 512, 80 * GIB)
+    )
+    monkeypatch.setattr(torch.cuda, "memory_reserved", int)
+    monkeypatch.setattr(torch.cuda, "current_device", int)
+
+    registration.register(arena, arena.size_bytes, 8 * MIB)
+
+    assert 180 * GIB <= arena.registered_bytes <= 195 * GIB
 
 
 def test_what_is_registered_is_used_while_the_rest_is_not(mesh, runtime, monkeypatch):

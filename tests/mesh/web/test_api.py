@@ -173,8 +173,8 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     # A static membership has no gossip, and this agent no disk.
     elsewhere = {name for name in metrics.NAMES if name.startswith(("kvmesh_disk", "kvmesh_gossip"))}
     by_tenant = {"kvmesh_tenant_evicted_chunks_total", "kvmesh_tenant_used_bytes"}
-    once_reached = {"kvmesh_limits_reached_total"}
-    assert {sample[0] for sample in samples} | once_reached == set(metrics.NAMES) - elsewhere | by_tenant
+    only_at_times = {"kvmesh_limits_reached_total", "kvmesh_gpu_registered_ratio"}
+    assert {sample[0] for sample in samples} | only_at_times == set(metrics.NAMES) - elsewhere | by_tenant
 
 
 def test_the_manual_lists_all_metrics() -> None:
@@ -182,7 +182,7 @@ def test_the_manual_lists_all_metrics() -> None:
     assert re.findall(r"^\| `(kvmesh_(?!router|model_|tenant_|cache_node_)\w+)", manual, re.MULTILINE) == list(
         metrics.NAMES
     )
-    assert len(metrics.NAMES) <= 36
+    assert len(metrics.NAMES) <= 40
 
 
 def look(crowd: Crowd, *, before: Callable[[], None] | None = None) -> Any:

@@ -39,6 +39,7 @@ class Pool:
         """Blocks that this step fills: no other request may begin with the states in them."""
         self._content: dict[tuple[int, tuple[int, ...]], int] = {}
         self._order = list(range(size))
+        self.protected: set[int] = set()
         self._watchers: dict[int, Callable[[int], None]] = {}
 
     @property
@@ -62,10 +63,14 @@ class Pool:
     def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
         assert NULL_BLOCK_ID not in blocks
         self._watchers |= dict.fromkeys(blocks, reused)
-        for block in blocks:
-            if not self.used[block]:
-                self._order.remove(block)
-                self._order.append(block)
+
+    def protect(self, blocks: Sequence[int]) -> None:
+        self.protected.update(blocks)
+
+    def release(self, blocks: Sequence[int], *, evicts: bool) -> None:
+        self.protected.difference_update(blocks)
+        if evicts:
+            self._content = {what: block for what, block in self._content.items() if block not in blocks}
 
     def reset(self) -> bool:
         """Forget all content; only when no block is used."""
@@ -77,6 +82,7 @@ class Pool:
 
     def _reuse(self, blocks: Sequence[int]) -> None:
         for block in blocks:
+            self.protected.discard(block)
             if (reused := self._watchers.pop(block, None)) is not None:
                 reused(block)
 

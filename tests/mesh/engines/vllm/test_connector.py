@@ -100,6 +100,9 @@ class _BlockPool:
         for block in blocks:
             block.ref_cnt += 1
 
+    def free_blocks(self, blocks: list[Any]) -> None:
+        raise NotImplementedError
+
     def unpin_blocks(self, blocks: list[Any], on_reuse: Callable[[Any], None]) -> None:
         for block in blocks:
             block.ref_cnt -= 1
@@ -113,12 +116,16 @@ class Engine:
         config = config_of(folder)
         extra = {"socket": str(socket), "revision": "r", "chunk_tokens": 32}
         config.kv_transfer_config = Fields(
-            kv_connector_extra_config=extra, is_kv_consumer=True, is_kv_producer=True, kv_load_failure_policy="fail"
+            kv_connector="MeshConnector",
+            kv_connector_extra_config=extra,
+            is_kv_consumer=True,
+            is_kv_producer=True,
+            kv_load_failure_policy="fail",
         )
         backend = type("Backend", (), {"get_name": lambda: "CPU_ATTN", "__module__": "vllm.v1.attention"})
         layer = Fields(get_attn_backend=lambda: backend, isa="vec")
         config.compilation_config = Fields(static_forward_context={"0": layer, "1": layer})
-        cache_config = cache_config_of(attention(), num_blocks=BLOCKS)
+        cache_config = cache_config_of(attention(), num_blocks=BLOCKS, prefix_cache_retention_interval=0)
         role = sys.modules["vllm.distributed.kv_transfer.kv_connector.v1.base"].KVConnectorRole
         self.config, self.pool, self.blocks = config, _BlockPool(), dict[str, list[int]]()
         self.cache = {name: torch.rand(BLOCKS, 4, BLOCK, 16) for name in "01"}
@@ -223,15 +230,14 @@ def test_a_request_is_stored_by_one_engine_and_loaded_by_another(start: Callable
 
 
 @pytest.mark.parametrize("is_recurrent", [False, True])
-def test_vllm_must_not_reset_the_block_size_of_a_recurrent_model(connector, tmp_path, monkeypatch, is_recurrent):
-    monkeypatch.setattr(connector.vllm, "__version_tuple__", (0, 32, 0), raising=False)
+def test_vllm_must_not_reset_the_block_size_of_a_recurrent_model(connector, tmp_path, is_recurrent):
     config = config_of(tmp_path, cache_config__user_specified_block_size=False)
-    config.kv_transfer_config = Fields(kv_connector_extra_config={"socket": str(tmp_path / "none")})
+    config.kv_transfer_config = Fields(kv_connector="", kv_connector_extra_config={"socket": str(tmp_path / "none")})
     specs = [attention(), *[state(block_size=16)] * is_recurrent]
     cache_config = cache_config_of(*specs, prefix_cache_retention_interval=0)
     connector.MeshConnector(config, connector.base.KVConnectorRole.SCHEDULER, cache_config).shutdown()
     assert config.cache_config.user_specified_block_size == is_recurrent
-    assert cache_config.prefix_cache_retention_interval == 256 * is_recurrent
+    assert cache_config.prefix_cache_retention_interval == 0
 
 
 def test_a_request_that_arrives_during_a_prefill_is_prefetched(start) -> None:

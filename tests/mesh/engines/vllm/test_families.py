@@ -176,7 +176,7 @@ def test_a_state_with_drafts_is_noticed(start, monkeypatch):
         add(self, tracker, tokens, block_ids_of, states if end > first else ())
 
     monkeypatch.setattr(saves.SavePlanner, "add_pending_saves", by_position)
-    monkeypatch.setattr("kvmesh.engines.vllm.metadata.BlockPoolAdapter.is_cached", lambda *_: True)
+    monkeypatch.setattr("kvmesh.engines.vllm.internals.BlockPoolAdapter.is_cached", lambda *_: True)
     a, b = start(STATES, ahead=1), start(STATES, ahead=1)
     request = a.ask(text(CHUNK + 9), 4 * CHUNK)
     a.run()

@@ -20,6 +20,7 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm import lookup_wait
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
 from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.staging import StagingBuffers
 from kvmesh.engines.vllm.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from tests.mesh.engines.vllm import world
@@ -164,7 +165,7 @@ def test_gpu_cases_fail_without_wait_for_model(case: Callable[[Shelf], None], mo
 
 
 def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvmesh.engines.vllm.gpu_blocks._Staging.synchronize", lambda *_: None)
+    monkeypatch.setattr("kvmesh.engines.vllm.staging.StagingBuffer.synchronize", lambda *_: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         save_and_load(Arena())
 
@@ -211,6 +212,26 @@ def test_a_batch_moves_the_bytes_of_its_chunks(order, skip, has_fallen_back):
     assert has_fallen_back or gpu.counts["kernels"] == 2 + bool(skip)
     with pytest.raises(IndexError):
         cache.gpu.read([[13, 14]], [chunks[0]])
+
+
+@pytest.mark.parametrize("pages", [1, 2, 3, 7], ids=["a layer", "two layers", "a head", "two heads"])
+@pytest.mark.parametrize("skip", [0, 1])
+@pytest.mark.parametrize("has_fallen_back", [False, True])
+def test_a_chunk_that_is_larger_than_a_staging_buffer_is_copied_in_pieces(pages, skip, has_fallen_back):
+    whole = torch.randint(255, (3, 8, 4, 2, 8), dtype=torch.uint8)  # layers, blocks, heads, tokens, content
+    staging, expected = StagingBuffers(pages * 2 * 16), whole.clone()
+    cache = PagedCache(list(gpu.GpuTensor(whole)), 8, chunk_blocks=2, staging=staging)
+    if has_fallen_back:
+        cuda.fall_back(0, "test")
+
+    chunk = torch.zeros(4, 3, 2, 16, dtype=torch.uint8)
+    cache.read([[5, 1]], [chunk])
+    assert torch.equal(chunk, whole[:, [5, 1]].reshape(3, 2, 4, 16).permute(2, 0, 1, 3))
+
+    cache.write([chunk[1:]], (1, 4), skip, [[7, 2][skip:]])()
+    expected[:, [7, 2][skip:], 1:] = expected[:, [5, 1][skip:], 1:]
+    assert torch.equal(whole, expected)
+    assert staging.size_bytes == 3 * pages * 2 * 16
 
 
 @pytest.mark.long  # chunks of their real sizes

@@ -15,7 +15,7 @@ from hypothesis import settings
 
 from kvmesh.engines import hints
 from kvmesh.engines.vllm import lookup_wait
-from kvmesh.engines.vllm.engine_core import endpoint_of
+from kvmesh.engines.vllm.endpoint import endpoint_of
 from kvmesh.keys.namespace import salted
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.vllm import fixtures
@@ -440,6 +440,7 @@ def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, 
             kinds=kinds,
             shares=rng.random() < 0.7,
             budget=rng.choice((5, 16, 60, 1000)),
+            checkpoint_tokens=rng.choice((CHUNK, None)),
             asynchronous=asynchronous,
         )
         for _ in range(3)
@@ -509,3 +510,12 @@ def test_a_rank_reports_how_it_is_reached(mode, ports, expected):
     fields = {"index": 11, "rank_local": 3, "hybrid_lb": mode == "hybrid", "external_lb": mode == "external"}
     parallel = SimpleNamespace(**{f"data_parallel_{name}": value for name, value in fields.items()})
     assert endpoint_of(parallel, "http://[::1]:8000", ports) == (f"http://[::1]:{expected[0]}", expected[1])
+
+
+@pytest.mark.parametrize(("variable", "rank"), [("1", 11), ("0", 3)])
+def test_the_rust_frontend_takes_global_ranks(monkeypatch, variable, rank):
+    monkeypatch.setenv("VLLM_USE_RUST_FRONTEND", variable)
+    fields = {"index": 11, "rank_local": 3, "hybrid_lb": True, "external_lb": False}
+    parallel = SimpleNamespace(**{f"data_parallel_{name}": value for name, value in fields.items()})
+
+    assert endpoint_of(parallel, "http://[::1]:8000", 1) == ("http://[::1]:8000", rank)

@@ -104,6 +104,7 @@ class Engine:
         heads: int = HEADS,
         head_dim: int = HEAD_DIM,
         deadline_s: float | None = None,
+        checkpoint_tokens: int | None = CHUNK,
     ) -> None:
         """`replicas`: so many workers hold the same heads. `budget`: tokens a step. `ahead`: a draft model reads so
         many tokens more than the model has computed."""
@@ -157,6 +158,7 @@ class Engine:
                 lookahead_tokens=ahead,
                 tail_tokens=BLOCK * tails,
                 deadline_s=deadline_s,
+                checkpoint_tokens=checkpoint_tokens,
             ),
         )
         self.requests: dict[str, Request] = {}
@@ -200,6 +202,7 @@ class Engine:
             assert time.monotonic() < until, f"{self.requests} {self.planner.has_active_saves}"
         self.step()
         assert self.pool.free == len(self.pool.used) - 1, "blocks are held for ever"
+        assert not self.pool.protected, "blocks are protected for ever"
 
     def close(self) -> None:
         """End its threads."""

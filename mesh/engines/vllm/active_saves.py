@@ -1,0 +1,189 @@
+"""The saves that have not ended, and the blocks that they read.
+
+Blocks are not held while they are saved: vLLM has all of its cache for requests, and may empty it at any time. It calls
+back when it reuses one of the blocks. Then the save is cancelled, and the workers learn of that before the step that
+overwrites the block.
+
+vLLM reuses the windows and states that it does not cache before all other blocks. So these are *protected* while a save
+reads them: they count as free, but go last.
+
+Runs in the scheduler's thread.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from kvmesh.engines.vllm.messages import BlockIds, SaveJob, WorkerCacheSpec
+from kvmesh.engines.vllm.request_tracker import RequestTracker
+
+_job_ids = itertools.count()
+"""Unique per process, even with several engines: `metadata.MeshConnectorMetadata` cancels saves in all its workers."""
+
+
+class BlockPool(Protocol):
+    """vLLM's block pool."""
+
+    @property
+    def free(self) -> int:
+        """The blocks that no request uses."""
+
+    def is_cached(self, block: int, request: Any, tokens: int) -> bool:
+        """Whether vLLM's prefix cache has this block as the end of the first `tokens` tokens of the request."""
+
+    def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
+        """Call `reused` with each of these blocks that another request gets. The eviction order does not change."""
+
+    def protect(self, blocks: Sequence[int]) -> None:
+        """Reuse these watched blocks last, even if vLLM's prefix cache does not have them."""
+
+    def release(self, blocks: Sequence[int], *, evicts: bool) -> None:
+        """End the protection. `evicts`: vLLM has cached the blocks only because the connector asked for them."""
+
+
+@dataclass(slots=True, eq=False)
+class ActiveSave:
+    """A save that the workers have not ended, or that has not started yet."""
+
+    tracker: RequestTracker
+    kind: int
+    chunks: range
+    """The chunks' indexes in the prompt."""
+    block_ids: BlockIds
+    keys: Sequence[bytes] = ()
+    """The chunk keys of the first worker that saves. Empty until the save starts."""
+    is_cancelled: bool = False
+    """vLLM has reused one of the save's blocks."""
+    is_tail: bool = False
+    """If true, `chunks` are indexes of short chunks within the tail."""
+    evicts: bool = False
+    """See `BlockPool.release`."""
+    job_id: int = -1
+    """Set by `ActiveSaves.add`."""
+
+    @property
+    def blocks(self) -> list[int]:
+        """Of all groups."""
+        return [block for row in self.block_ids for block in row]
+
+
+class ActiveSaves:
+    """The saves of one engine. `savers`: the caches that are saved, by form of layers. `counts`: see `stats`."""
+
+    def __init__(self, pool: BlockPool, savers: Mapping[int, Sequence[WorkerCacheSpec]], counts: Counter[str]) -> None:
+        self._pool = pool
+        self._savers = savers
+        self._counts = counts
+        self._active: dict[int, ActiveSave] = {}
+        """By `job_id`."""
+        self._readers: dict[int, list[int]] = {}
+        """For each block the saves that read it. Those of full attention may have ended."""
+        self._new: dict[int, SaveJob] = {}
+        self._cancelled: list[int] = []
+        self._completed: Counter[int] = Counter()
+        self._unreleased: list[ActiveSave] = []
+        """Saves that were dropped in vLLM's callback. Its free queue must not change during that."""
+
+    def __iter__(self) -> Iterator[ActiveSave]:
+        return iter(self._active.values())
+
+    def __len__(self) -> int:
+        return len(self._active)
+
+    def __contains__(self, save: ActiveSave) -> bool:
+        return save.job_id in self._active
+
+    def add(self, save: ActiveSave) -> ActiveSave:
+        """Watch the blocks of a new save, which has to be started, dropped or removed."""
+        save.job_id = next(_job_ids)
+        blocks = save.blocks
+
+        self._pool.watch(blocks, self._reused)
+        for block in blocks:
+            others = [other for other in self._readers.get(block, ()) if other in self._active]
+            self._readers[block] = [*others, save.job_id]
+        if self._is_protected(save):
+            self._pool.protect(blocks)
+
+        self._active[save.job_id] = save
+        return save
+
+    def start(self, save: ActiveSave, job: SaveJob) -> None:
+        """Queue a save for the workers."""
+        savers = self._savers[save.kind]
+        save.keys = job.slices[savers[0].rank].keys
+        self._new[save.job_id] = job
+        self._counts["computed_chunks"] += len(save.keys) * len(savers)
+
+    def take_new(self) -> tuple[list[SaveJob], list[int]]:
+        """The saves that the workers have to start, and those that they have to cancel."""
+        while self._unreleased:
+            self._release(self._unreleased.pop())
+
+        new, self._new = list(self._new.values()), {}
+        cancelled, self._cancelled = self._cancelled, []
+        return new, cancelled
+
+    def count_completed(self, counts: Counter[int]) -> None:
+        """Record finished saves. `counts`: by `job_id`, how many more workers have finished each."""
+        self._completed.update(counts)
+        for job_id in counts:
+            save = self._active[job_id]
+            if self._completed[job_id] >= len(self._savers[save.kind]):
+                del self._completed[job_id]
+                self.remove(save)
+
+    def drop(self, save: ActiveSave) -> None:
+        """Give up a save that the workers do not have, and count its chunks as lost."""
+        self._count_dropped(save)
+        self.remove(save)
+
+    def remove(self, save: ActiveSave) -> None:
+        """Forget a save that has ended, or that is not needed."""
+        del self._active[save.job_id]
+        self._release(save)
+
+    def _count_dropped(self, save: ActiveSave) -> None:
+        chunks = len(save.chunks) * len(self._savers[save.kind])
+        self._counts["computed_chunks"] += 0 if save.keys else chunks
+        self._counts["dropped_chunks"] += chunks
+
+    def _release(self, save: ActiveSave) -> None:
+        """End the protection of the blocks that no other save reads."""
+        if not self._is_protected(save):
+            return
+
+        unread = []
+        for block in save.blocks:
+            readers = self._readers.get(block, [])
+            if save.job_id in readers:  # else vLLM has reused the block
+                readers.remove(save.job_id)
+                if not readers:
+                    del self._readers[block]
+                    unread.append(block)
+        self._pool.release(unread, evicts=save.evicts)
+
+    def _is_protected(self, save: ActiveSave) -> bool:
+        return self._savers[save.kind][0].reach is not None
+
+    def _reused(self, block: int) -> None:
+        """Cancel the saves that read this block: vLLM is about to overwrite it."""
+        for job_id in self._readers.pop(block, ()):
+            save = self._active.get(job_id)
+            if save is None or save.is_cancelled:
+                continue
+
+            save.is_cancelled = True
+            if not self._is_protected(save) and not save.is_tail:
+                save.tracker.saved_chunks = min(save.tracker.saved_chunks, save.chunks.start)
+
+            is_at_workers = bool(save.keys) and self._new.pop(job_id, None) is None
+            if is_at_workers:
+                self._cancelled.append(job_id)
+            else:
+                self._count_dropped(save)
+                self._unreleased.append(self._active.pop(job_id))

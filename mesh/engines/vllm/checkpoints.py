@@ -1,0 +1,160 @@
+"""Decides where sliding windows and recurrent states are saved: at *checkpoints*.
+
+A hit needs every chunk of full attention, but of a window or a state only the one at its end. That is often the larger
+part: 23 MB for DeepSeek V4, beside 1.4 MB of full attention for each chunk. So it is saved only where a hit is likely
+to end:
+
+| checkpoint | for |
+|---|---|
+| the end of the prompt | a repeat, a decode engine, and a next turn whose template drops the thinking |
+| the end of the response | the next turn |
+| a *junction*: the end of a hit in full attention that has no checkpoint | the next use of a shared prefix |
+| each multiple of an interval | the first branch off a long prompt, and a preempted request |
+
+vLLM's own prefix cache keeps its usual windows and states. A window exists for every position. A state exists only
+where a step ends, so vLLM is told where to end one. Positions are in chunks, unless a name says tokens.
+
+Runs in the scheduler's thread.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from kvmesh.engines.vllm import internals
+from kvmesh.engines.vllm.messages import WorkerCacheSpec
+from kvmesh.engines.vllm.request_tracker import RequestTracker
+
+INTERVAL_SHARE: Final = 1 / 3
+"""The checkpoints at intervals add this share to the bytes of full attention."""
+GENERATION_PROMPT_TOKENS: Final = 32
+"""So many tokens at the end of a prompt may differ in the next turn, such as an opening ``<think>``."""
+
+
+def interval_of(savers: Sequence[WorkerCacheSpec], chunk_tokens: int, step_tokens: int) -> int:
+    """The chunks between two checkpoints. States are at least a step apart, since each ends one early."""
+    full_bytes = checkpoint_bytes = 0
+    for cache in savers:
+        blocks = len(cache.block_indexes(range(1), chunk_tokens))
+        chunk_bytes = cache.heads * cache.layers * cache.head_bytes * blocks
+        if cache.reach is None:
+            full_bytes += chunk_bytes
+        else:
+            checkpoint_bytes += chunk_bytes * math.ceil(cache.reach / chunk_tokens)
+
+    # Without full attention, routers and lookups follow the chain of a window, which must have no gap.
+    interval = math.ceil(checkpoint_bytes / full_bytes / INTERVAL_SHARE) if full_bytes else 1
+    if any(cache.is_state for cache in savers):
+        interval = max(interval, step_tokens // chunk_tokens)
+    return max(interval, 1)
+
+
+def chunks_of(cache: WorkerCacheSpec, checkpoint: int, chunk_tokens: int) -> range:
+    """The chunks that are saved for a checkpoint. Where chunked attention restarts, a hit needs none. But a decode
+    engine waits for the last one."""
+    needed = cache.window.needed_chunks(checkpoint, chunk_tokens)
+    return range(max(min(needed.start, checkpoint - 1), 0), checkpoint)
+
+
+class Checkpoints:
+    """The checkpoints of one engine's requests. `savers`: the caches that it saves."""
+
+    def __init__(
+        self,
+        savers: Sequence[WorkerCacheSpec],
+        *,
+        chunk_tokens: int,
+        block_tokens: int,
+        step_tokens: int,
+        lookahead_tokens: int,
+        interval_tokens: int | None,
+    ) -> None:
+        """`block_tokens`: see `kinds.alignment`. `step_tokens`: the most that a step computes. `interval_tokens`: the
+        user's setting."""
+        self._chunk_tokens = chunk_tokens
+        self._step_tokens = step_tokens
+        self._computed_again = max(lookahead_tokens, 1)
+        """The tokens at the end of a prompt that no hit covers."""
+        self._vllm_stops_at_prompt_end = block_tokens == chunk_tokens
+        self._has_full_attention = any(cache.reach is None for cache in savers)
+
+        self.has_states = any(cache.is_state for cache in savers)
+        if interval_tokens is None:
+            self.interval = interval_of(savers, chunk_tokens, step_tokens)
+        else:
+            self.interval = max(interval_tokens // chunk_tokens, 1)
+
+    def fixed(self, tracker: RequestTracker) -> set[int]:
+        """The checkpoints at a request's junctions and at the end of its prompt."""
+        prompt_tokens = tracker.request.num_prompt_tokens
+        margins = (0, self._computed_again, GENERATION_PROMPT_TOKENS)
+        return {(prompt_tokens - margin) // self._chunk_tokens for margin in margins} | tracker.junctions
+
+    def wanted_chunks(self, tracker: RequestTracker, cache: WorkerCacheSpec, chunks: range) -> set[int]:
+        """Those of `chunks` that some checkpoint needs, other than the one at the end of the response."""
+        if not self._has_full_attention:
+            return set(chunks)
+
+        reach_chunks = math.ceil((cache.reach or 0) / self._chunk_tokens)
+        first_multiple = (chunks.start // self.interval + 1) * self.interval
+        multiples = range(first_multiple, chunks.stop + reach_chunks + 1, self.interval)
+        return {
+            index
+            for checkpoint in {*self.fixed(tracker), *multiples}
+            for index in chunks_of(cache, checkpoint, self._chunk_tokens)
+            if index in chunks
+        }
+
+    def begin(self, tracker: RequestTracker, hit_tokens: int, *, is_loaded: bool) -> None:
+        """vLLM is about to schedule a request behind a hit of `hit_tokens`. Note its junctions."""
+        request, lookup = tracker.request, tracker.lookup
+        tracker.vllm_junction_tokens = internals.retained_position(request)
+        tracker.junctions = {tracker.vllm_junction_tokens // self._chunk_tokens}
+
+        is_known = lookup is not None and lookup.done.is_set()
+        loadable = lookup.loadable_chunks if lookup is not None and is_known else 0
+        if lookup is not None and is_known and lookup.attention_chunks > loadable:
+            tracker.junctions.add(lookup.attention_chunks)
+        if not is_loaded and (tracker.is_kept or hit_tokens // self._chunk_tokens > loadable):
+            tracker.junctions.add(hit_tokens // self._chunk_tokens)  # only vLLM's own cache has this hit
+
+        stop = self._next_stop(tracker, hit_tokens) if self.has_states else tracker.vllm_junction_tokens
+        is_in_first_step = hit_tokens < stop < hit_tokens + self._step_tokens
+        if is_loaded and not (is_in_first_step if self.has_states else stop > hit_tokens):
+            stop = hit_tokens  # vLLM then caches what is loaded, for the requests that wait for the same prefix
+        internals.retain_position(request, stop)
+
+    def advance(self, tracker: RequestTracker, computed_tokens: int) -> None:
+        """A step computes a request up to `computed_tokens`. Have vLLM keep the next state after that."""
+        if self.has_states:
+            internals.retain_position(tracker.request, self._next_stop(tracker, computed_tokens))
+
+    def advances_at(self, computed_tokens: int) -> float:
+        """How many tokens a decoding request must have computed before `advance` has work again."""
+        if not self.has_states:
+            return math.inf
+        return self._decode_stop(computed_tokens) + self._chunk_tokens // 2
+
+    def _next_stop(self, tracker: RequestTracker, computed_tokens: int) -> int:
+        """The next position at which vLLM has to keep a state, in tokens; 0 if there is none in this prefill."""
+        request, size = tracker.request, self._chunk_tokens
+        if computed_tokens >= request.num_tokens - 1:
+            return self._decode_stop(computed_tokens)
+
+        next_multiple = (computed_tokens // size // self.interval + 1) * self.interval
+        stops = {checkpoint * size for checkpoint in (*self.fixed(tracker), next_multiple)}
+        stops.add(tracker.vllm_junction_tokens)
+        if self._vllm_stops_at_prompt_end:
+            stops.discard((request.num_prompt_tokens - self._computed_again) // size * size)
+
+        # vLLM 0.36 stalls on a stop that leaves a draft model fewer tokens than it reads ahead.
+        last = request.num_tokens - self._computed_again
+        return min((stop for stop in stops if computed_tokens < stop <= last), default=0)
+
+    def _decode_stop(self, computed_tokens: int) -> int:
+        """The next chunk boundary. vLLM caches a state some steps after it has scheduled it, if drafts or async
+        scheduling delay its tokens. So a boundary stays the stop for another half chunk."""
+        size = self._chunk_tokens
+        return (computed_tokens + size - size // 2) // size * size

@@ -1,0 +1,275 @@
+"""Everything that patches vLLM, or reads or changes its private state.
+
+vLLM's connector interface has none of this. docs/vllm.md lists each use with its reason, and with what happens if a
+release changes it; ``make test-releases`` checks the names in each supported release. This module reads vLLM's objects
+and imports none of them at its top, so that tests can replace them.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import math
+import time
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+LINGER_S: Final = 5.0
+"""Longer than an idle engine's report interval and a router's poll interval together."""
+
+log = logging.getLogger("vllm.kvmesh")
+
+
+# --- the engine core, to which vLLM gives a connector no reference ----------------------------------------------------
+def calling_engine() -> Any:
+    """The engine core that is constructing the caller; None if none is on the call stack."""
+    frame = inspect.currentframe()
+    while frame is not None and not hasattr(type(frame.f_locals.get("self")), "set_weight_version"):
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals["self"]
+
+
+def shutdown_watch() -> Callable[[], bool]:
+    """Returns whether the calling engine has had SIGTERM (``EngineCoreProc.is_running``)."""
+    if not hasattr(engine := calling_engine(), "is_running"):
+        return bool
+    alive = weakref.ref(engine)
+    return lambda: (core := alive()) is None or not core.is_running()
+
+
+def linger_watch(config: Any, is_leaving: Callable[[], bool]) -> Callable[[], bool]:
+    """Returns whether an engine that has had SIGTERM must stay in its loop, because routers may not know yet.
+
+    In its loop the core refuses new requests, and routers retry them. A request or a call of ``/is_sleeping`` that
+    comes after the loop may never be answered, and the API server then waits for it for ever
+    (``vllm/v1/engine/core.py``). The delay follows the last request, and is at most half of ``--shutdown-timeout``.
+    """
+    linger_s, until = min(LINGER_S, getattr(config, "shutdown_timeout", 0) / 2), math.inf
+
+    def lingers() -> bool:
+        nonlocal until
+        if not is_leaving():
+            return False
+        until = min(until, (now := time.monotonic()) + linger_s)
+        return now < until
+
+    return lingers
+
+
+def idle_blocks_watch(config: Any, cache_config: Any) -> Callable[[], bool]:
+    """Returns whether no step in flight can write to a block that the calling engine allocates.
+
+    With ``defer_block_free``, a request's blocks are freed only after the output of its last step, which follows all of
+    that step's writes (``vllm/v1/core/sched/scheduler.py``). A drafter writes after that output, and zeroing and
+    HiSparse touch blocks outside a request's steps.
+    """
+    is_special = getattr(cache_config, "needs_kv_cache_zeroing", True) or config.speculative_config is not None
+    if is_special or getattr(cache_config, "hisparse_host_num_blocks", None) or (engine := calling_engine()) is None:
+        return bool
+    alive = weakref.ref(engine)
+    return lambda: getattr(getattr(alive(), "scheduler", None), "defer_block_free", False)
+
+
+def watch_arrivals(on_arrival: Callable[[Any], None]) -> None:
+    """Pass on each request, with its wave, from the calling engine's input thread. The scheduler gets it a step
+    later."""
+    if (preprocess := getattr(engine := calling_engine(), "preprocess_add_request", None)) is not None:
+
+        def preprocess_add_request(*args: Any, **kwargs: Any) -> Any:
+            on_arrival(result := preprocess(*args, **kwargs))
+            return result
+
+        engine.preprocess_add_request = preprocess_add_request
+
+
+def watch_weights(on_version: Callable[[str], None], on_worker_call: Callable[[Any], None]) -> bool:
+    """Pass on the calling engine's new weight versions, and the methods that it calls on its workers. False if no
+    engine core is on the call stack."""
+    if (engine := calling_engine()) is None:
+        return False
+    set_version, call_workers = engine.set_weight_version, engine.collective_rpc
+
+    @functools.wraps(set_version)
+    def set_weight_version(weight_version: str) -> None:
+        set_version(weight_version)
+        on_version(str(weight_version))
+
+    @functools.wraps(call_workers)
+    def collective_rpc(method: Any, *args: Any, **kwargs: Any) -> Any:
+        on_worker_call(method)
+        return call_workers(method, *args, **kwargs)
+
+    engine.set_weight_version = set_weight_version
+    engine.collective_rpc = collective_rpc
+    return True
+
+
+# --- settings, which the scheduler reads right after it has constructed its connector ---------------------------------
+def recompute_failed_loads(transfer_config: Any) -> Any:
+    """By default vLLM fails a request whose load failed. Call this in the connector's constructor.
+
+    A MultiConnector passes on a copy of the configuration, while the scheduler reads the original. So that is changed
+    too, in the frame of the constructor's caller. Returns the outermost transfer configuration.
+    """
+    constructor = getattr(inspect.currentframe(), "f_back", None)
+    caller = getattr(constructor, "f_back", None)
+    outer_config = getattr(caller, "f_locals", {}).get("vllm_config")
+    outermost = transfer_config if outer_config is None else outer_config.kv_transfer_config
+
+    transfer_config.kv_load_failure_policy = "recompute"
+    outermost.kv_load_failure_policy = "recompute"
+    return outermost
+
+
+def pin_block_size(config: Any) -> None:
+    """Keep vLLM from caching recurrent states under the wrong tokens.
+
+    vLLM ends prefill steps at multiples of the block size, so that a block has the state at its end. After startup,
+    vLLM 0.32 on a CPU resets a size that the user has not set (``CpuPlatform.check_and_update_config``). Steps then
+    cross block boundaries, and the state from before such a step is cached as the one at the boundary.
+    """
+    config.cache_config.user_specified_block_size = True
+
+
+# --- requests and steps -----------------------------------------------------------------------------------------------
+def retained_position(request: Any) -> int:
+    """Where vLLM keeps a request's window or state, besides the end of its prompt; 0: nowhere. When vLLM looks the
+    request up, it sets this to the end of a shared prefix that has none."""
+    return int(getattr(request, "shared_prefix_boundary", 0))
+
+
+def retain_position(request: Any, tokens: int) -> None:
+    """Have vLLM cache the window or state after `tokens` tokens. For a state it also ends a step there, and reports the
+    block. Its own offloading connector does the same."""
+    request.shared_prefix_boundary = tokens
+
+
+def change_salt(request: Any, salt: str) -> None:
+    """Give a new request other block hashes, as vLLM's own ``PrefixLMScheduler._salt_by_kind`` does."""
+    request.cache_salt = salt
+    request.block_hashes.clear()
+    request.update_block_hashes()
+
+
+def add_finished_loads(connector_output: Any, request_ids: Iterable[str]) -> None:
+    """Add loads to a step's output, which vLLM reads after the connector. Without polling, an output has only the loads
+    that had ended when its step was launched."""
+    connector_output.finished_recving = {*(connector_output.finished_recving or ()), *request_ids}
+
+
+# --- the block pool ---------------------------------------------------------------------------------------------------
+def is_empty(pool: Any) -> bool:
+    """No request has a block, and none could find one in the prefix cache. The null block is never free."""
+    return bool(pool.get_num_free_blocks() == pool.num_gpu_blocks - 1 and not len(pool.cached_block_hash_to_block))
+
+
+def queued_events(pool: Any) -> Iterable[Any]:
+    """The KV events that vLLM is about to publish."""
+    events: Iterable[Any] = pool.kv_event_queue
+    return events
+
+
+class BlockPoolAdapter:
+    """vLLM's block pool as an `active_saves.BlockPool`. `may_evict`: vLLM caches no windows and states at intervals."""
+
+    def __init__(self, pool: Any, *, may_evict: bool) -> None:
+        self._pool = pool
+        self._may_evict = may_evict
+        self._blocks = pool.blocks
+        self._touch, self._unpin, self._free_blocks = pool.touch, pool.unpin_blocks, pool.free_blocks
+        self._reused: Callable[[int], None] = lambda _: None
+        self._protected: set[int] = set()
+        self._moved: set[int] = set()
+        """The protected blocks that went to the end of the free queue, instead of its front."""
+        self._is_patched = False
+
+    @property
+    def free(self) -> int:
+        """See `BlockPool`."""
+        return int(self._pool.get_num_free_blocks())
+
+    def is_cached(self, block: int, request: Any, tokens: int) -> bool:
+        """See `BlockPool`."""
+        found = self._blocks[block]
+        # vLLM appends the KV cache group, in 4 bytes, to the request's hash (``kv_cache_utils.get_block_hash``).
+        return found.block_hash_num_tokens == tokens and found.block_hash[:-4] in reversed(request.block_hashes)
+
+    def watch(self, blocks: Sequence[int], reused: Callable[[int], None]) -> None:
+        """See `BlockPool`. Only ``unpin_blocks`` registers a callback. It drops a reference, and moves a block that has
+        no other one. So each block has two more during the call."""
+        self._reused = reused
+        watched = [self._blocks[block] for block in blocks]
+
+        for block in watched:
+            block.ref_cnt += 2
+        self._unpin(watched, self._on_reuse)
+        for block in watched:
+            block.ref_cnt -= 1
+
+    def protect(self, blocks: Sequence[int]) -> None:
+        """See `BlockPool`."""
+        self._protected.update(blocks)
+        if not self._is_patched:
+            self._is_patched = True
+            self._pool.free_blocks = self._free_protected_last
+
+    def release(self, blocks: Sequence[int], *, evicts: bool) -> None:
+        """See `BlockPool`. The blocks that vLLM does not cache return to the front of its free queue."""
+        moved = self._moved.intersection(blocks)
+        self._moved -= moved
+        self._protected.difference_update(blocks)
+
+        if evicts and self._may_evict:
+            self._pool.evict_blocks(set(blocks))
+            moved.update(blocks)
+
+        uncached = [self._blocks[block] for block in moved if self._blocks[block].block_hash is None]
+        idle = [block for block in uncached if not block.ref_cnt]
+        self._touch(idle)
+        self._free_blocks(idle)
+
+    def _free_protected_last(self, ordered_blocks: Iterable[Any], *args: Any, **kwargs: Any) -> None:
+        """Replaces ``free_blocks``, which puts the blocks without a hash at the front of the free queue."""
+        blocks = list(ordered_blocks)
+        protected = [block for block in blocks if block.block_id in self._protected] if self._protected else []
+        last = [block for block in protected if block.ref_cnt == 1 and block.block_hash is None]
+
+        for block in last:
+            block.ref_cnt += 1
+        self._free_blocks(blocks, *args, **kwargs)
+        if last:
+            self._unpin(last, self._on_reuse)
+            self._moved.update(block.block_id for block in last)
+
+    def _on_reuse(self, block: Any) -> None:
+        self._protected.discard(block.block_id)
+        self._moved.discard(block.block_id)
+        self._reused(block.block_id)
+
+
+# --- the API server ---------------------------------------------------------------------------------------------------
+def wrap_media_hashes(model_name: Callable[[str], str], client_prefix: str) -> None:
+    """Hash multimodal inputs with `model_name` of the model's path, and put `client_prefix` before the identifiers that
+    a client has chosen. Does nothing if this vLLM has no ``ProcessorInputs.get_mm_hashes``."""
+    try:
+        from vllm.multimodal.processing.inputs import ProcessorInputs
+
+        original = ProcessorInputs.get_mm_hashes
+    except (ImportError, AttributeError) as error:
+        log.debug("multimodal hashes depend on the model's path: %s", error)
+        return
+    if hasattr(original, "__wrapped__"):
+        return
+
+    @functools.wraps(original)
+    def get_mm_hashes(self: Any, model_id: str, *args: Any, **kwargs: Any) -> Any:
+        hashes = original(self, model_name(model_id), *args, **kwargs)
+        for modality, names in (getattr(self, "mm_uuid_items", None) or {}).items():
+            for index, name in enumerate(names if modality in hashes else ()):
+                if name is not None and not hashes[modality][index].startswith(client_prefix):
+                    hashes[modality][index] = f"{client_prefix}{hashes[modality][index]}"
+        return hashes
+
+    ProcessorInputs.get_mm_hashes = get_mm_hashes

@@ -1,0 +1,42 @@
+"""What the engines of a node report about their GPU copies, for `stats`, the metrics and `kvmesh doctor`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvmesh.protocol.messages import FallbackReport, RegisteredReport
+from kvmesh.routing.loads import ProcessId
+
+
+class GpuCopies:
+    """The latest reports of each connected process."""
+
+    def __init__(self) -> None:
+        self._fallbacks: dict[ProcessId, str] = {}
+        self._registered: dict[ProcessId, RegisteredReport] = {}
+
+    def add(self, process: ProcessId, report: FallbackReport | RegisteredReport) -> None:
+        """Record a report."""
+        if isinstance(report, FallbackReport):
+            self._fallbacks[process] = report.error
+        else:
+            self._registered[process] = report
+
+    def forget(self, process: ProcessId) -> None:
+        """The process has disconnected."""
+        self._fallbacks.pop(process, None)
+        self._registered.pop(process, None)
+
+    def stats(self) -> dict[str, Any]:
+        """`registered_ratio` is the lowest of any process, and missing while none has reported one."""
+        registered = [
+            {"pid": process.pid, "ratio": report.share, "has_ended": report.has_ended}
+            for process, report in self._registered.items()
+        ]
+        lowest = {"registered_ratio": min(one["ratio"] for one in registered)} if registered else {}
+        return {
+            "fallback_engines": len(self._fallbacks),
+            "fallbacks": [{"pid": process.pid, "error": error} for process, error in self._fallbacks.items()],
+            "registered": registered,
+            **lowest,
+        }

@@ -1,0 +1,147 @@
+"""KV caches with the layers, block sizes and widths of real models, under vLLM's planner and scheduler.
+
+They are those of one GPU, or one data-parallel rank. Sources: the models' config.json, and in vLLM
+``models/deepseek_v4/`` and ``model_executor/models/deepseek_v2.py`` for the fp8 formats. Nothing is computed or copied.
+"""
+
+import mmap
+import random
+import time
+from types import SimpleNamespace
+from unittest import mock
+
+from tests.mesh.engines.vllm import real_world  # isort: skip  # it selects vLLM's platform
+
+import numpy as np
+import torch
+from vllm.v1.core.single_type_kv_cache_manager import MambaManager
+from vllm.v1.kv_cache_interface import MambaSpec
+from vllm.v1.worker import utils
+
+from kvmesh.engines.vllm.sharding import space_of
+from tests.mesh.engines.vllm.families import BF16, U8, Family, full, gqa, indexer, mla, window
+from tests.mesh.engines.vllm.shelf import Shelf, _Hit
+
+F32 = torch.float32
+TOKENS_MAX = 131_072
+MAP_NORESERVE = 0x4000
+
+
+def deepseek_v4(layers, by_4, by_128):
+    packed = {"alignment": 576, "state_content_bytes": 584}
+    sparse = [
+        full(mla(512, U8, 256, tokens_per_state=4, **packed)),
+        indexer(132, U8, block=256, tokens_per_state=4, alignment=576),
+        window(mla(2048, F32, 4, alignment=576), 8),
+        window(mla(512, F32, 4, alignment=576), 8),
+    ]
+    dense = [full(mla(512, U8, 256, tokens_per_state=128, **packed)), window(mla(1024, F32, 8, alignment=576), 128)]
+    return Family([window(mla(512, U8, 64, **packed), 128)] * layers + sparse * by_4 + dense * by_128, "BLHNC")
+
+
+def recurrent(attention, *shapes):
+    """vLLM enlarges the blocks of attention until a state fits into one."""
+    dtypes = (BF16,) * (len(shapes) - 1) + (F32,)
+    spec = MambaSpec(attention.block_size, shapes, dtypes, page_size_padded=attention.page_size_bytes)
+    return MambaManager.layer_config(spec, enable_prefix_caching=True)
+
+
+_QWEN, _KIMI = gqa(4, 256, 784), mla(576, block=1920)
+_QWEN_STATE, _KIMI_STATE = recurrent(_QWEN, (3, 10240), (48, 128, 128)), recurrent(_KIMI, (3, 12288), (32, 128, 128))
+MODELS = {
+    "Llama 3.1 8B": Family([full(gqa(8, 128))] * 32),
+    "Llama 3.3 70B": Family([full(gqa(8, 128))] * 80),
+    "DeepSeek V3.2": Family([indexer(132, U8, block=64), full(mla(576, U8, 64, state_content_bytes=656))] * 61),
+    "DeepSeek V4 Pro": deepseek_v4(61, 30, 31),
+    "Gemma 3 27B": Family([window(gqa(16, 128), 1024)] * 52 + [full(gqa(16, 128))] * 10),
+    "gpt-oss 120B": Family([window(gqa(8, 64), 128), full(gqa(8, 64))] * 18),
+    "Qwen3.5 27B": Family(([_QWEN_STATE] * 3 + [full(_QWEN)]) * 16),
+    "Kimi Linear 48B": Family([_KIMI_STATE] * 20 + [full(_KIMI)] * 7),
+}
+
+
+def _untouched(size_bytes, _device):
+    """A cache that takes no memory, however large it is."""
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE
+    return torch.frombuffer(mmap.mmap(-1, size_bytes, flags), dtype=torch.int8)
+
+
+class SizeShelf(Shelf):
+    """Keeps only the size of each chunk."""
+
+    def __init__(self):
+        super().__init__()
+        self.arena_bytes = 1 << 40
+
+    def put(self, space, chunks, **_):
+        self.chunks |= dict.fromkeys(chunks, space.chunk_bytes)
+        return SimpleNamespace(stored=len(chunks), bytes_stored=0, existed=0, refused=0)
+
+    def get(self, space, chain, **_):
+        assert all(key in self.chunks for key in chain)
+        return _EmptyHit(self, space, list(chain), None, "")
+
+    @property
+    def stored_bytes(self):
+        return sum(self.chunks.values())
+
+
+class _EmptyHit(_Hit):
+    def __iter__(self):
+        return iter([None] * len(self._keys))
+
+
+class Engine(real_world.Engine):
+    """One engine with steps of 2,048 tokens."""
+
+    def __init__(self, folder, shelf, model, blocks, **settings):
+        arguments = real_world.EngineArgs
+        with (
+            mock.patch.dict(real_world.CONFIG, max_position_embeddings=TOKENS_MAX),
+            mock.patch.object(
+                real_world, "EngineArgs", lambda **given: arguments(**given | {"max_model_len": TOKENS_MAX})
+            ),
+            mock.patch.object(utils, "_allocate_kv_cache_buffer", _untouched),
+        ):
+            settings = {"chunk_tokens": 256, "budget": 2048, "blocks": blocks} | settings
+            super().__init__(folder, shelf, MODELS[model], random.Random(0), **settings)
+
+        worker = self.workers[0]._connector_worker
+        for cache in worker._caches.values() if worker else ():
+            cache.write = lambda *_: bool
+
+    def own_hit(self, prompt):
+        """The tokens of a prompt that vLLM's own prefix cache has."""
+        parameters = real_world.SamplingParams(max_tokens=1)
+        request = real_world.Request("probe", prompt, parameters, None, block_hasher=self._hasher)
+        return self.scheduler.kv_cache_manager.get_computed_blocks(request)[1]
+
+    def hit_bytes(self, tokens):
+        """What a hit of a whole prompt loads."""
+        size = self.scheduler.connector._chunk_tokens()
+        return sum(
+            space_of(cache, "m", "r", "", size).chunk_bytes * len(cache.window.needed_chunks(tokens // size, size))
+            for cache in self.workers[0]._cache_specs
+        )
+
+    def chat(self, prompt, answer_tokens=1):
+        """Returns the loaded tokens, and the prompt with its answer."""
+        before, request = self.loaded_tokens, self.ask(prompt, answer_tokens)
+        self.run()
+        return self.loaded_tokens - before, list(request.all_token_ids)
+
+    def step(self):
+        """A real step takes longer than the saves of the one before."""
+        super().step()
+        worker, until = self.workers[0]._connector_worker, time.monotonic() + 10
+        while worker and worker._cancelled_saves and time.monotonic() < until:
+            time.sleep(0.0002)
+
+    def _forward(self, sequence, tokens, _drafts):
+        request = sequence.request
+        end = request.num_computed_tokens
+        return [sequence.tokens[end]] if end >= request.num_tokens else []
+
+
+def text(tokens, seed):
+    return np.random.default_rng(seed).integers(1000, size=tokens).tolist()

@@ -1,0 +1,128 @@
+"""Windows and states at checkpoints only, through real agents. world.py checks every byte."""
+
+import contextlib
+import functools
+
+import pytest
+
+from kvmesh.engines.vllm.sharding import space_of
+from tests.mesh.engines.vllm.fixtures import text
+from tests.mesh.engines.vllm.pair import Pair, patient, sources
+from tests.mesh.engines.vllm.pool import HYBRID, WINDOWS
+from tests.mesh.engines.vllm.test_handover_agents import PAGE, hand_over
+from tests.mesh.engines.vllm.world import CHUNK, Engine
+from tests.support.waiting import wait_until
+
+__all__ = ["patient"]
+
+INTERVAL = 10 * CHUNK
+PROMPT = text(25 * CHUNK + 2)
+"""It has checkpoints after 10, 20, 21 and 25 chunks."""
+
+
+@pytest.fixture(params=[WINDOWS, HYBRID], ids=["windows", "windows and states"])
+def begin(request, agents):
+    with contextlib.ExitStack() as pairs:
+        how = {"kinds": request.param, "blocks": 400, "budget": CHUNK, "checkpoint_tokens": INTERVAL}
+        yield lambda **more: pairs.enter_context(contextlib.closing(Pair(agents, **how | more)))
+
+
+def chains(engine, tokens):
+    spaces = [(space_of(cache, "m", "r", "", CHUNK), cache.window) for cache in engine.ranks.values()]
+    return [(space, space.chain(tokens), window) for space, window in spaces]
+
+
+def held_ends(pair, name, tokens):
+    """After which chunks a node has what a hit needs of the last kind of layers."""
+    _, keys, _ = chains(pair.a, tokens)[-1]
+    store = pair.agents.entered[name].store
+    return pair.agents.do(lambda: [end for end, key in enumerate(keys, 1) if store.get(key)])
+
+
+def test_only_checkpoints_are_saved(begin):
+    pair = begin()
+    request = pair.a.answer(PROMPT, 3 * CHUNK)
+
+    assert held_ends(pair, "a", request.all_token_ids) == [10, 20, 21, 25, 28]
+
+
+def test_a_shared_prefix_hits_in_full_from_its_third_use_on(begin):
+    pair, prefix = begin(), PROMPT[: 17 * CHUNK]
+    pair.answer(pair.a, PROMPT)
+
+    second = pair.answer(pair.b, prefix + text(60, 2))
+    assert (sources(second)["peer"], second["misses"][0]["reason"]) == (10 * CHUNK, "absent")
+
+    assert pair.a.pool.reset()
+    third = pair.answer(pair.a, prefix + text(60, 3))
+    assert sources(third)["computed"] == 60
+
+
+def test_a_prefetch_or_second_copy_brings_the_last_checkpoint_only(begin):
+    pair = begin()
+    pair.answer(pair.a, PROMPT)
+    longer = chains(pair.b, PROMPT + text(40, 2))
+
+    pair.agents.do(functools.partial(pair.agents.entered["b"].fetcher.prefetch_set, longer, 10, None))
+
+    wait_until(lambda: held_ends(pair, "b", PROMPT) == [25], 10, "b has the last checkpoint")
+    wait_until(lambda: not pair.agents.mesh("b").stats()["fetch"]["flights"], 10, "the prefetch has ended")
+    assert pair.b.answer(PROMPT).loaded_tokens == 25 * CHUNK
+    assert not pair.b.planner.take_counts()["fetched_bytes"]
+
+
+def test_a_prompt_is_handed_over_also_from_the_prefillers_own_cache(begin):
+    pair = begin()
+    assert hand_over(pair, [PROMPT]) == [25 * CHUNK]
+    assert pair.b.pool.reset()
+
+    assert hand_over(pair, [PROMPT]) == [25 * CHUNK]
+
+
+def test_a_window_that_only_the_engine_still_has_is_saved_again(begin):
+    pair = begin(kinds=WINDOWS)
+    pair.answer(pair.a, PROMPT)
+    pair.agents.do(lambda: [pair.agents.entered["a"].store.delete([key]) for key in chains(pair.a, PROMPT)[1][1]])
+    assert not held_ends(pair, "a", PROMPT)
+
+    pair.answer(pair.a, PROMPT)
+
+    assert held_ends(pair, "a", PROMPT) == [25]
+
+
+def test_checkpoints_reach_the_disk_with_a_prompt_that_is_used_again(begin, tmp_path):
+    (tmp_path / "disk").mkdir()
+    pair = begin(a={"memory": 64 * PAGE, "disks": (f"{tmp_path / 'disk'}:4MiB",)})
+    for prompt in (PROMPT, PROMPT, PROMPT, *(text(200, seed) for seed in range(2, 6))):
+        pair.answer(pair.a, prompt)
+        assert pair.a.pool.reset()
+        wait_until(lambda: not pair.agents.mesh("a").stats()["disk"]["unwritten_chunks"], 10, "it is on disk")
+
+    assert sources(pair.answer(pair.a, PROMPT)) == {"disk": 25 * CHUNK, "computed": 2}
+
+
+def test_a_drain_hands_checkpoints_over(begin):
+    pair = begin()
+    pair.answer(pair.a, PROMPT)
+
+    pair.agents.mesh("a").drain(timeout_s=20)
+
+    assert held_ends(pair, "b", PROMPT) == [10, 20, 21, 25]
+
+
+def test_a_warm_up_that_is_kept_survives_a_full_agent(begin):
+    pair = begin(a={"memory": 100 * PAGE})
+    pair.answer(pair.a, PROMPT, kv_transfer_params={"kvmesh": {"keep_s": 600}})
+    for seed in range(2, 8):
+        pair.answer(pair.a, text(200, seed))
+
+    assert pair.b.answer(PROMPT[:-CHUNK] + text(20, 9)).loaded_tokens == 21 * CHUNK
+
+
+def test_the_windows_that_a_released_engine_saves_at_every_chunk_are_used(begin, agents):
+    pair = begin()
+    kinds = sorted(set(pair.a.pool.kinds.values()), key=lambda kind: (kind.reach is not None, kind.is_state))
+    with contextlib.closing(Engine(agents.mesh("a"), kinds=kinds, blocks=400, budget=CHUNK)) as dense:
+        dense.answer(PROMPT)
+
+    assert pair.a.answer(PROMPT[: 17 * CHUNK + 1]).loaded_tokens == 17 * CHUNK
