@@ -77,7 +77,8 @@ class Checkpoints:
         self._step_tokens = step_tokens
         self._computed_again = max(lookahead_tokens, 1)
         """The tokens at the end of a prompt that no hit covers."""
-        self._vllm_stops_at_prompt_end = block_tokens == chunk_tokens
+        self._vllm_stops_at_prompt_end = block_tokens == chunk_tokens and not lookahead_tokens
+        """With a draft model it stops a block earlier."""
         self._has_full_attention = any(cache.reach is None for cache in savers)
 
         self.has_states = any(cache.is_state for cache in savers)

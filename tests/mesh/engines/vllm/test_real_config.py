@@ -16,7 +16,7 @@ if True:  # after the check
     from tests.mesh.engines.vllm.test_real_scheduler import CONFIG  # it also selects vLLM's CPU platform
 
     # isort: split
-    from kvmesh.engines.vllm import identity
+    from kvmesh.engines.vllm import identity, media
 
 
 def test_an_image_has_one_name_wherever_its_model_lies(tmp_path: Path) -> None:
@@ -33,6 +33,7 @@ def test_an_image_has_one_name_wherever_its_model_lies(tmp_path: Path) -> None:
         [found] = ProcessorInputs([1], items).get_mm_hashes(str(path), "sha256")["image"]
         return found
 
+    media.name_models_by_content()  # this process may have imported the connector before vLLM
     assert name("here", b"1") == name("there", b"1")
     assert len({name("here", b"1"), name("other", b"2"), name("here", b"1", 9)}) == 3
 
@@ -56,7 +57,7 @@ from vllm.multimodal.processing.inputs import ProcessorInputs
 print(ProcessorInputs.get_mm_hashes.__code__.co_filename)
 """
     ran = subprocess.run([sys.executable, "-c", inside], capture_output=True, text=True, timeout=100)
-    assert ran.stdout.endswith("engines/vllm/media.py\n"), ran.stderr[-2000:]
+    assert ran.stdout.endswith("engines/vllm/internals.py\n"), ran.stderr[-2000:]
 
 
 def test_the_transformers_backend_has_its_own_revision(tmp_path: Path) -> None:
