@@ -92,14 +92,15 @@ class Front(NamedTuple):
 
     def cpu_s(self) -> float:
         """Of all its threads."""
-        return float(sum(self.process.cpu_times()[:2]))
+        return time.clock_gettime(~self.process.pid << 3 | 2)  # clock_getcpuclockid(3); /proc has only ticks
 
 
 class Site:
     """The engines, and the routers that a section starts."""
 
     def __init__(self, stack: AsyncExitStack, mesh: kvmesh.Mesh) -> None:
-        self._engines: list[str] = []
+        self.engines: list[str] = []
+        """Their URLs."""
         self._stack = stack
         self._mesh = mesh
         self._folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvmesh-bench-"))
@@ -111,16 +112,16 @@ class Site:
         url = f"http://127.0.0.1:{(port := free_port())}"
         arguments = [str(mesh.socket), str(port), "stores" if stores else "forgets"]
         await self._start([sys.executable, "-m", "benchmarks.reporting_engine", *arguments], f"{url}/health")
-        self._engines.append(url)
+        self.engines.append(url)
 
-    async def router(self) -> Front:
-        """A new ``kvmesh router`` that is ready."""
+    async def router(self, *more_flags: str, module: str = "kvmesh.cli") -> Front:
+        """A new ``kvmesh router`` that is ready. `module` is started in place of the command."""
         port, http_port = free_port(), free_port()
         flags = ["--join", self._mesh.nodes()["nodes"][0]["gossip_address"], "--state-dir", self._folder]
         flags += ["--port", str(port), "--http-port", str(http_port), "--mesh-port", "0", "--gossip-port", "0"]
         flags += ["--name", f"r{port}", "--log-level", "error", "--shutdown-s", "0"]
         process = await self._start(
-            [sys.executable, "-m", "kvmesh.cli", "router", *flags], f"http://127.0.0.1:{http_port}/readyz"
+            [sys.executable, "-m", module, "router", *flags, *more_flags], f"http://127.0.0.1:{http_port}/readyz"
         )
         return Front(f"http://127.0.0.1:{port}", process)
 
@@ -132,7 +133,7 @@ class Site:
         url = f"http://127.0.0.1:{(port := free_port())}"
         flags = ["--host", "127.0.0.1", "--port", str(port), "--policy", "cache_aware", "--log-level", "error"]
         flags += ["--prometheus-host", "127.0.0.1", "--prometheus-port", str(free_port())]
-        flags += ["--worker-urls", *self._engines]
+        flags += ["--worker-urls", *self.engines]
         command = [str(VLLM_PYTHON), "-m", "vllm_router.launch_router", *flags]
         return Front(url, await self._start(command, f"{url}/v1/models"))
 
@@ -154,7 +155,7 @@ class Site:
     async def tokenized(self) -> int:
         """The prompts that all engines have tokenized."""
         count = 0
-        for url in self._engines:
+        for url in self.engines:
             async with self._client.get(f"{url}/health") as response:
                 count += (await response.json())["tokenized"]
         return count

@@ -2,7 +2,7 @@
 
 It stands in front of an engine that costs next to nothing, beside nginx, which passes the same requests on. The router
 does all that it does for a real engine: it asks for the prompt's tokens, names its chunks, and chooses between two
-nodes. Client, engine, router and nginx share this machine's cores.
+nodes. Client, engine, router and nginx share this machine's cores. `router_fleet` has the sections for large fleets.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import psutil  # type: ignore[import-untyped]
 
+from benchmarks import router_fleet
 from benchmarks.agents import Agent, agents, space
 from benchmarks.figures import Figure, Skip, in_turns, main, percentile
 from benchmarks.stub_engine import END
@@ -37,7 +38,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.transport.limits import MIB
 from tests.support.ports import free_port
 
@@ -292,4 +293,5 @@ def decisions(rounds: int) -> list[Figure]:
 
 
 if __name__ == "__main__":
-    main({"latency": latency, "breaks": breaks, "streams": streams, "memory": memory, "decisions": decisions}, TITLE)
+    sections = {"latency": latency, "breaks": breaks, "streams": streams, "memory": memory, "decisions": decisions}
+    main(sections | router_fleet.SECTIONS, TITLE)

@@ -14,22 +14,23 @@ from typing import Final
 PIECES: Final = 10
 _HEAD: Final = b"HTTP/1.1 200 OK\r\nContent-Type: %s\r\n%s\r\n\r\n"
 _EVENT: Final = b'data: {"choices":[{"index":0,"delta":{"content":"word"}}]}\n\n'
-_PIECE: Final = b"%x\r\n%s\r\n" % (len(_EVENT), _EVENT)
+PIECE: Final = b"%x\r\n%s\r\n" % (len(_EVENT), _EVENT)
 STREAM: Final = _HEAD % (b"text/event-stream", b"Transfer-Encoding: chunked")
 END: Final = b"0\r\n\r\n"
 
 
-def _whole(document: object) -> bytes:
+def whole_response(document: object) -> bytes:
+    """An HTTP response with this JSON."""
     body = json.dumps(document).encode()
     return _HEAD % (b"application/json", b"Content-Length: %d" % len(body)) + body
 
 
 async def _serve(tokens: int) -> None:
     answers = {
-        b"/tokenize": _whole({"count": tokens, "tokens": list(range(tokens))}),
-        b"/v1/models": _whole({"object": "list", "data": [{"id": "m"}]}),
+        b"/tokenize": whole_response({"count": tokens, "tokens": list(range(tokens))}),
+        b"/v1/models": whole_response({"object": "list", "data": [{"id": "m"}]}),
     }
-    missing = _whole({}).replace(b"200 OK", b"404 Not Found")
+    missing = whole_response({}).replace(b"200 OK", b"404 Not Found")
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -43,11 +44,11 @@ async def _serve(tokens: int) -> None:
                 elif query:
                     writer.write(STREAM)
                     for _ in range(PIECES):
-                        writer.write(_PIECE)
+                        writer.write(PIECE)
                         await asyncio.sleep(float(query))
                     writer.write(END)
                 else:
-                    writer.write(STREAM + _PIECE * PIECES + END)
+                    writer.write(STREAM + PIECE * PIECES + END)
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 

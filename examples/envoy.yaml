@@ -32,6 +32,8 @@ static_resources:
   clusters:
     - name: kvmesh
       type: STRICT_DNS
+      circuit_breakers: &many_streams # Envoy's default is 1,024, beyond which it fails requests
+        thresholds: [{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}]
       load_assignment:
         cluster_name: kvmesh
         endpoints:
@@ -43,5 +45,6 @@ static_resources:
           explicit_http_config: {http2_protocol_options: {}}
     - name: engines # the address is that of a header, which the router sets
       type: ORIGINAL_DST
+      circuit_breakers: *many_streams
       lb_policy: CLUSTER_PROVIDED
       original_dst_lb_config: {use_http_header: true, http_header_name: x-gateway-destination-endpoint}

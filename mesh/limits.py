@@ -40,3 +40,5 @@ BODY_MEMORY_BYTES_DEFAULT: Final = 512 << 20
 METRICS_MODELS_MAX: Final = 32
 """Models that have metrics of their own. Further ones count as `OTHER_MODELS`."""
 OTHER_MODELS: Final = "other"
+STALL_TIMEOUT_S_DEFAULT: Final = 120.0
+"""How long a router keeps the streams of an engine that has stalled. Compiling a kernel stalls an engine, too."""

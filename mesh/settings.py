@@ -21,6 +21,7 @@ from kvmesh.limits import (
     BODY_MEMORY_BYTES_DEFAULT,
     EXTENT_ALIGNMENT_BYTES,
     PREFILL_TOKENS_MIN_DEFAULT,
+    STALL_TIMEOUT_S_DEFAULT,
 )
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.nixl.settings import NIXL_DEFAULTS, NixlSettings, has_rdma
@@ -292,10 +293,14 @@ class RouterSettings(NodeSettings):
     second_copies: bool = True
     analyses_breaks: bool = True
     sort_tools: bool = False
+    stall_timeout_s: float = STALL_TIMEOUT_S_DEFAULT
+    """After so long, the streams of an engine that has stalled are ended."""
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)
         parse_port(str(self.port), flag="--port")
+        if not self.stall_timeout_s > 0:
+            raise SettingsError(f"--stall-timeout {self.stall_timeout_s}: use a number of seconds above 0")
         if not self.max_wait_s > 0:
             raise SettingsError(f"--max-wait {self.max_wait_s}: use a number of seconds above 0")
         if self.prefill_tokens < 0:

@@ -175,10 +175,11 @@ def locate(*, prompt: PromptFlags, key: Keys = None, cluster: ClusterFlags) -> i
 
 
 def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
-    """Show which node has the lowest expected TTFT for a prompt.
+    """Show the best node for a prompt, with each node's expected TTFT.
 
     The estimate is the queue time at the node's engines, plus fetching the cached prefix, plus prefill of the rest.
-    "~" marks values that are assumed because nothing has been measured yet.
+    "~" marks values that are assumed because nothing has been measured yet. The lowest score in the second table wins:
+    it also counts what the request costs others.
 
     vLLM and SGLang report their namespace to the agent. For other engines, pass --space.
     """
@@ -201,12 +202,17 @@ def route(*, prompt: PromptFlags, cluster: ClusterFlags) -> int:
     else:
         columns = [Column("node", name=True), *(Column(name, number=True) for name in (*ROUTE_PARTS, "total"))]
         print_table(columns, [_route_row(one) for one in document["candidates"]])
+        _print_scores(document["candidates"])
         print_line("")
         print_line(printable(f"{document['node']}: {document['reason']}"))
     return 0 if document["node"] is not None else 1
 
 
 ROUTE_PARTS = ("queue", "fetch", "prefill")
+SCORE_TERMS = {
+    "queue_s": "queue", "transfer_s": "+ transfer", "prefill_s": "+ prefill", "gpu_copy_s": "+ GPU copy",
+    "decode_s": "+ decode", "total_s": "= score",
+}  # fmt: skip
 
 
 def _nodes_for(model: str, client: ClusterClient) -> list[str]:
@@ -217,6 +223,15 @@ def _nodes_for(model: str, client: ClusterClient) -> list[str]:
         return []
     models = {node["name"]: {one["model"] for one in node.get("engines", ())} for node in client.nodes()["nodes"]}
     return [node for node, names in models.items() if not names or names - others]
+
+
+def _print_scores(candidates: list[Document]) -> None:
+    """The weighted terms whose lowest sum decides. Older nodes do not report them."""
+    if all("score" in one for one in candidates):
+        columns = [Column("node", name=True), *(Column(name, number=True) for name in SCORE_TERMS.values())]
+        rows = [[one["node"], *(human_duration(one["score"][term]) for term in SCORE_TERMS)] for one in candidates]
+        print_line("")
+        print_table(columns, rows)
 
 
 def _route_row(candidate: Document) -> list[str]:

@@ -38,6 +38,7 @@ SPECIAL_TYPES: Types = {
     "keep_share": (float, int, str),
     "shutdown_s": (float, int, str),
     "max_wait": (float, int, str),
+    "stall_timeout": (float, int, str),
 }
 """The types that do not follow from the flag."""
 WORDS = {str: "a string", bool: "true or false", int: "an integer", float: "a number", list: "a list of strings"}

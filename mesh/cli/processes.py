@@ -11,7 +11,12 @@ from typing import Annotated
 import typer
 
 from kvmesh.cli.node_flags import AgentNodeFlags, Config, NodeFlags, OutputFlags, flag, split_addresses
-from kvmesh.limits import ARENA_BYTES_DEFAULT, BODY_MEMORY_BYTES_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
+from kvmesh.limits import (
+    ARENA_BYTES_DEFAULT,
+    BODY_MEMORY_BYTES_DEFAULT,
+    PREFILL_TOKENS_MIN_DEFAULT,
+    STALL_TIMEOUT_S_DEFAULT,
+)
 from kvmesh.settings import (
     ROUTER_PORT_DEFAULT,
     TRANSPORTS,
@@ -241,6 +246,10 @@ def router(
             help="Reject a request with status 429 if it would queue longer than this at every engine.",
         ),
     ] = None,
+    stall_timeout: Annotated[
+        float,
+        flag("--stall-timeout", metavar="SECONDS", help="End the streams of an engine that has stalled for this long."),
+    ] = STALL_TIMEOUT_S_DEFAULT,
     prefill_tokens: Annotated[
         int,
         flag(
@@ -288,6 +297,7 @@ def router(
         port=parse_port(port, flag="--port"),
         backends=split_addresses(backend),
         max_wait_s=inf if max_wait is None else max_wait,
+        stall_timeout_s=stall_timeout,
         gateway_port=None if gateway_port is None else parse_port(gateway_port, flag="--gateway-port"),
         gateway_tls=gateway_tls,
         prefill_tokens=prefill_tokens,

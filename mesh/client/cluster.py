@@ -48,8 +48,9 @@ class ClusterClient(ABC):
         nodes: Sequence[str] = (),
         will_send: bool = True,
     ) -> dict[str, Any]:
-        """The node with the lowest expected TTFT for a prompt: `{"node", "reason", "candidates": [{"node", "queue_s",
-        "fetch_s", "prefill_s", "total_s", "assumed", …}]}`. `node` is None if no agent responds.
+        """The best node for a prompt: `{"node", "reason", "candidates": [{"node", "queue_s", "fetch_s", "prefill_s",
+        "total_s", "score", "assumed", …}]}`. `total_s` is the expected TTFT, and the lowest `score["total_s"]` wins.
+        `node` is None if no agent responds.
 
         `tokens`: the prompt length, by default that of `chain`. `nodes`: the candidates, by default all agents.
         `will_send`: you will send the prompt to that node, so later routing counts it as load.

@@ -21,8 +21,7 @@ from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.reasons import Reason
 from kvmesh.queries.local_node import LocalNode
 from kvmesh.queries.misses import MissReasons
-from kvmesh.routing.node_selector import BYTES_PER_S_ASSUMED
-from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
+from kvmesh.routing import parameters
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import CallerError
 
@@ -69,7 +68,7 @@ class Explainer:
     ) -> list[dict[str, Any]]:
         """What a get would do with each chunk: "use" it if it is here, "fetch" it, or let the engine "compute" it."""
         rate = wanted.prefill_tokens_per_s
-        computing_s = prefill_s(wanted.chunk_tokens, rate or PREFILL_TOKENS_PER_S_ASSUMED)
+        computing_s = prefill_s(wanted.chunk_tokens, rate or parameters.DEFAULT.prefill_tokens_per_s)
         fetches = _fetches(estimate, wanted.size_bytes)
         missing = set(estimate.missing)
         runs = (self._discovery.map if self._local is None else self._local.directory).runs
@@ -115,6 +114,6 @@ def _fetches(estimate: Estimate, size_bytes: int) -> dict[int, tuple[float, bool
     indexes, begin_s = iter(estimate.to_fetch), estimate.rtt_s
     for count, rate in estimate.stretches:
         for index in islice(indexes, count):
-            found[index] = fetch_s(size_bytes, rate or BYTES_PER_S_ASSUMED, begin_s), rate is not None
+            found[index] = fetch_s(size_bytes, rate or parameters.DEFAULT.link_bytes_per_s, begin_s), rate is not None
             begin_s = 0.0
     return found

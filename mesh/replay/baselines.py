@@ -9,16 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvmesh.replay.replay import Job, Policy, Replay
-from kvmesh.routing.node_selector import Cost
+from kvmesh.routing.score import Cost
 
 SGLANG_CACHE_THRESHOLD: Final = 0.3
 SGLANG_BALANCE_REQUESTS: Final = 64
 SGLANG_BALANCE_RATIO: Final = 1.5
-
-
-def ours(replay: Replay, _job: Job, costs: Sequence[Cost]) -> Cost:
-    """The node that gives the first token soonest, by `kvmesh.routing.node_selector`."""
-    return replay.selector.choose(costs)
 
 
 def round_robin(replay: Replay, _job: Job, costs: Sequence[Cost]) -> Cost:
@@ -81,14 +76,19 @@ def lmetric(replay: Replay, job: Job, costs: Sequence[Cost]) -> Cost:
     return _lowest(replay, costs, product)
 
 
+def _among_all(choose: Callable[[Replay, Job, Sequence[Cost]], Cost]) -> Policy:
+    """`choose` gets the costs on all nodes, in their order."""
+    return lambda replay, job: choose(replay, job, replay.weigh(job, replay.nodes.values()).costs)
+
+
 POLICIES: Final[dict[str, Policy]] = {
-    "kvmesh": ours,
-    "round-robin": round_robin,
-    "least-loaded": least_loaded,
-    "longest-prefix": longest_prefix,
-    "dynamo": dynamo,
-    "sglang": sglang,
-    "lmetric": lmetric,
+    "kvmesh": Replay.route,
+    "round-robin": _among_all(round_robin),
+    "least-loaded": _among_all(least_loaded),
+    "longest-prefix": _among_all(longest_prefix),
+    "dynamo": _among_all(dynamo),
+    "sglang": _among_all(sglang),
+    "lmetric": _among_all(lmetric),
 }
 
 

@@ -14,13 +14,14 @@ node's memory and the GPU; the delay of the map. No I/O, no clock; the random so
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count, pairwise, takewhile
-from math import ceil
+from math import ceil, inf
 from random import Random
 from statistics import fmean
 from typing import Annotated, Any, Final
@@ -29,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.journal.departures import DepartureLog
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.fetch.price import PRICE_SHARE, PrefillCost, prefill_work
@@ -40,9 +42,14 @@ from kvmesh.replay.disk import SimulatedDisk
 from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.spill import SimulatedSpiller
 from kvmesh.routing.account import EngineAccount, SentRequest
-from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.node_selector import Candidate, Cost, NodeSelector
+from kvmesh.routing.history import EngineId
+from kvmesh.routing.loads import LOAD_FRESH_S, NodeLoad
+from kvmesh.routing.memory_pressure import MemoryPressure
+from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
+from kvmesh.routing.score import Candidate, Cost
+from kvmesh.routing.shortlist import Shortlist
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import page_aligned
@@ -157,8 +164,13 @@ class Node:
         self.is_computing = False
         self.link = link
         self.busy_s = 0.0
-        self.account = EngineAccount()
+        self.account = EngineAccount(has_cache=False)
         """What a router knows of its engine."""
+        self.engine = EngineId(name, "", 0)
+        self.pressure = MemoryPressure()
+
+        report = EngineReport(slots=sys.maxsize, prefill_slowdown=machine.prefill_slowdown)
+        self.load = NodeLoad(prefill_tokens_per_s=machine.prefill_tokens_per_s, report=report)
 
     @property
     def requests(self) -> int:
@@ -166,31 +178,48 @@ class Node:
         return len(self.account.open)
 
 
-Policy = Callable[["Replay", Job, Sequence[Cost]], Cost]
-"""Selects one of the costs, which are in the order of the nodes."""
+def _key_of(trace_id: int) -> bytes:
+    """A key whose first bytes look random, as those of a hash do. The factor is odd, so keys are unique."""
+    return (trace_id * 0x9E3779B97F4A7C15 % (1 << 8 * KEY_BYTES)).to_bytes(KEY_BYTES, "little")
+
+
+Policy = Callable[["Replay", Job], Cost]
+"""Selects a node, and returns the job's cost there."""
 
 
 class Replay:
     """One simulation. Call `run` once, then `document`."""
 
-    def __init__(self, nodes: int, capacity_chunks: int, machine: Machine, policy: Policy, random: Random) -> None:
+    def __init__(
+        self,
+        nodes: int,
+        capacity_chunks: int,
+        machine: Machine,
+        policy: Policy,
+        random: Random,
+        parameters: RoutingParameters = DEFAULT,
+    ) -> None:
         self.machine = machine
         self.random = random
-        self.selector = NodeSelector(random, machine.disk_bytes_per_s)
         self.now = 0.0
         self.arrived = 0
         self._policy = policy
+        self._capacity_chunks = capacity_chunks
         entries = nodes * (capacity_chunks + machine.disk_chunks) + machine.cache_nodes * machine.cache_chunks
-        self._map = ClusterMap(random=random, entries_max=entries)
+        self._map = ClusterMap(random=random, entries_max=entries, departures=DepartureLog(self._clock))
         self.nodes = self._new_nodes("n", nodes, capacity_chunks, machine)
         caches = self._new_nodes("c", machine.cache_nodes, machine.cache_chunks, replace(machine, disk_chunks=0))
         self._holders = self.nodes | caches
         for node in self.nodes.values() if caches else ():
             node.spiller = SimulatedSpiller(node, caches, self._map, machine.link_bytes_per_s, self._clock, self._at)
         self._paths = dict.fromkeys(self._holders, machine.link_bytes_per_s)
-        for node in self.nodes.values():  # the engine has no limit of slots, and no cache of its own
-            load = NodeLoad(paths=self._paths, report=EngineReport(slots=sys.maxsize))
-            node.account.correct(load, *machine.prefill)
+        for node in self.nodes.values():
+            node.load.paths = self._paths
+
+        parameters = dataclasses.replace(parameters, disk_bytes_per_s=machine.disk_bytes_per_s)
+        self._routes = PromptRouter(self._map, parameters, random)
+        self._shortlist: Shortlist[Node] | None = None
+        self._reported_at = -inf
         self._by_tenant: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
@@ -235,25 +264,50 @@ class Replay:
             "load": {"mean": fmean(busy) / self._ended_s, "busiest": max(busy) / self._ended_s},
         }
 
+    # --- for policies ------------------------------------------------------------------------------------------------
+    def weigh(self, job: Job, nodes: Iterable[Node]) -> Choice:
+        """The job's cost on each of `nodes`, and kvmesh's choice among them."""
+        return self._routes.weigh(
+            [Option(one.engine, one.load, one.account, job.sent.prompt) for one in nodes], self.now
+        )
+
+    def route(self, job: Job) -> Cost:
+        """As `kvmesh router` decides: in a large cluster among a shortlist, which is renewed with the load reports."""
+        parameters = self._routes.parameters
+        if len(self.nodes) <= parameters.compared_engines_max:
+            return self.weigh(job, self.nodes.values()).best
+
+        def backlog_tokens(node: Node) -> float:
+            queue_tokens = node.account.wait_s(self.now) * self.machine.prefill_tokens_per_s
+            return queue_tokens + node.requests * parameters.decode_tokens
+
+        if self._shortlist is None or self.now - self._reported_at >= LOAD_FRESH_S:
+            self._reported_at = self.now
+            self._shortlist = Shortlist(
+                self.nodes.values(), lambda one: one.name, backlog_tokens, parameters, self.random
+            )
+
+        shortlisted = self._shortlist.for_prompt(job.keys, self._map.runs(job.keys))
+        best = self.weigh(job, dict.fromkeys(shortlisted)).best
+        self._shortlist.taken(self.nodes[best.node])
+        return best
+
     # --- the events of a request -----------------------------------------------------------------------------------
     def _arrive(self, request: TracedRequest, keeps: bool) -> None:
         machine = self.machine
-        keys = [id_.to_bytes(KEY_BYTES, "little") for id_ in request.hash_ids]
+        keys = [_key_of(id_) for id_ in request.hash_ids]
         prompt = ChunkedPrompt(keys, request.input_length, machine.chunk_tokens, machine.chunk_bytes)
         job = Job(request, self.now, keys, SentRequest(prompt, 0.0, is_stream=True), keeps=keeps)
         if request.tenant:
             job.space_id = tag_of(request.tenant).encode().ljust(NAMESPACE_ID_BYTES, b"\0")
-        candidates = [
-            replace(node.account.candidate(node.name, prompt, self.now), gpu_chunks=None)
-            for node in self.nodes.values()
-        ]
-        costs = self.selector.costs(prompt, candidates, self._map.runs(job.keys), self.now)
-        cost = self._policy(self, job, costs)
-        self.selector.sent(job.keys, cost, self.now)
+        cost = self._policy(self, job)
         self.arrived += 1
         self._blocks += len(job.keys)
         node = self.nodes[cost.node]
         job.sent.prefill_s = cost.prefill_s
+        job.sent.prompt = prompt._replace(
+            keys=keys[: self._capacity_chunks]
+        )  # these engines have no cache for the rest
         node.account.add(job.sent, self.now)
         node.waiting.append(job)
         self._go_on(node)
@@ -281,7 +335,8 @@ class Replay:
         machine, runs = self.machine, self._map.runs(job.keys, exclude=(node.name,))
         own = sum(1 for _ in takewhile(lambda key: key in node.disk or node.store.get(key), job.keys[job.have :]))
         one = Candidate(node.name, 0, machine.prefill_tokens_per_s, self._paths, slowdown=machine.prefill_slowdown)
-        plan = self.selector.plan(job.sent.prompt, one, job.have, job.have + own, self.selector.sources(runs))
+        selector = self._routes.selector
+        plan = selector.plan(job.sent.prompt, one, job.have, job.have + own, selector.sources(runs))
         own_end, read_until_s = job.have + plan.read_chunks, self.now
         if plan.read_chunks:
             read_until_s = node.disk.read_until_s = max(self.now, node.disk.read_until_s) + plan.read_s
@@ -327,6 +382,11 @@ class Replay:
         self._ended_s = job.sent.begun_at = self.now
         if job.request.tenant is not None:
             self._by_tenant[job.request.tenant].update(blocks=len(job.keys), hits=job.have)
+
+        evicted = sum(1 for _ in takewhile(self._map.departure, job.keys[job.have :]))
+        node.pressure.add(len(job.keys) - job.have, evicted)
+        node.load.evicted_share = node.pressure.evicted_share
+
         self._store(node, job, len(job.keys))
         node.store.drop_owner(job)
         self._at(self.now + job.request.output_length * self.machine.output_token_s, partial(self._done, node, job))

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.replay.link import SimulatedLink
-from kvmesh.routing.node_selector import RTT_S
+from kvmesh.routing import parameters
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.spill import SpillPlanner
 from kvmesh.store.store import Store
@@ -95,4 +95,6 @@ class SimulatedSpiller:
                 self._next()
 
         cache.is_receiving = True
-        self._node.link.send(RTT_S + sum(one.size_bytes for one in copies) / self._bytes_per_s, inf, on_end)
+        self._node.link.send(
+            parameters.DEFAULT.rtt_s + sum(one.size_bytes for one in copies) / self._bytes_per_s, inf, on_end
+        )

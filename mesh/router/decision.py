@@ -6,9 +6,8 @@ No I/O but the log: a decision needs only the cluster index and the agents' last
 from __future__ import annotations
 
 import logging
-import random
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
@@ -17,22 +16,22 @@ from aiohttp import web
 
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT, PREFILL_TOKENS_MIN_DEFAULT
 from kvmesh.protocol.prompt_tags import PromptTag
-from kvmesh.router.affinity import EngineAffinity, by_open_requests
+from kvmesh.router.candidates import Candidates
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import SentTurn
-from kvmesh.router.pool import EnginePool
+from kvmesh.router.pool import MODELS_KEPT_MAX, EnginePool
 from kvmesh.router.prefill_choice import Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
-from kvmesh.router.statistics import Statistics
+from kvmesh.router.statistics import LOGGED_CHARS_MAX, Statistics
 from kvmesh.router.stored_responses import StoredResponses
 from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.routing.account import SentRequest
 from kvmesh.routing.history import History, PromptHistories
-from kvmesh.routing.home import Home, home_of
-from kvmesh.routing.loads import NO_LOAD, NodeLoad
-from kvmesh.routing.node_selector import BYTES_PER_S_ASSUMED, Cost
+from kvmesh.routing.home import Home
+from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
-from kvmesh.routing.route import PromptRouter, loads_of, prompt_maker, prompts_of, reason
+from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
+from kvmesh.routing.route import prompt_maker, reason
 
 FOREIGN_FRESH_S: Final = 600.0
 """A prompt that another router has sent to an engine longer ago is not taken to be in that engine's GPU cache."""
@@ -82,8 +81,9 @@ class EngineSelector:
         """Called after a response, with its node, the one that should get a second copy of its prompt, and its tag."""
         self._engines, self._routes, self._prefetch, self._statistics = engines, routes, prefetch, statistics
         self._max_wait_s, self._prefill_tokens_min = max_wait_s, prefill_tokens_min
-        self._affinity = EngineAffinity(engines)
-        self._prefills = PrefillChooser(engines, routes, self._affinity, max_wait_s)
+        self._prefills = PrefillChooser(engines, routes, max_wait_s)
+        self._candidates: dict[str, Candidates] = {}
+        """By model: those of the last decision."""
         self._warnings = ThrottledLog(log)
 
     def select(
@@ -113,14 +113,16 @@ class EngineSelector:
         if not engines:
             return None
 
-        home = _home_of(request, engines)
+        candidates = self._candidates_of(request.model, engines)
+        home = candidates.home_of(request)
         if request.is_inference and any(engine.node in self._engines.loads for engine in engines):
-            decision, kind = self._weigh(request, engines, excluded, home, disaggregates=disaggregates)
+            decision, kind = self._weigh(request, candidates, excluded, home, disaggregates=disaggregates)
         else:
-            decision, kind = self._least_busy(request, engines, home), "load_only"
+            decision, kind = self._without_reports(request, candidates, home), "load_only"
         if not isinstance(decision, Decision):
             return decision
 
+        candidates.taken(decision.engine)
         if holder is not None:
             decision, kind = decision._replace(reason="it has the stored response", blind_cause=""), "stored_response"
         if request.is_inference:
@@ -134,10 +136,23 @@ class EngineSelector:
         url = self.stored.url_of(request.response_id) if request.response_id else None
         return next((engine for engine in self._engines.all() if engine.url == url), None) if url else None
 
+    def _candidates_of(self, model: str, engines: list[Engine]) -> Candidates:
+        """The pool returns the same list for a large fleet as long as nothing has changed."""
+        known = self._candidates.get(model)
+        if known is not None and known.engines is engines:
+            return known
+
+        if len(self._candidates) >= MODELS_KEPT_MAX:
+            self._candidates.clear()
+        candidates = Candidates(self._engines, self._routes, model, engines)
+        if len(model) <= LOGGED_CHARS_MAX:
+            self._candidates[model] = candidates
+        return candidates
+
     def _weigh(
         self,
         request: InferenceRequest,
-        engines: list[Engine],
+        candidates: Candidates,
         excluded: Collection[Engine],
         home: Home | None,
         *,
@@ -148,21 +163,23 @@ class EngineSelector:
         prompt_for = prompt_maker(request, length)
         history = request.history
         if history is not None:
-            self._account_for_other_routers(history, engines, prompt_for)
+            self._account_for_other_routers(history, candidates.engines, prompt_for)
 
         conversation = b"" if history is None else history.hashes.conversation
-        candidates = self._affinity.by_node(engines, prompt_for, self._max_wait_s, home, conversation)
-        loads = loads_of(candidates, self._engines.loads_of(candidates))
-        prompts, accounts = prompts_of(prompt_for, loads), {node: one.account for node, one in candidates.items()}
-        prompt, best, costs = self._routes.weigh(
-            prompts, accounts=accounts, will_send=False, max_wait_s=self._max_wait_s, home=home
+        engines, options = candidates.options(prompt_for, home)
+        choice = self._routes.weigh(
+            options, time.monotonic(), max_wait_s=self._max_wait_s, home=home, conversation=conversation
         )
+        engine, prompt, best = engines[choice.index], options[choice.index].prompt, choice.best
         if best.queue_s > self._max_wait_s:
-            return self._too_busy("engine", min(cost.queue_s for cost in costs)), ""
+            return self._too_busy("engine", min(cost.queue_s for cost in choice.costs)), ""
 
-        engine, note, prefill = candidates[best.node], "", None
+        note, prefill = "", None
         may_split = disaggregates and self._engines.has_roles and request.may_disaggregate
-        if may_split and (uncached := self._routes.uncached_tokens(prompt, best)) > self._prefill_tokens_min:
+        if (
+            may_split
+            and (uncached := self._routes.uncached_tokens(options[choice.index], best)) > self._prefill_tokens_min
+        ):
             prefill = self._prefills.choose(request.model, prompt_for, engine, excluded, best.prefill_s)
             if not isinstance(prefill, Prefill) and prefill.why:
                 if prefill.queue_s > self._max_wait_s and engine.role == "decode":
@@ -173,7 +190,8 @@ class EngineSelector:
             self._prefetch(best.node, prompt)
 
         estimate = "; estimated" if request.is_estimated else ""
-        chunked = [one for one, _ in prompts if one is not prompt]
+        prompts = {id(option.prompt): option.prompt for option in options}.values()
+        chunked = [one for one in prompts if one is not prompt]
         if isinstance(prefill, Prefill):
             if prefill.cost.fetch_chunks:
                 self._prefetch(prefill.engine.node, prefill.prompt)
@@ -183,14 +201,13 @@ class EngineSelector:
             return Decision(engine, why, prefill.cost.total_s, prefill.for_request(), work, turn), "disaggregated"
 
         work = SentRequest(prompt.for_account(), best.prefill_s, request.is_stream)
-        self._routes.sent(work.prompt, best, loads[best.node])
         turn = self._sent_turn(request, [*chunked, prompt], engine)
-        if self.copy_session is not None and turn is not None and engine.reports_keys:
-            peers = next(group for one, group in prompts if one is prompt)
-            if target := _second_node(prompt, best, costs, peers):
-                work.on_served = partial(self.copy_session, best.node, target, turn.tag.prompt)
+        wants_copy = self.copy_session is not None and engine.reports_keys
+        target = self._second_node(options, choice) if wants_copy else ""
+        if self.copy_session is not None and turn is not None and target:
+            work.on_served = partial(self.copy_session, best.node, target, turn.tag.prompt)
 
-        if request.is_blind or all(one.space is None for one, _ in prompts):
+        if request.is_blind or all(one.space is None for one in prompts):
             cause = (request.fallback or "no_text") if request.is_blind else "no_namespace"
             why = f"load only; {cause.replace('_', ' ')}{note}"
             return Decision(engine, why, best.total_s, None, work, turn, cause), "load_only"
@@ -243,17 +260,21 @@ class EngineSelector:
         why = f"every {kind} has too many requests waiting: try again later"
         return refusal(429, why, retry_after_s=queue_s - self._max_wait_s)
 
-    def _least_busy(
-        self, request: InferenceRequest, engines: list[Engine], home: Home | None
+    def _without_reports(
+        self, request: InferenceRequest, candidates: Candidates, home: Home | None
     ) -> Decision | web.Response:
-        if request.is_inference:
-            for engine in engines:
-                engine.account.correct(NO_LOAD, inf)
-            waits = {engine: engine.account.wait_s(time.monotonic()) for engine in engines}
-            if not (engines := [engine for engine in engines if waits[engine] <= self._max_wait_s]):
-                return self._too_busy("engine", min(waits.values()))
+        """No prefill rate is known, so only the open requests and a conversation's home decide."""
+        prompt = ChunkedPrompt((), 1 if home is None else max(home.served_tokens, home.slack_tokens, 1))
+        max_wait_s = self._max_wait_s
+        engines, options = candidates.options(lambda _: prompt, home)
+        if not request.is_inference:
+            engine = min(engines, key=lambda one: (one.running_requests, self._routes.random.random()))
+        else:
+            choice = self._routes.weigh(options, time.monotonic(), max_wait_s=max_wait_s, home=home)
+            if choice.best.queue_s > max_wait_s:
+                return self._too_busy("engine", min(cost.queue_s for cost in choice.costs))
+            engine = engines[choice.index]
 
-        engine = by_open_requests(engines, home)
         why = f"load only; fewest open requests: {engine.running_requests}"
         if home is not None and engine.id == home.engine:
             why = f"load only; the conversation's engine, with {engine.running_requests} open requests"
@@ -261,21 +282,21 @@ class EngineSelector:
         work = SentRequest(ChunkedPrompt((), 0), 0.0, request.is_stream)
         return Decision(engine, why, work=work, turn=self._sent_turn(request, (), engine), blind_cause="no_agent")
 
+    def _second_node(self, options: Sequence[Option], choice: Choice) -> str:
+        """The other node of this namespace that has most of the prompt; empty if it could fetch the rest quickly."""
+        prompt, node = options[choice.index].prompt, choice.best.node
+        others = {
+            cost.node: (cost, option.load)
+            for option, cost in zip(options, choice.costs, strict=True)
+            if option.prompt is prompt and cost.node != node
+        }
+        if not (prompt.keys and prompt.is_local and others):
+            return ""
 
-def _home_of(request: InferenceRequest, engines: Sequence[Engine]) -> Home | None:
-    if request.history is None:
-        return None
-    unreporting = [engine.id for engine in engines if not engine.reports_keys]
-    return home_of(request.history, [engine.id for engine in engines], unreporting)
-
-
-def _second_node(prompt: ChunkedPrompt, best: Cost, costs: Sequence[Cost], peers: Mapping[str, NodeLoad]) -> str:
-    """The other node among `peers` that has most of the prompt; empty if it could fetch the rest quickly."""
-    if not (prompt.keys and prompt.is_local) or not (
-        others := [cost for cost in costs if cost is not best and cost.node in peers]
-    ):
-        return ""
-    # In quarters of the prompt, so that a common system prompt does not draw all copies to one node.
-    second = max(others, key=lambda cost: 4 * cost.held_chunks // cost.chunks + random.random())  # noqa: S311
-    bytes_per_s = peers[second.node].paths.get(best.node) or BYTES_PER_S_ASSUMED
-    return second.node if (second.chunks - second.held_chunks) * prompt.chunk_bytes > SLOW_MOVE_S * bytes_per_s else ""
+        # In quarters of the prompt, so that a common system prompt does not draw all copies to one node.
+        second, load = max(
+            others.values(), key=lambda one: 4 * one[0].held_chunks // one[0].chunks + self._routes.random.random()
+        )
+        missing_bytes = (second.chunks - second.held_chunks) * prompt.chunk_bytes
+        bytes_per_s = load.paths.get(node) or self._routes.parameters.link_bytes_per_s
+        return second.node if missing_bytes > SLOW_MOVE_S * bytes_per_s else ""

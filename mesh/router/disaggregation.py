@@ -21,7 +21,7 @@ import msgspec
 
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Handover, handover_in
 from kvmesh.router.engine import Attempt
-from kvmesh.router.pool import UNREACHABLE, is_own_fault
+from kvmesh.router.pool import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
 from kvmesh.router.throttled_log import ThrottledLog
@@ -113,10 +113,11 @@ class DisaggregatedRequest:
         with Attempt(engine, self._model, self._prefill.work) as attempt:
             self._scope.callback(lambda: attempt.blame() if self._is_decoding else None)  # so the request is valid
             try:
-                answer, data = await send(body)
-                async with answer:
-                    attempt.begin(answer.status, answer.headers)
-                    attempt.feed(data := data + await answer.content.read())
+                async with attempt.watched(may_move=lambda: True):  # the decode engine can prefill
+                    answer, data = await send(body)
+                    async with answer:
+                        attempt.begin(answer.status, answer.headers)
+                        attempt.feed(data := data + await answer.content.read())
                 fault = "it does not share its KV cache: see its log" if answer.ok else f"status {answer.status}"
                 handover = self._read_response(data) if answer.ok else None
             except asyncio.CancelledError:
@@ -133,7 +134,7 @@ class DisaggregatedRequest:
                 if not is_own_fault(error):
                     attempt.broken = fault
                     if isinstance(error, UNREACHABLE):
-                        engine.unreachable(fault)
+                        engine.unreachable(fault, is_cut_off=is_cut_off(error))
         if handover is None:  # a prefill that has succeeded signals its own end, after its last save
             self._signal(expected.node, expected.id)
         self.has_failed = handover is None

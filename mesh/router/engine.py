@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from math import inf
 from typing import Self
 
-from kvmesh.router.engine_state import EngineState
+from kvmesh.router.engine_state import EngineState, Verdict
 from kvmesh.router.response_reader import ResponseReader
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.history import EngineId
@@ -50,6 +52,10 @@ class Engine:
     """It takes tags, and its agent responds."""
     is_backend: bool = False
     """``--backend`` names it, and no agent."""
+    is_new: bool = True
+    """It has not listed its models since it was found, or was down."""
+    watchers: set[Callable[[Verdict], None]] = field(default_factory=set)
+    """Of the open requests that this router can end."""
 
     @property
     def id(self) -> EngineId:
@@ -79,9 +85,20 @@ class Engine:
         """The name under which failures count. Only adapters have their own: clients may invent any."""
         return model if model in self.models and model not in self.base_models else ""
 
-    def unreachable(self, fault: str) -> None:
-        """A connection has failed."""
-        self.state.checked(fault, time.monotonic(), is_gone=True)
+    def unreachable(self, fault: str, *, is_cut_off: bool = False) -> None:
+        """A connection has failed. `is_cut_off`: see `EngineState.checked`."""
+        self.state.checked(fault, time.monotonic(), is_gone=True, is_cut_off=is_cut_off)
+
+    def give_up_requests(self, now: float, stall_timeout_s: float) -> None:
+        """Tell its open requests if it is known not to answer. Call it at short intervals."""
+        verdict = self.state.verdict(now, stall_timeout_s) if self.watchers else "wait"
+        if verdict != "wait":
+            for watcher in list(self.watchers):
+                watcher(verdict)
+
+
+class GivenUpError(TimeoutError):
+    """The router has stopped waiting for an engine."""
 
 
 class Attempt:
@@ -126,12 +143,37 @@ class Attempt:
     def feed(self, data: bytes) -> None:
         """The next bytes of the response have come."""
         if self.response is not None and self._is_inference and self.response.feed(data):
-            self._work.begun_at = min(self._work.begun_at, now := time.monotonic())
+            now = time.monotonic()
             self.engine.state.generated(now)
+            if now < self._work.begun_at:
+                self._work.begun_at = now
+                self.engine.state.began(self._model, self._work.sent_at, now)
+
+    @asynccontextmanager
+    async def watched(self, may_move: Callable[[], bool]) -> AsyncIterator[None]:
+        """End the block with `GivenUpError` by its engine's verdict. `may_move`: another engine could take the
+        request."""
+
+        def on_verdict(verdict: Verdict) -> None:
+            if verdict == "end" or (not self.has_output and may_move()):
+                self.engine.watchers.discard(on_verdict)
+                deadline.reschedule(0)
+
+        try:
+            async with asyncio.timeout(None) as deadline:
+                self.engine.watchers.add(on_verdict)
+                yield
+        except TimeoutError:
+            if deadline.expired():
+                raise GivenUpError(self.engine.state.why) from None
+            raise
+        finally:
+            self.engine.watchers.discard(on_verdict)
 
     def blame(self) -> None:
         """Count an error before any output against the engine. By itself it does not: the request may be at fault."""
-        if self.fault and not self.has_output and self._is_inference:
+        has_restarted = self.engine.state.started_at > self._work.sent_at
+        if self.fault and not self.has_output and self._is_inference and not has_restarted:
             self._fail()
 
     def __enter__(self) -> Self:
@@ -152,4 +194,4 @@ class Attempt:
 
     def _fail(self) -> None:
         self.engine.failures += 1
-        self.engine.state.failed(self._model, self.fault, time.monotonic())
+        self.engine.state.failed(self._model, self.fault, time.monotonic(), had_output=self.has_output)

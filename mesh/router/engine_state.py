@@ -9,6 +9,17 @@
 | down | a health check or a connection fails | nothing | it passes a check |
 | forgotten | it stays down, and nothing names it | | never: it leaves the pool |
 
+An engine that is known not to answer also loses the requests that it has (`EngineState.verdict`):
+
+| it | requests without output | streams |
+|---|---|---|
+| is unreachable: a connection times out, or finds no route | end | end |
+| reports a stall, refuses connections, or stays down for `STALL_S` | move, if another engine is up | go on |
+| does so for the stall timeout | end | end |
+
+Output shows that it does answer. A server that shuts down refuses connections while it finishes its requests. A pause,
+one late health check or a stall that is only inferred ends nothing.
+
 A probe is a client's request, after a rest that doubles. An HTTP server responds even if its engine is frozen or
 broken, so only generated output or a complete 2xx response to an inference request counts as an answer. An engine may
 fail for one LoRA adapter alone, so failures are counted by model. No I/O, no clock.
@@ -34,9 +45,12 @@ GIVE_UP_S: Final = 1.0
 LEAVING_S: Final = 30.0
 """How long an engine counts as leaving after it has last said so: it may have restarted without its agent."""
 FORGET_S: Final = 300.0
+QUIET_S: Final = 2.0
+"""An engine that has generated output within this time is alive, whatever happens to new connections."""
 
 State = Literal["up", "suspect", "asleep", "leaving", "down", "forgotten"]
 STATES: Final[tuple[State, ...]] = get_args(State)
+Verdict = Literal["wait", "move", "end"]
 
 
 @dataclass(slots=True)
@@ -44,6 +58,8 @@ class _Suspicion:
     why: str
     probe_at: float
     rest_s: float = REST_S
+    ends_with_output_after: float = inf
+    """The first output of a request that was sent after this ends it. Infinite if streams have failed midway."""
 
 
 class EngineState:
@@ -54,7 +70,15 @@ class EngineState:
         self.doubts = 0
         """Errors since its last answer, whether they were its fault or the requests'. Retries go where it is lowest."""
         self._on_change = on_change
+        self.why = ""
+        """The cause of the state."""
+        self.started_at = -inf
+        """When it last came back from a restart."""
         self._fault, self._down_at, self._is_gone = "", inf, False
+        self._is_cut_off = False
+        self._since_step_s = 0.0
+        self._failed_midway: set[str] = set()
+        """The models with a failure after output among those in a row."""
         self._is_asleep = self._is_released = self._is_forgotten = self._reports_stall = False
         self._leaving_until = -inf
         self._failures: dict[str, int] = {}
@@ -69,10 +93,43 @@ class EngineState:
             return self.name == "up"
         return not self._reports_stall and all(now >= one.probe_at for one in self._suspicions_of(model))
 
+    @property
+    def has_stalled(self) -> bool:
+        """It reports that it takes no steps, and is not paused."""
+        return self._reports_stall and self.name == "suspect"
+
+    @property
+    def may_be_stalling(self) -> bool:
+        """It is down, or its last step is long enough ago that a verdict may follow."""
+        return self.name != "asleep" and (self.name == "down" or self._since_step_s >= QUIET_S)
+
+    def verdict(self, now: float, stall_timeout_s: float) -> Verdict:
+        """What becomes of its open requests: see the table above."""
+        quiet_s = now - self._progress_at
+        if self.name == "up" or quiet_s < QUIET_S:
+            return "wait"
+        if self._is_cut_off:
+            return "end"
+        if self._is_asleep or self._is_released:
+            return "wait"
+
+        # A report may be from before the end of a pause, which counts as progress.
+        stalled_s = min(self._since_step_s, quiet_s + QUIET_S) if self._reports_stall else 0.0
+        down_s = 0.0 if now < self._leaving_until else min(now - self._down_at, quiet_s)
+        if max(stalled_s, down_s) >= max(stall_timeout_s, STALL_S):
+            return "end"
+
+        refuses = self._is_gone and now >= self._leaving_until
+        return "move" if refuses or max(stalled_s, down_s) >= STALL_S else "wait"
+
     # --- checks and reports ------------------------------------------------------------------------------------------
-    def checked(self, fault: str, now: float, *, is_gone: bool = False) -> None:
-        """The result of a health check or a connection; no `fault`: it has passed. `is_gone`: nothing listens there."""
+    def checked(self, fault: str, now: float, *, is_gone: bool = False, is_cut_off: bool = False) -> None:
+        """The result of a health check or a connection; no `fault`: it has passed. `is_gone`: no connection could be
+        made. `is_cut_off`: its host has not even refused it."""
+        self._is_cut_off = is_cut_off or (self._is_cut_off and bool(fault) and not is_gone)
         if self._is_gone and not fault:  # it has restarted
+            self.started_at = now
+            self._failed_midway.clear()
             self._failures.clear()
             self._suspicions.clear()
             self._is_released, self._leaving_until, self.doubts = False, -inf, 0
@@ -94,7 +151,8 @@ class EngineState:
     ) -> None:
         """Call at short intervals, with its report if there is one. `is_listed`: a flag or an agent names it."""
         since_step_s = None if report is None else report.since_step_s
-        had_stalled, self._reports_stall = self._reports_stall, (since_step_s or 0.0) >= STALL_S
+        self._since_step_s = since_step_s or 0.0
+        had_stalled, self._reports_stall = self._reports_stall, self._since_step_s >= STALL_S
         if report is not None:
             self._leaving_until = now + LEAVING_S if report.is_leaving else -inf
             if since_step_s is not None and not self._reports_stall and (report.open_requests or had_stalled):
@@ -123,18 +181,30 @@ class EngineState:
         if self.name != "up":
             self._update(now)
 
+    def began(self, model: str, sent_at: float, now: float) -> None:
+        """The first output of a request has arrived. A probe need not finish, which may take minutes."""
+        suspicion = self._suspicions.get(model)
+        if suspicion is not None and sent_at >= suspicion.ends_with_output_after:
+            self.answered(model, now)
+
     def answered(self, model: str, now: float) -> None:
         """A request has ended with output, and without an error."""
         self.doubts = 0
         self._failures.pop(model, None)
+        self._failed_midway.discard(model)
         self._suspicions.pop(model, None)
         self._update(now)
 
-    def failed(self, model: str, why: str, now: float) -> None:
+    def failed(self, model: str, why: str, now: float, *, had_output: bool = False) -> None:
         """A request has failed by the engine's fault."""
         self._failures[model] = self._failures.get(model, 0) + 1
+        if had_output:
+            self._failed_midway.add(model)
+
         if self._failures[model] >= FAILURES_MAX:
-            self._suspicions.setdefault(model, _Suspicion(f"{FAILURES_MAX} failures in a row ({why})", now + REST_S))
+            why = f"{FAILURES_MAX} failures in a row ({why})"
+            suspicion = self._suspicions.setdefault(model, _Suspicion(why, now + REST_S))
+            suspicion.ends_with_output_after = inf if model in self._failed_midway else now
         self._update(now)
 
     def ended(self, sent_at: float, now: float, *, is_stream: bool, is_abandoned: bool) -> None:
@@ -162,7 +232,7 @@ class EngineState:
             ("suspect", next((one.why for one in self._suspicions.values()), "")),
             ("up", "it works again"),
         )
-        name, why = next(one for one in causes if one[1])
+        name, self.why = next(one for one in causes if one[1])
         if name != self.name:
             self.name = name
-            self._on_change(name, why)
+            self._on_change(name, self.why)

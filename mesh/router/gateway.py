@@ -130,7 +130,7 @@ class EndpointPicker:
         exchange.record.model, exchange.record.is_inference = exchange.model, request.is_inference
         excluded = [engine for engine in self._proxy.engines.all() if not _is_ready(engine, exchange.subset)]
         selected = self._proxy.select(request, excluded, disaggregates=True)
-        return self._proxy.no_engine() if selected is None else selected
+        return self._proxy.no_engine(request.model) if selected is None else selected
 
     def _note_body(self, exchange: Exchange, decision: Decision, data: bytes) -> None:
         """Read the response, if the gateway sends it: its output and errors, and a stored response's id."""

@@ -2,7 +2,8 @@
 
 Engines come from ``--backend`` or from agents (`kvmesh agent --engine`). The router polls each engine's models every
 few seconds, so it notices a dead or hung engine before a request goes there. A new or failed engine triggers an
-immediate check of all. Engines that support sleep mode are polled for it each second. Runs on the loop.
+immediate check of all. Engines that support sleep mode are polled for it each second. Checks start a few at a time, so
+that those of a large fleet do not hold up streams. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -13,22 +14,24 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
 from yarl import URL
 
+from kvmesh.limits import STALL_TIMEOUT_S_DEFAULT
 from kvmesh.node.addresses import join_host_port
 from kvmesh.router.engine import Engine
 from kvmesh.router.engine_state import STATES, EngineState, State
 from kvmesh.router.refusal import error_text
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.tagging import TAG_HEADERS
+from kvmesh.routing import parameters
 from kvmesh.routing.loads import NO_LOAD, NO_REPORT, SERVED_KEPT_S, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 
@@ -39,6 +42,11 @@ CONNECT_TIMEOUT_S: Final = 2.0
 MODELS_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * CONNECT_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
 UNREACHABLE: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 """Errors that mean that there is no engine."""
+CHECKS_AT_ONCE: Final = 4
+CHECKS_PAUSE_S: Final = 0.01
+"""Between the starts of so many checks: 512 engines take 1.3 s."""
+MODELS_KEPT_MAX: Final = 64
+"""For how many models the eligible engines of a large fleet are kept between two load reports."""
 LOST_MODELS_MAX: Final = 1024
 KEY_HEADERS: Final = ("authorization", "x-api-key")
 
@@ -62,9 +70,16 @@ class ModelList(msgspec.Struct):
 class EnginePool:
     """All engines."""
 
-    def __init__(self, session: aiohttp.ClientSession, backends: Iterable[tuple[str, str]]) -> None:
-        """`backends`: node and URL of the engines that are always in the pool."""
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        backends: Iterable[tuple[str, str]],
+        stall_timeout_s: float = STALL_TIMEOUT_S_DEFAULT,
+    ) -> None:
+        """`backends`: node and URL of the engines that are always in the pool. `stall_timeout_s`: see
+        `engine_state`."""
         self.session = session
+        self._stall_timeout_s = stall_timeout_s
         self.loads: Mapping[str, NodeLoad] = {}
         """What agents last reported, by node."""
         self.has_roles = False
@@ -76,7 +91,13 @@ class EnginePool:
         self._lost_models: dict[str, float] = {}
         """The models of forgotten engines, and until when they count as known."""
         self._must_check = asyncio.Event()
-        self._reading = asyncio.Lock()
+        self._by_url = _by_url(self._known.values())
+        self._eligible: dict[tuple[str, frozenset[Engine]], list[Engine]] = {}
+        """For a large fleet: the results of `eligible` without probes, until something changes."""
+        self._suspects: set[Engine] = set()
+        self._reading: asyncio.Task[None] | None = None
+        """Reads the engines' models with a client's key."""
+        self._models_read = asyncio.Event()
         self._sleep = SleepProbe()
 
     def update_from_agents(self, loads: Mapping[str, NodeLoad]) -> None:
@@ -100,17 +121,27 @@ class EnginePool:
             engine.reports_keys = bool(engine.tag_header) and load is not None
             engine.is_backend = load is None and key[:2] in self._backends
             engine.state.polled(report, now, is_listed=key in keys, has_agent=load is not None)
+            engine.give_up_requests(now, self._stall_timeout_s)
             is_replaced = key not in keys and (key[1:] in named or (load is not None and engine.url in urls))
             if is_replaced or engine.state.name == "forgotten":
                 del self._known[key]
+                self._suspects.discard(engine)
                 lost = self._lost_models | dict.fromkeys(() if is_replaced else engine.models, now + SERVED_KEPT_S)
                 self._lost_models = dict(list(lost.items())[-LOST_MODELS_MAX:])
             engine.role = (engine.node in loads and loads[engine.node].role_of(engine.url)) or engine.role
         self.has_roles = any(engine.role != "both" for engine in self.all())
+        self._by_url = _by_url(self._known.values())
+        self._eligible.clear()
 
     def _new(self, node: str, url: str, rank: int) -> Engine:
         def on_change(state: State, why: str) -> None:
             self.changes[state] += 1
+            self._eligible.clear()
+            self._suspects = self._suspects | {engine} if state == "suspect" else self._suspects - {engine}
+            if state == "down":
+                engine.is_new = True
+                engine.account.gpu.clear()
+
             level = logging.WARNING if state in ("suspect", "down") else logging.INFO
             log.log(level, "%s on %s is %s: %s", engine.name, node, state, why)
 
@@ -120,10 +151,6 @@ class EnginePool:
     def load_of(self, engine: Engine) -> NodeLoad | None:
         """The engine's load as its agent last reported it; None if that agent does not respond."""
         return None if (load := self.loads.get(engine.node)) is None else load.of(engine.url, engine.rank)
-
-    def loads_of(self, engines: Mapping[str, Engine]) -> dict[str, NodeLoad]:
-        """As `load_of`, by node, for one engine on each node."""
-        return {node: load for node, one in engines.items() if (load := self.load_of(one)) is not None}
 
     def has_working_agent(self, engine: Engine) -> bool:
         """Whether the engine's agent stores and fetches chunks, as a handover needs at both ends."""
@@ -135,11 +162,11 @@ class EnginePool:
 
     def servers(self) -> list[Engine]:
         """One engine for each URL."""
-        return list({engine.url: engine for engine in reversed(self._known.values())}.values())[::-1]
+        return [ranks[0] for ranks in self._by_url.values()]
 
     def ranks_of(self, server: Engine) -> list[Engine]:
         """The engines with the URL of `server`."""
-        return [engine for engine in self._known.values() if engine.url == server.url]
+        return self._by_url.get(server.url, [])
 
     def unavailable_models(self) -> set[str]:
         """The models that this router or an agent has seen, and that no live engine serves."""
@@ -159,16 +186,34 @@ class EnginePool:
 
         Prefers engines known to serve the model, then those whose models are unknown. For a model that nobody has seen,
         all are candidates, and the chosen one returns the error. Engines that are down, then sleeping, then suspect,
-        then prefill-only ones are left out as long as others remain. `may_probe`: see `EngineState`."""
+        then prefill-only ones are left out as long as others remain, and stalled ones always. `may_probe`: see
+        `EngineState`. Do not change the result."""
+        now = time.monotonic() if may_probe else -inf
+        is_probe_due = any(one.state.admits(one.known_name(model), now) for one in self._suspects)
+        if len(self._known) <= parameters.DEFAULT.compared_engines_max or is_probe_due:
+            return self._find_eligible(model, excluded, now)
+
+        key = model, frozenset(excluded)
+        found = self._eligible.get(key) or self._find_eligible(model, key[1], now)
+        if len(self._eligible) < MODELS_KEPT_MAX:
+            self._eligible[key] = found
+        return found
+
+    def why_unavailable(self, model: str) -> str:
+        """Why the last engine of `model` gets no requests, for clients. It names the node, not the address."""
+        engines = [one for one in self.all() if one.may_have(model) and one.state.name != "up"]
+        return f"{engines[-1].node} is {engines[-1].state.name}: {engines[-1].state.why}" if engines else ""
+
+    def _find_eligible(self, model: str, excluded: Collection[Engine], now: float) -> list[Engine]:
         found = self.all()
         if model:
             unknown = (engine for engine in found if not engine.models and engine.is_up)
             serving = [engine for engine in found if model in engine.models] or list(unknown)
             found = serving if serving or model in self.unavailable_models() else found
         found = [engine for engine in found if engine.state.name != "leaving" and engine not in excluded]
+        found = [engine for engine in found if not engine.state.has_stalled]
         found = [engine for engine in found if engine.is_up] or found
         found = [engine for engine in found if engine.state.name != "asleep"] or found
-        now = time.monotonic() if may_probe else -inf
         found = [engine for engine in found if engine.state.admits(engine.known_name(model), now)] or found
         return [engine for engine in found if engine.role != "prefill"] or found
 
@@ -197,7 +242,7 @@ class EnginePool:
         """Health-check all engines periodically. Never returns."""
         while True:
             self._must_check.clear()
-            await asyncio.gather(*map(self._check, self.servers()))
+            await _paced(self._check, self.servers())
             await asyncio.sleep(CHECK_INTERVAL_MIN_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):  # Python 3.11's wait_for can swallow a cancellation
@@ -208,12 +253,15 @@ class EnginePool:
         while True:
             await asyncio.sleep(SLEEP_FRESH_S / 4)
             self._sleep.keep_only(engine.url for engine in self.all() if engine.is_up)
-            await asyncio.gather(*(self._ask_sleep(one) for one in self.servers() if one.is_up and one.address))
+            due = set(self._sleep.due(one.url for one in self.servers() if one.is_up and one.address))
+            await _paced(
+                self._ask_sleep, [one for one in self.servers() if one.url in due or one.state.name == "asleep"]
+            )
 
     async def check_now(self, engine: Engine, key: Mapping[str, str]) -> None:
         """Check an engine whose LoRA adapters or state have changed. `key`: the client's API key headers."""
         self._sleep.expire(engine.url)
-        await asyncio.gather(self._check(engine, key or None), self._ask_sleep(engine))
+        await asyncio.gather(self._check(engine, key or None, has_changed=True), self._ask_sleep(engine))
 
     async def _ask_sleep(self, engine: Engine) -> None:
         if any(rank.state.name == "leaving" for rank in self.ranks_of(engine)):
@@ -222,15 +270,47 @@ class EnginePool:
         for rank in self.ranks_of(engine):
             rank.state.slept(time.monotonic(), is_asleep=self._sleep.is_asleep(engine.url))
 
-    async def read_models(self, key: Mapping[str, str]) -> None:
-        """Read the models of the engines that require an API key, using a client's `key` headers."""
-        if key and any(map(_must_read, self.all())):
-            async with self._reading:  # concurrent requests wait for the same read
-                await asyncio.gather(*(self._check(engine, key) for engine in self.servers() if _must_read(engine)))
+    async def read_models(self, key: Mapping[str, str], model: str) -> None:
+        """Have the models of engines that require an API key read in the background, with a client's `key` headers.
+        Waits for that only as long as no engine is known to serve `model`."""
+        has_started = False
+        while key and any(map(_must_read, self._known.values())):
+            if self._reading is None and has_started:
+                return
+            if self._reading is None:  # a read that is under way may have a wrong key, so ours may follow it
+                self._reading = asyncio.create_task(self._read_models(key))
+                has_started = True
 
-    async def _check(self, server: Engine, key: Mapping[str, str] | None = None) -> None:
-        """A check with a client's `key` can only add knowledge: its failure may be that client's fault."""
-        address, status, cards, is_gone = server.address, 0, [], False
+            if not model or any(model in engine.models for engine in self._known.values()):
+                return
+            await self._models_read.wait()
+
+    async def close(self) -> None:
+        """End a read of the engines' models."""
+        if (reading := self._reading) is not None:
+            reading.cancel()
+            await asyncio.wait([reading])
+
+    async def _read_models(self, key: Mapping[str, str]) -> None:
+        async def read(server: Engine) -> None:
+            await self._check(server, key)
+            self._wake_readers()
+
+        try:
+            await _paced(read, list(filter(_must_read, self.servers())))
+        finally:
+            self._reading = None
+            self._wake_readers()
+
+    def _wake_readers(self) -> None:
+        self._models_read.set()
+        self._models_read = asyncio.Event()
+
+    async def _check(self, server: Engine, key: Mapping[str, str] | None = None, *, has_changed: bool = False) -> None:
+        """A check with a client's `key` can only add knowledge: its failure may be that client's fault. `has_changed`:
+        a request through this router has changed its adapters."""
+        address, status, cards = server.address, 0, []
+        is_gone = is_silent = False
         try:
             address = await _address(URL(server.url))
             async with self.session.get(f"{server.url}/v1/models", timeout=MODELS_TIMEOUT, headers=key) as answer:
@@ -239,15 +319,63 @@ class EnginePool:
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:  # an agent may report any URL
             if is_own_fault(error):
                 return
-            fault, is_gone = error_text(error), isinstance(error, UNREACHABLE)
+            fault, is_gone, is_silent = error_text(error), isinstance(error, UNREACHABLE), is_cut_off(error)
+
+        if status == 200 and not has_changed:
+            self._warn_of_missing_adapters(server, cards)
         for engine in self.ranks_of(server):
             if status == 200:
-                engine.models = {card.id for card in cards}
-                engine.base_models = {card.id for card in cards if card.parent is None}
+                self._set_models(engine, cards)
                 engine.read_at = engine.read_at if key is None else time.monotonic()
             if key is None:
                 engine.address, engine.wants_key, engine.is_checked = address, status in (401, 403), True
-                engine.state.checked(fault, time.monotonic(), is_gone=is_gone)
+                engine.state.checked(fault, time.monotonic(), is_gone=is_gone, is_cut_off=is_silent)
+
+    def _set_models(self, engine: Engine, cards: list[ModelCard]) -> None:
+        models = {card.id for card in cards}
+        if models != engine.models:
+            self._eligible.clear()
+
+        engine.models = models
+        engine.base_models = {card.id for card in cards if card.parent is None}
+        engine.is_new = False
+
+    def _warn_of_missing_adapters(self, server: Engine, cards: list[ModelCard]) -> None:
+        """An engine loses the adapters that were loaded at run time when it restarts."""
+        listed = {card.id for card in cards}
+        others = [one for one in self.servers() if not listed.isdisjoint(one.base_models)] if server.is_new else []
+        expected = {name for one in (server, *others) for name in one.models if name not in one.base_models}
+        if missing := sorted(expected - listed):
+            log.warning(
+                "%s on %s lacks the LoRA adapters %.200r, which it or its peers had: load them again, or start engines "
+                "with --lora-modules",
+                server.name,
+                server.node,
+                missing,
+            )
+
+
+def is_cut_off(error: Exception) -> bool:
+    """Whether a connection failed because its host is silent. One that refuses it also resets those of a dead
+    engine."""
+    no_route = getattr(error, "errno", None) in (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
+    return isinstance(error, aiohttp.ConnectionTimeoutError) or (no_route and isinstance(error, UNREACHABLE))
+
+
+async def _paced(check: Callable[[Engine], Coroutine[Any, Any, None]], engines: Sequence[Engine]) -> None:
+    """Run `check` for all engines, and start only a few in each turn of the loop."""
+    async with asyncio.TaskGroup() as checks:
+        for number, engine in enumerate(engines):
+            if number and not number % CHECKS_AT_ONCE:
+                await asyncio.sleep(CHECKS_PAUSE_S)
+            checks.create_task(check(engine))
+
+
+def _by_url(engines: Iterable[Engine]) -> dict[str, list[Engine]]:
+    ranks: dict[str, list[Engine]] = {}
+    for engine in engines:
+        ranks.setdefault(engine.url, []).append(engine)
+    return ranks
 
 
 def is_own_fault(error: Exception) -> bool:

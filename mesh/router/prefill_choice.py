@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import CHAINS_MAX, PREFILL_WAIT_S_SAFE, Handover, new_handover_id
-from kvmesh.router.affinity import EngineAffinity
+from kvmesh.router.candidates import Candidates
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.routing.account import SentRequest
 from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.node_selector import Cost
 from kvmesh.routing.prompt import ChunkedPrompt
-from kvmesh.routing.route import PromptRouter, prompts_of
+from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.routing.score import Cost
 
 WAIT_S_MIN: Final = 10.0
 WAIT_FACTOR: Final = 3.0
@@ -54,8 +55,9 @@ class NoPrefill(NamedTuple):
 class PrefillChooser:
     """Chooses prefill engines, skipping those whose queue takes longer than `max_wait_s`."""
 
-    def __init__(self, engines: EnginePool, routes: PromptRouter, affinity: EngineAffinity, max_wait_s: float) -> None:
-        self._engines, self._routes, self._affinity = engines, routes, affinity
+    def __init__(self, engines: EnginePool, routes: PromptRouter, max_wait_s: float) -> None:
+        self._engines = engines
+        self._routes = routes
         self._max_wait_s = max_wait_s
 
     def choose(
@@ -66,8 +68,7 @@ class PrefillChooser:
         excluded: Collection[Engine],
         own_prefill_s: float,
     ) -> Prefill | NoPrefill:
-        """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`. Later decisions assume
-        that the prompt was sent there."""
+        """Choose the prefill engine for `decoder`, whose own prefill would take `own_prefill_s`."""
         pool = self._engines
         if not (engines := pool.prefillers(model, decoder, excluded)):
             is_expected = decoder.role == "decode" or (decoder.role == "both" and pool.has_prefiller(model))
@@ -82,17 +83,16 @@ class PrefillChooser:
 
         wait_s_max = load.report.handover_wait_s_max or PREFILL_WAIT_S_SAFE
         queue_s_max = min(max(QUEUE_S_MAX, own_prefill_s), wait_s_max / 2, self._max_wait_s)
-        by_node = self._affinity.by_node(engines, prompt_for, queue_s_max)
-        accounts = {node: engine.account for node, engine in by_node.items()}
-        prompts = prompts_of(prompt_for, pool.loads_of(by_node))
-        own, best, costs = self._routes.weigh(prompts, accounts=accounts, max_wait_s=queue_s_max)
+        compared, options = Candidates(pool, self._routes, model, engines).options(prompt_for)
+        choice = self._routes.weigh(options, time.monotonic(), max_wait_s=queue_s_max)
+        own, best, costs = options[choice.index].prompt, choice.best, choice.costs
         if best.queue_s > queue_s_max or own.space is None:
             why = f"the prefill engines have queues of over {queue_s_max:.3g} s"
             return NoPrefill(why, min(cost.queue_s for cost in costs))
 
         wait_s = round(min(_wait_s(best), wait_s_max), 1)
         expected = Handover(min(own.space.shard[1], CHAINS_MAX), node=best.node, wait_s=wait_s, id=new_handover_id())
-        return Prefill(by_node[best.node], expected, own, best, self._routes.cached_tokens(own))
+        return Prefill(compared[choice.index], expected, own, best, self._routes.cached_tokens(own))
 
 
 def _wait_s(cost: Cost) -> float:

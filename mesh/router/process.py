@@ -34,9 +34,8 @@ from kvmesh.router.headers import LINE_BYTES_MAX
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S, common_slowdown
+from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S, MAP_DELAY_S, common_slowdown
 from kvmesh.routing.prompt import ChunkedPrompt
-from kvmesh.routing.route import MAP_DELAY_S
 from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq
 from kvmesh.transport.errors import KVMeshError, SettingsError
@@ -147,6 +146,10 @@ class RouterTasks:
     async def _follow(self) -> None:
         while True:
             loads = await self._node.queries.views.route.loads()
+            for load in loads.values():
+                load.ranks_at("")  # it parses its engines' reports, one node in each turn of the loop
+                await asyncio.sleep(0)
+
             self._engines.update_from_agents(loads)
             await self._learner.follow(loads)
             self._followed = loads.keys()
@@ -186,7 +189,8 @@ async def open_router(
     async with AsyncExitStack() as stack:
         node = await open_node(stack, settings, "router", None, None, epoch, stats, open_transport)
         node.is_prepared = lambda: False
-        engines = EnginePool(await stack.enter_async_context(open_session()), map(parse_backend, settings.backends))
+        session = await stack.enter_async_context(open_session())
+        engines = EnginePool(session, map(parse_backend, settings.backends), settings.stall_timeout_s)
         tasks = RouterTasks(node, engines)
         stack.push_async_callback(tasks.stop)
         stack.push_async_callback(node.discovery.stop)

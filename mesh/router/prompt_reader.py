@@ -27,7 +27,7 @@ from kvmesh.prompts.tokenizing import PromptTokens, TokenPlan
 from kvmesh.router.engine import Engine
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.model_name import model_outside_json
-from kvmesh.router.pool import UNREACHABLE, EnginePool, is_own_fault
+from kvmesh.router.pool import UNREACHABLE, EnginePool, is_cut_off, is_own_fault
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
 from kvmesh.router.throttled_log import ThrottledLog
@@ -126,8 +126,11 @@ class PromptReader:
         try:
             head, fields = _decode(body, has_prompt=path in PATHS)
         except _UNREADABLE:
-            return request._replace(model=model_outside_json(target, body))
+            request = request._replace(model=model_outside_json(target, body))
+            await self._engines.read_models(key_headers, request.model)
+            return request
 
+        await self._engines.read_models(key_headers, head.model or "")
         request = request._replace(
             model=head.model or "",
             salt=head.cache_salt or "",
@@ -237,7 +240,7 @@ class PromptReader:
             except NO_TOKENS as error:
                 if not (isinstance(error, UNREACHABLE) and engine.is_up) or is_own_fault(error):
                     return self._fallback_after(error, engine)
-                engine.unreachable(error_text(error))  # mark it down, and let the next engine tokenize
+                engine.unreachable(error_text(error), is_cut_off=is_cut_off(error))  # the next engine tokenizes
             else:
                 return found or self._fall_back("no_tokenizer", engine, "has no /tokenize endpoint")
             finally:

@@ -56,4 +56,8 @@ def error_text(error: Exception) -> str:
         return f"the TLS handshake failed ({error.os_error.reason}): does it serve https?"
     if isinstance(error, aiohttp.ClientConnectorError) and (error.errno or 0) > 0:
         return os.strerror(error.errno or 0)
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return error.os_error.strerror or "no connection"
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        return "the connection timed out"
     return str(error) or type(error).__name__

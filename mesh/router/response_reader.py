@@ -38,6 +38,8 @@ class ResponseReader:
         is_plain = "content-encoding" not in headers
         self._has_events = is_plain and headers.get("content-type", "").startswith("text/event-stream")
         self._rest = b""
+        self._is_streaming = False
+        """It has had output, and the next bytes begin a line."""
 
     @property
     def is_decided(self) -> bool:
@@ -48,6 +50,8 @@ class ResponseReader:
         """Take the next bytes. Returns whether they show progress."""
         if self.fault or self.is_refusal:
             return False
+        if self._is_streaming and data.endswith(b"\n") and not _MAY_BE_ERROR.search(data):
+            return b"data:" in data and b"event: ping" not in data  # most events end here
         if not self._has_events:
             if not self.has_output and len(data) < PARSED_BYTES_MAX and _MAY_BE_ABORT.search(data):
                 self._read(data)
@@ -60,6 +64,7 @@ class ResponseReader:
             for line in lines.splitlines():
                 if line.startswith(b"data:") and not (self.fault or self.is_refusal):
                     self._read(line[5:])
+        self._is_streaming = self.has_output and not self._rest
         return self.has_output and b"data:" in lines and b"event: ping" not in lines
 
     def _read(self, text: bytes) -> None:

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -34,13 +34,14 @@ from kvmesh.router.control import CONTROL_PATHS, NODE_HEADER, Call, Control
 from kvmesh.router.decision import Decision, EngineSelector
 from kvmesh.router.disaggregation import DisaggregatedRequest, SignalFailure, without_handover
 from kvmesh.router.documents import DocumentOrders
-from kvmesh.router.engine import Attempt, Engine
+from kvmesh.router.engine import Attempt, Engine, GivenUpError
 from kvmesh.router.headers import RANK, VIA, from_engine, to_engine
 from kvmesh.router.learner import AskAgent, KeyLearner, ask_nobody
 from kvmesh.router.model_name import decompressed
 from kvmesh.router.pool import KEY_HEADERS, MODELS_TIMEOUT, EnginePool
 from kvmesh.router.prompt_reader import INFERENCE, PromptReader
 from kvmesh.router.refusal import in_api_form, refusal
+from kvmesh.router.relay import relay
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
 from kvmesh.router.tagging import tagged, with_rank
@@ -49,7 +50,7 @@ from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"
@@ -125,7 +126,6 @@ class Proxy:
                 record.analysis = Analysis(counts, scope, path, request, headers.get("user-agent", ""))
 
         key = {name: value for name, value in headers.items() if name.lower() in KEY_HEADERS}
-        await self.engines.read_models(key)
         plain = decompressed(body, headers.get("content-encoding", ""))
         return await self._prompts.read(target, plain, key, analyse)
 
@@ -138,7 +138,8 @@ class Proxy:
         asyncio.get_running_loop().call_soon(record.analyse)
 
     async def close(self) -> None:
-        """Cancel the queries to agents."""
+        """Cancel the queries to agents and engines."""
+        await self.engines.close()
         await self.learner.close()
 
     def stats(self) -> dict[str, Any]:
@@ -146,10 +147,13 @@ class Proxy:
         prompts = {"prompts_read_by": dict(self._prompts.sources), "tags": self.selector.histories.stats()}
         return self.statistics.document(self.engines, self.bodies.used_bytes) | prompts
 
-    def no_engine(self) -> web.Response:
+    def no_engine(self, model: str) -> web.Response:
         """The error for a request that no engine can take."""
-        has_had_any = self.engines.all() or self.engines.unavailable_models()
-        return refusal(503, NO_LIVE_ENGINE if has_had_any else NO_ENGINE, retry_after_s=RETRY_AFTER_S)
+        if not (self.engines.all() or self.engines.unavailable_models()):
+            return refusal(503, NO_ENGINE, retry_after_s=RETRY_AFTER_S)
+
+        why = self.engines.why_unavailable(model)
+        return refusal(503, f"{NO_LIVE_ENGINE}; {why}" if why else NO_LIVE_ENGINE, retry_after_s=RETRY_AFTER_S)
 
     def app(self) -> web.Application:
         """The application of the HTTP server."""
@@ -204,9 +208,11 @@ class Proxy:
                     if is_websocket(request):
                         return await pass_websocket(request, self._new_connections, engine.url)
                     session = self.engines.session if tries.is_first else self._new_connections
-                    begun = await self._begin(scope, session, decision, request, body, prompt.model)
-                    scope.callback(begun.answer.close)
-                    begun = await _until_decided(begun, attempt, holds=prompt.is_inference)
+                    may_move = partial(self._may_move, prompt.model, tries, engine, self.selector.holder_of(prompt))
+                    async with attempt.watched(may_move):
+                        begun = await self._begin(scope, session, decision, request, body, prompt.model)
+                        scope.callback(begun.answer.close)
+                        begun = await _until_decided(begun, attempt, holds=prompt.is_inference)
                 except (aiohttp.ClientError, TimeoutError) as error:
                     if (refused := tries.broke(attempt, error)) is not None:
                         return refused
@@ -218,8 +224,8 @@ class Proxy:
                 self._has_begun(request, record, begun, is_stream=prompt.is_stream)
                 body, prompt = b"", InferenceRequest()  # free the large body before a long response
                 share.release()
-                return await _pass_on(request, begun, attempt, order)
-        return tries.error() if tries.failed.keys() - tries.gone else self.no_engine()
+                return await _pass_on(request, begun, attempt, order, may_move)
+        return tries.error() if tries.failed.keys() - tries.gone else self.no_engine(prompt.model)
 
     def _next(self, prompt: InferenceRequest, tries: Tries, *, disaggregates: bool) -> Decision | web.Response | None:
         if tries.is_over:
@@ -227,6 +233,14 @@ class Proxy:
         decision = self.select(prompt, tries.failed, disaggregates=disaggregates, is_retry=bool(tries.failed))
         # With no other engine left, retry a failed one on a new connection: it may just have closed the pooled one.
         return self.select(prompt, tries.gone) if decision is None else decision
+
+    def _may_move(self, model: str, tries: Tries, engine: Engine, holder: Engine | None) -> bool:
+        """Whether a request that has no output yet could go to another engine. `holder`: that of its stored
+        response."""
+        if not tries.is_first or holder is not None:
+            return False
+        others = self.engines.eligible(model, {*tries.failed, engine}, may_probe=False)
+        return any(one.state.name == "up" for one in others)
 
     def _should_ask_another(self, prompt: InferenceRequest, tries: Tries, attempt: Attempt, status: int) -> bool:
         """Whether to retry at another engine after a response with `status`. A stored response that this router has not
@@ -308,18 +322,23 @@ class Proxy:
 
 
 async def _until_decided(begun: _Begun, attempt: Attempt, *, holds: bool) -> _Begun:
-    """Read on until the response has output or an error, within `HOLD_S`."""
+    """Read on until the response has output or an error. That ends after `HOLD_S`, unless the engine may be
+    stalling."""
     answer, data = begun.answer, begun.data
     reader = attempt.begin(answer.status, answer.headers)
     attempt.feed(data)
-    if holds and not reader.is_decided:
-        with suppress(TimeoutError):
+
+    while holds and not reader.is_decided:
+        try:
             async with asyncio.timeout(HOLD_S):
-                while (
-                    not reader.is_decided and len(data) < PARSED_BYTES_MAX and (more := await answer.content.readany())
-                ):
+                while not reader.is_decided and len(data) < PARSED_BYTES_MAX:
+                    if not (more := await answer.content.readany()):
+                        break
                     attempt.feed(more)
                     data += more
+            holds = False
+        except TimeoutError:
+            holds = attempt.engine.state.may_be_stalling
     return begun._replace(data=data)
 
 
@@ -349,8 +368,11 @@ async def _send(
         raise
 
 
-async def _pass_on(request: web.Request, begun: _Begun, attempt: Attempt, order: Sequence[int]) -> web.StreamResponse:
-    """Stream the engine's response to the client. `order`: that of the request's documents."""
+async def _pass_on(
+    request: web.Request, begun: _Begun, attempt: Attempt, order: Sequence[int], may_move: Callable[[], bool]
+) -> web.StreamResponse:
+    """Stream the engine's response to the client. `order`: that of the request's documents. `may_move`: see
+    `Attempt.watched`; here the client has to retry."""
     answer, data, decision, usage = begun
     headers = from_engine(answer.headers, decision.engine.url)
     if usage is not None:
@@ -366,14 +388,25 @@ async def _pass_on(request: web.Request, begun: _Begun, attempt: Attempt, order:
     response = web.StreamResponse(status=answer.status, reason=answer.reason, headers=headers)
     async with answer:
         try:
-            await response.prepare(request)
-            while data:
-                await response.write(data if usage is None else await usage.feed(data))
-                attempt.feed(data := await answer.content.readany())
-            if usage is not None:
-                await response.write(await usage.feed(b""))
-        except (aiohttp.ClientError, ConnectionError) as error:  # one end is gone, and the other one must notice
-            attempt.broken = "an incomplete response" if isinstance(error, aiohttp.ClientPayloadError) else ""
+            async with attempt.watched(may_move):
+                await response.prepare(request)
+                if usage is None:
+                    await relay(answer, data, request, response, attempt)
+                else:
+                    await _with_corrected_usage(answer, data, response, attempt, usage)
+        except (aiohttp.ClientError, ConnectionError, GivenUpError) as error:  # the other end must notice
+            if isinstance(error, aiohttp.ClientPayloadError | GivenUpError):
+                attempt.broken = "an incomplete response"
             if request.transport is not None:
                 request.transport.abort()
     return response
+
+
+async def _with_corrected_usage(
+    answer: aiohttp.ClientResponse, data: bytes, response: web.StreamResponse, attempt: Attempt, usage: UsageCorrector
+) -> None:
+    while data:
+        await response.write(await usage.feed(data))
+        data = await answer.content.readany()
+        attempt.feed(data)
+    await response.write(await usage.feed(b""))

@@ -9,7 +9,7 @@ import aiohttp
 from aiohttp import web
 
 from kvmesh.router.engine import Attempt, Engine
-from kvmesh.router.pool import UNREACHABLE, is_own_fault
+from kvmesh.router.pool import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.refusal import error_text, refusal
 
 TRIES_MAX: Final = 2
@@ -56,7 +56,7 @@ class Tries:
             return refusal(503, f"the router cannot open another connection: {error_text(error)}")
         attempt.broken = error_text(error)
         if isinstance(error, UNREACHABLE):
-            attempt.engine.unreachable(attempt.broken)
+            attempt.engine.unreachable(attempt.broken, is_cut_off=is_cut_off(error))
         self.fail(attempt, counts=not isinstance(error, UNREACHABLE))
         return None
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from kvmesh.routing.gpu_cache import GpuCache
 from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.node_selector import Candidate
 from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.score import Candidate
 
 ENDED_KEPT_S: Final = 5.0
 """How long an ended request is remembered, since a report may still include it."""
@@ -55,9 +55,10 @@ class SentRequest:
 
 
 class EngineAccount:
-    """The requests of one engine."""
+    """The requests of one engine. `has_cache`: it has a prefix cache of its own, as all but those of `replay` do."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_cache: bool = True) -> None:
+        self._has_cache = has_cache
         self.open: dict[SentRequest, None] = {}
         """This router's, the oldest first."""
         self._ended: deque[SentRequest] = deque()
@@ -96,7 +97,7 @@ class EngineAccount:
         """A request has ended in any way."""
         del self.open[request]
         request.ended_at = now
-        self.gpu.end(request.prompt, is_cached=request.begun_at <= now)
+        self.gpu.end(request.prompt, is_cached=self._has_cache and request.begun_at <= now)
         self._ended.append(request)
         while self._ended[0].ended_at < now - ENDED_KEPT_S:
             self._ended.popleft()
@@ -105,6 +106,12 @@ class EngineAccount:
             request.on_served()
             self._decoded += 1
             self._decode_s += max(DECODE_NEW_SHARE, 1 / self._decoded) * (decode_s - self._decode_s)
+
+    def end_overdue(self, now: float) -> None:
+        """For a caller that sees no responses: a request counts as served once its first token was due."""
+        for request in [one for one in self.open if one.due_at <= now]:
+            request.begun_at = request.due_at
+            self.end(request, request.due_at)
 
     def correct(self, load: NodeLoad, prefill_tokens_per_s: float, slowdown: float = 0.0) -> None:
         """Take the engine's latest report, and its `PrefillCost`. Call this before reading a figure."""
@@ -126,12 +133,23 @@ class EngineAccount:
         block_wait_s = 0.0 if prompt is None else self._block_wait_s(prompt)
         return max(self._prefill_wait_s(now) + block_wait_s, self._slot_wait_s(now))
 
+    def awaits(self, key: bytes) -> bool:
+        """Whether only requests without output have this chunk, so that it may not be computed yet."""
+        has_output = [one.begun_at < inf for one in self.open if key in one.prompt.keys] if key in self.gpu.used else []
+        return bool(has_output) and not any(has_output)
+
     def candidate(self, node: str, prompt: ChunkedPrompt, now: float) -> Candidate:
         """The engine as `NodeSelector` takes it."""
-        queue_tokens, in_gpu = self.wait_s(now, prompt) * self._rate, self.gpu.cached_chunks(prompt.keys)
-        paths = self._load.paths
+        cached_chunks = self.gpu.cached_chunks(prompt.keys)
         return Candidate(
-            node, queue_tokens, self._rate, paths, self.requests, gpu_chunks=in_gpu, slowdown=self._slowdown
+            node,
+            self.wait_s(now, prompt) * self._rate,
+            self._rate,
+            self._load.paths,
+            self.requests,
+            assumed_chunks=cached_chunks,
+            gpu_chunks=cached_chunks if self._has_cache else None,
+            slowdown=self._slowdown,
         )
 
     def _add_to_gpu(self, prompt: ChunkedPrompt) -> None:

@@ -1,4 +1,8 @@
-"""A router's model of one engine's own KV cache: what its open requests occupy, and what LRU eviction has left."""
+"""A router's model of one engine's own KV cache: what its open requests occupy, and what LRU eviction has left.
+
+This is the router's only record of which chunk keys went where. It shows a prompt that is being prefilled, or whose
+engine has no agent, which the cluster index cannot.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,9 @@ class GpuCache:
         self._unused: OrderedDict[bytes, None] = OrderedDict()
         """In the order of eviction."""
 
+    def __contains__(self, key: bytes) -> bool:
+        return key in self.used or key in self._unused
+
     def add(self, prompt: ChunkedPrompt, capacity_tokens: float) -> None:
         """A request begins."""
         self.used_tokens += self.needed_tokens(prompt)
@@ -37,6 +44,10 @@ class GpuCache:
             elif is_cached:
                 self._unused[key] = None
         self.used_tokens -= self.needed_tokens(prompt)
+
+    def clear(self) -> None:
+        """The engine may have restarted."""
+        self._unused.clear()
 
     def needed_tokens(self, prompt: ChunkedPrompt) -> int:
         """The tokens of a prompt that it shares with no open request."""

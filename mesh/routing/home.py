@@ -8,7 +8,7 @@ Pure functions.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -43,7 +43,7 @@ class Home(NamedTuple):
         return chunks if chunks > (2 * real_chunks if self.is_guess else real_chunks) else 0
 
 
-def home_of(history: History, engines: Sequence[EngineId], unreporting: Sequence[EngineId]) -> Home | None:
+def home_of(history: History, engines: Collection[EngineId], unreporting: Sequence[EngineId]) -> Home | None:
     """The home among the eligible `engines`, of which the `unreporting` ones take no tags."""
     if (known := history.engine) is not None:
         on_node = (engine for engine in engines if engine.node == known.node and not known.url)

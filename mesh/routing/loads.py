@@ -13,9 +13,10 @@ import functools
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from statistics import fmean, median
 from types import MappingProxyType
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -23,6 +24,7 @@ from kvmesh.fetch.price import PrefillCost
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
 from kvmesh.protocol.engine_report import EngineReport, read_report
+from kvmesh.routing.memory_pressure import MemoryPressure
 
 ENGINES_MAX: Final = 64
 """Processes whose load an agent remembers: those with the newest reports."""
@@ -38,6 +40,8 @@ STALLED_S: Final = 30.0
 LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
 SILENT_S: Final = 5.0
+MAP_DELAY_S: Final = 1.0
+"""From the end of a prefill until its chunks are in the map: a step of a busy engine, the save and the journal."""
 
 Positive = Annotated[float, msgspec.Meta(gt=0)]
 
@@ -94,8 +98,6 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """The models of its engines, by their names in requests: the namespace of each, as JSON."""
     engines: tuple[str, ...] = ()
     """The URLs at which they take requests."""
-    sent_tokens: float = 0.0
-    """The `prefill_work` that this process has sent there since the report. Reports do not have this field."""
     open_requests: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Requests that wait, prefill or decode. Older agents neither send nor read it."""
     serves_with_lookahead: dict[str, str] = {}
@@ -117,6 +119,8 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     """The processes of which this is the mean."""
     prompt_seq: Annotated[int, msgspec.Meta(ge=0)] = 0
     """See `ReportedPrompts.seq`. Older nodes neither send nor read it."""
+    evicted_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
+    """See `MemoryPressure`. Older nodes neither send nor read it."""
     report: EngineReport = NO_REPORT
     """In the result of `of`: that engine's report. Like `reported_at`, it is not sent."""
     reported_at: float = 0.0
@@ -132,7 +136,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
     @functools.cached_property
     def _by_rank(self) -> dict[tuple[str, int], NodeLoad]:
-        """Ranks that cannot be selected, as those of SGLang and of older releases, count as one engine."""
+        """Ranks that cannot be selected, as those of older releases, count as one engine."""
         groups: dict[tuple[str, int], list[tuple[float, EngineReport]]] = {}
         for one in self.reports:
             if one.url and (report := read_report(one.report)) is not None:
@@ -192,7 +196,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
             self.serves, self.serves_with_lookahead = self.serves | self.serves_with_lookahead, {}
         for own in self.by_engine.values():
             own.paths, own.is_draining, own.serves = self.paths, self.is_draining, own.serves or self.serves
-            own.sets = self.sets
+            own.sets, own.evicted_share = self.sets, self.evicted_share
             own.prefill_tokens_per_s = own.prefill_tokens_per_s or self.prefill_tokens_per_s
 
     def encode(self) -> bytes:
@@ -222,22 +226,41 @@ def common_slowdown(loads: Iterable[NodeLoad]) -> float:
     return median(known) if known else 0.0
 
 
+@dataclass(slots=True)
+class _Process:
+    """What one client has reported, each part with its time. A call may have any of the parts."""
+
+    queue_tokens: float = 0.0
+    open_requests: int = 0
+    queue_at: float = -math.inf
+    rate: float = 0.0
+    rate_at: float = -math.inf
+    serves: dict[str, str] = field(default_factory=dict)
+    serves_all: bool = False
+    serves_at: float = -math.inf
+    url: str = ""
+    url_at: float = -math.inf
+    role: str = "both"
+    role_at: float = -math.inf
+    report: bytes = b""
+    report_at: float = -math.inf
+    namespaces: NamespaceSet | None = None
+    has_ended: bool = False
+    """It has no connection any more."""
+
+    def has_queue(self, now: float) -> bool:
+        return now - self.queue_at < QUEUE_KEPT_S
+
+
 class EngineLoads:
     """The reports of the engines of one node."""
 
     def __init__(self, urls: tuple[str, ...] = ()) -> None:
         self.urls = urls
         """The URLs at which they take requests (``--engine``)."""
-        self._queues: dict[ProcessId, tuple[tuple[float, int], float]] = {}  # process → tokens and requests, time
-        self._rates: dict[ProcessId, tuple[float, float]] = {}  # process → tokens a second, time
-        self._serves: dict[ProcessId, tuple[dict[str, str], float]] = {}
-        self._told_urls: dict[ProcessId, tuple[str, float]] = {}
-        self._serves_all: dict[ProcessId, tuple[bool, float]] = {}
-        self._roles: dict[ProcessId, tuple[str, float]] = {}
-        self._sets: dict[ProcessId, tuple[NamespaceSet, float]] = {}
-        self._reports: dict[ProcessId, tuple[bytes, float]] = {}
-        self._ended: set[ProcessId] = set()
-        """Processes that have no connection any more."""
+        self.pressure = MemoryPressure()
+        self._processes: dict[ProcessId, _Process] = {}
+        """The one with the newest report comes last."""
 
     def tell(
         self,
@@ -256,27 +279,35 @@ class EngineLoads:
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
         where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
-        queue = None if queue_tokens is None else (queue_tokens, open_requests)
+        if queue_tokens is None and not (rate or serves or url or role or namespaces or report):
+            return
         if queue_tokens is not None and read_report(report) is None:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
-        tables: tuple[tuple[dict[ProcessId, tuple[Any, float]], Any], ...] = (
-            (self._queues, queue),
-            (self._rates, rate),
-            (self._serves, serves or None),
-            (self._told_urls, url or None),
-            (self._serves_all, serves_all if serves else None),
-            (self._roles, role),
-            (self._sets, namespaces),
-            (self._reports, report or None),
-        )
-        engine = engine if engine.token else engine._replace(url=url)
-        self._ended.discard(engine)
-        for table, value in tables:
-            if value is not None:
-                table.pop(engine, None)
-                table[engine] = value, now
-                if len(table) > ENGINES_MAX:
-                    del table[next(iter(table))]
+
+        process = self._newest(engine if engine.token else engine._replace(url=url))
+        process.namespaces = namespaces or process.namespaces
+        if queue_tokens is not None:
+            process.queue_tokens, process.open_requests, process.queue_at = queue_tokens, open_requests, now
+        if rate is not None:
+            process.rate, process.rate_at = rate, now
+        if serves:
+            process.serves, process.serves_all, process.serves_at = serves, serves_all, now
+        if url:
+            process.url, process.url_at = url, now
+        if role is not None:
+            process.role, process.role_at = role, now
+        if report:
+            process.report, process.report_at = report, now
+
+    def _newest(self, engine: ProcessId) -> _Process:
+        """The record of a process that reports. A full table forgets clients that serve no model first."""
+        process = self._processes.pop(engine, None) or _Process()
+        process.has_ended = False
+        if len(self._processes) >= ENGINES_MAX:
+            del self._processes[min(self._processes, key=lambda one: bool(self._processes[one].serves))]
+
+        self._processes[engine] = process
+        return process
 
     def tell_rate(self, engine: ProcessId, now: float, rate: float | None) -> float | None:
         """Record the prefill rate that comes with a call, which may be any number. Returns it if it is one."""
@@ -286,106 +317,54 @@ class EngineLoads:
 
     def ended(self, engine: ProcessId) -> None:
         """A process has closed its last connection. Its models count only as long as no other one serves them."""
-        self._reports = {one: kept for one, kept in self._reports.items() if one._replace(url="") != engine}
-        self._ended.update(one for one in self._serves if one._replace(url="") == engine)
+        for name, process in self._processes.items():
+            if name._replace(url="") == engine:
+                process.report = b""
+                process.has_ended = bool(process.serves)
 
     def load(self, now: float, paths: Mapping[str, float], *, is_draining: bool = False) -> NodeLoad:
         """The load of the node. `paths`: see `NodeLoad`."""
-        urls = tuple(dict.fromkeys([*self.urls, *self._fresh_urls(now)]))
-        roles: dict[str, str] = {}
-        for engine, (role, at) in self._roles.items():
-            if now - at < QUEUE_KEPT_S and engine not in self._ended:
-                url = self._told_urls.get(engine, ("",))[0]
-                roles[url] = role if roles.get(url, role) == role else "both"  # a router cannot tell them apart
-        roles = roles if set(roles.values()) - {"both"} else {}
-        default = self._default_url(now)
+        processes = self._processes.values()
+        default_url = self._default_url(now)
         reports = tuple(
-            RelayedReport(self._told_urls.get(engine, (default,))[0], max(now - at, 0.0), msgspec.Raw(text))
-            for engine, (text, at) in self._reports.items()
-            if now - at < QUEUE_KEPT_S
+            RelayedReport(one.url or default_url, max(now - one.report_at, 0.0), msgspec.Raw(one.report))
+            for one in processes
+            if one.report and now - one.report_at < QUEUE_KEPT_S
         )
+        sets = {one.namespaces: None for one in reversed(processes) if one.namespaces and not one.has_ended}
+
         return msgspec.structs.replace(
-            self._mean_load(self._queues.keys() | self._rates.keys(), now),
+            _mean_load(processes, now),
             paths=dict(paths),
             serves=self.serves(now),
-            engines=urls,
-            roles=roles,
+            engines=tuple(dict.fromkeys([*self.urls, *self._fresh_urls(now)])),
+            roles=self._roles(now),
             by_engine=self._by_engine(now),
             is_draining=is_draining,
             reports=reports,
-            statuses=self._statuses(now, default),
-            sets=tuple({one: None for engine, (one, _) in reversed(self._sets.items()) if engine not in self._ended}),
+            statuses=self._statuses(now, default_url),
+            sets=tuple(sets),
+            evicted_share=self.pressure.evicted_share,
         )
 
     def endpoint_of(self, engine: ProcessId, now: float) -> tuple[str, int]:
         """The URL of a process, and its data-parallel rank there. The URL is empty if it is unknown."""
-        url = self._told_urls[engine][0] if engine in self._told_urls else self._default_url(now)
-        report = read_report(self._reports[engine][0]) if engine in self._reports else None
-        return url, (report or NO_REPORT).rank
-
-    def _fresh_urls(self, now: float) -> list[str]:
-        return [url for url, at in self._told_urls.values() if now - at < QUEUE_KEPT_S]
-
-    def _default_url(self, now: float) -> str:
-        """The ``--engine`` of processes that report no URL; empty unless exactly one is left for them."""
-        told = self._fresh_urls(now)
-        untold = [url for url in self.urls if url not in told]
-        return untold[0] if len(untold) == 1 else ""
-
-    def _statuses(self, now: float, default_url: str) -> tuple[EngineStatus, ...]:
-        """One for each URL. A running process replaces one that has ended."""
-        fresh, found = self._fresh(now), dict[str, EngineStatus]()
-        running = {model for engine in fresh.keys() - self._ended for model in fresh[engine]}
-        for engine in sorted(fresh, key=lambda engine: engine not in self._ended):
-            url, model = self._told_urls.get(engine, (default_url,))[0], next(iter(fresh[engine]))
-            text, reported_at = self._reports.get(engine, (b"", self._serves[engine][1]))
-            report, age_s = read_report(text) or NO_REPORT, now - reported_at
-            if engine not in self._ended:
-                is_stalled = report.since_step_s is not None and report.since_step_s + age_s > STALLED_S
-                state = "stalled" if is_stalled else "leaving" if report.is_leaving else "up"
-                found[url or model] = EngineStatus(url, model, state)
-            elif age_s < REPLACED_S or model not in running or url in self.urls:
-                found[url or model] = EngineStatus(url, model, "down")
-        named = self.urls if all(engine.url for engine in found.values()) else ()
-        return (*found.values(), *(EngineStatus(url, "", "absent") for url in named if url not in found))
-
-    def _by_engine(self, now: float) -> dict[str, NodeLoad]:
-        """The ranks of a data-parallel server are processes with one URL."""
-        ranks: dict[str, list[ProcessId]] = {}
-        for engine, (_, at) in self._queues.items():
-            if now - at < QUEUE_KEPT_S and engine not in self._ended:
-                ranks.setdefault(self._told_urls.get(engine, ("",))[0], []).append(engine)
-        return {
-            url: msgspec.structs.replace(self._mean_load(own, now), serves=self._serves.get(own[-1], ({},))[0])
-            for url, own in ranks.items()
-            if url and len(ranks) > 1
-        }
-
-    def _mean_load(self, engines: Collection[ProcessId], now: float) -> NodeLoad:
-        queues = [queue for one, (queue, at) in self._queues.items() if one in engines and now - at < QUEUE_KEPT_S]
-        rates = [rate for one, (rate, at) in self._rates.items() if one in engines and now - at < RATE_KEPT_S]
-        return NodeLoad(
-            queue_tokens=fmean(tokens for tokens, _ in queues) if queues else None,
-            prefill_tokens_per_s=fmean(rates) if rates else None,
-            open_requests=round(fmean(requests for _, requests in queues)) if queues else 0,
-            ranks=max(len(queues), 1),
-        )
+        process = self._processes.get(engine) or _Process()
+        return process.url or self._default_url(now), (read_report(process.report) or NO_REPORT).rank
 
     def rate(self, now: float) -> float | None:
         """The mean prefill rate of the engines; None if none has reported one."""
-        rates = [rate for rate, at in self._rates.values() if now - at < RATE_KEPT_S]
-        return sum(rates) / len(rates) if rates else None
+        return _mean_load(self._processes.values(), now).prefill_tokens_per_s
 
     def serves(self, now: float) -> dict[str, str]:
         """The namespaces of all models, as JSON, by the models' names in requests."""
-        fresh = self._fresh(now)
-        ended = [served for engine, served in fresh.items() if engine in self._ended]  # they may come back
+        ended = [one.serves for one in self._serving(now) if one.has_ended]  # they may come back
         return {name: space for served in (*ended, *self.served(now)) for name, space in served.items()}
 
     def served(self, now: float) -> list[dict[str, str]]:
         """The same for each engine, first its own model, then adapters: of those that run, if there are any."""
-        fresh = self._fresh(now)
-        return [served for engine, served in fresh.items() if engine not in self._ended] or list(fresh.values())
+        serving = self._serving(now)
+        return [one.serves for one in serving if not one.has_ended] or [one.serves for one in serving]
 
     def served_at(self, url: str, is_loopback: bool, now: float) -> dict[str, str]:
         """The namespaces of the engine at `url`, by model name, where they certainly have all of its chunks.
@@ -393,22 +372,89 @@ class EngineLoads:
         An engine that reports no URL may be the one at ``--engine``, or without that flag at any loopback URL. Then all
         engines that serve a name must agree on its namespace.
         """
-        running = {engine: served for engine, served in self._fresh(now).items() if engine not in self._ended}
-        told = {engine: one.rstrip("/").removesuffix("/v1") for engine, (one, _) in self._told_urls.items()}
-        possible = rivals = [engine for engine in running if told.get(engine) == url]
+        running = [one for one in self._serving(now) if not one.has_ended]
+        possible = rivals = [one for one in running if one.url.rstrip("/").removesuffix("/v1") == url]
         if not possible and (url in self.urls if self.urls else is_loopback):
-            possible, rivals = [engine for engine in running if engine not in told], list(running)
+            possible, rivals = [one for one in running if not one.url], running
+
         return {
             name: space
-            for engine in possible
-            for name, space in running[engine].items()
-            if all(running[one][name] == space and self._serves_all[one][0] for one in rivals if name in running[one])
+            for process in possible
+            for name, space in process.serves.items()
+            if all(one.serves[name] == space and one.serves_all for one in rivals if name in one.serves)
         }
 
-    def _fresh(self, now: float) -> dict[ProcessId, dict[str, str]]:
-        fresh = {engine: served for engine, (served, at) in self._serves.items() if now - at < SERVED_KEPT_S}
-        self._ended &= fresh.keys()
-        return fresh
+    def _serving(self, now: float) -> list[_Process]:
+        return [one for one in self._processes.values() if now - one.serves_at < SERVED_KEPT_S]
+
+    def _fresh_urls(self, now: float) -> list[str]:
+        return [one.url for one in self._processes.values() if now - one.url_at < QUEUE_KEPT_S]
+
+    def _default_url(self, now: float) -> str:
+        """The ``--engine`` of processes that report no URL. Empty unless exactly one is left for them, and they all
+        serve one model: otherwise some belong to another server."""
+        told = self._fresh_urls(now)
+        untold = [url for url in self.urls if url not in told]
+        running = [one for one in self._serving(now) if not (one.url or one.has_ended)]
+        models = {next(iter(one.serves)) for one in running}
+        return untold[0] if len(untold) == 1 and len(models) <= 1 else ""
+
+    def _roles(self, now: float) -> dict[str, str]:
+        """See `NodeLoad.roles`. A router cannot tell apart the processes at one URL."""
+        roles: dict[str, str] = {}
+        for one in self._processes.values():
+            if now - one.role_at < QUEUE_KEPT_S and not one.has_ended:
+                roles[one.url] = one.role if roles.get(one.url, one.role) == one.role else "both"
+        return roles if set(roles.values()) - {"both"} else {}
+
+    def _statuses(self, now: float, default_url: str) -> tuple[EngineStatus, ...]:
+        """One for each URL. A running process replaces one that has ended."""
+        serving = self._serving(now)
+        running_models = {model for one in serving if not one.has_ended for model in one.serves}
+
+        found: dict[str, EngineStatus] = {}
+        for process in sorted(serving, key=lambda one: not one.has_ended):
+            url, model = process.url or default_url, next(iter(process.serves))
+            age_s = now - (process.report_at if process.report else process.serves_at)
+            if not process.has_ended:
+                found[url or model] = EngineStatus(url, model, _state_of(read_report(process.report), age_s))
+            elif age_s < REPLACED_S or model not in running_models or url in self.urls:
+                found[url or model] = EngineStatus(url, model, "down")
+
+        named = self.urls if all(engine.url for engine in found.values()) else ()
+        return (*found.values(), *(EngineStatus(url, "", "absent") for url in named if url not in found))
+
+    def _by_engine(self, now: float) -> dict[str, NodeLoad]:
+        """The ranks of a data-parallel server are processes with one URL."""
+        ranks: dict[str, list[_Process]] = {}
+        for process in self._processes.values():
+            if process.has_queue(now) and not process.has_ended:
+                ranks.setdefault(process.url, []).append(process)
+
+        return {
+            url: msgspec.structs.replace(_mean_load(own, now), serves=own[-1].serves)
+            for url, own in ranks.items()
+            if url and len(ranks) > 1
+        }
+
+
+def _state_of(report: EngineReport | None, age_s: float) -> str:
+    """Of a running process. See `EngineStatus.state`."""
+    report = report or NO_REPORT
+    if report.since_step_s is not None and report.since_step_s + age_s > STALLED_S:
+        return "stalled"
+    return "leaving" if report.is_leaving else "up"
+
+
+def _mean_load(processes: Collection[_Process], now: float) -> NodeLoad:
+    queues = [one for one in processes if one.has_queue(now)]
+    rates = [one.rate for one in processes if now - one.rate_at < RATE_KEPT_S]
+    return NodeLoad(
+        queue_tokens=fmean(one.queue_tokens for one in queues) if queues else None,
+        prefill_tokens_per_s=fmean(rates) if rates else None,
+        open_requests=round(fmean(one.open_requests for one in queues)) if queues else 0,
+        ranks=max(len(queues), 1),
+    )
 
 
 class AgentLoads:

@@ -73,6 +73,8 @@ def count_request(context: AgentContext, engine: ProcessId, space: Namespace | N
     context.usage.count_request(record, keys, wanted, rate or context.engines.rate(now), served_as)
     if kind == "request":
         context.tenants.count_request(wanted.space_id, tokens)
+        evicted = sum(miss.chunks for miss in misses if miss.reason is Reason.EVICTED)
+        context.engines.pressure.add(len(keys) - found, evicted)
     return found
 
 

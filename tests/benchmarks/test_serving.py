@@ -84,7 +84,8 @@ def test_a_trace_is_scaled_down_and_keeps_its_prefixes(tmp_path: Path, pack: Any
 
 def test_the_scaled_constants_exist() -> None:
     source = "".join(path.read_text() for path in ROOT.glob("mesh/**/*.py"))
-    assert not [name for name in scaled.SECONDS + scaled.TOKENS + scaled.BYTES_PER_S if f"\n{name}" not in source]
+    assert not [name for name in scaled.SECONDS + scaled.TOKENS if f"\n{name}" not in source]
+    assert all(hasattr(scaled.DEFAULT, name) for name in scaled.BANDWIDTHS)
 
 
 @pytest.mark.parametrize("policy", ["cache", "turns", "first idle"])

@@ -289,3 +289,9 @@ def test_later_turns_are_routed_by_the_keys_that_the_engine_reports(tmp_path, mo
     seeds = itertools.count(1)
     with Cluster(tmp_path) as cluster:
         asyncio.run(run())
+
+
+def test_the_example_lifts_envoys_limit_of_1024_streams() -> None:
+    for cluster in yaml.safe_load(EXAMPLE.read_text())["static_resources"]["clusters"]:
+        (limits,) = cluster["circuit_breakers"]["thresholds"]
+        assert min(limits["max_connections"], limits["max_pending_requests"], limits["max_requests"]) >= 100_000

@@ -45,10 +45,12 @@ def post(url, **body):
 def is_loaded_with_an_equal_answer(server, mesh):
     prompt = text(400)
     first = server.ask(prompt, 4)
+
+    def is_saved():
+        return "m" in (spaces := mesh.models()) and mesh.lookup(*prompt_chain(spaces["m"], prompt)).chunks == 6
+
     try:
-        wait_until(
-            lambda: "m" in (spaces := mesh.models()) and mesh.lookup(*prompt_chain(spaces["m"], prompt)).chunks == 6, 5
-        )
+        wait_until(is_saved, 5, "it is saved")
     except AssertionError:
         return False
 

@@ -9,6 +9,8 @@ import runpy
 import sys
 from types import SimpleNamespace
 
+from kvmesh.routing.parameters import DEFAULT
+
 SECONDS = (
     "ENGINE_LOAD_INTERVAL_S",
     "TAIL_ALONE_S",
@@ -18,20 +20,23 @@ SECONDS = (
     "SLOW_MOVE_S",
 )
 TOKENS = (
-    "DECODE_TOKENS",
     "WELL_MEASURED_TOKENS",
     "_RATE_SAMPLE_TOKENS_MIN",
     "_MEASURED_TOKENS_MIN",
 )
-BYTES_PER_S = ("BYTES_PER_S_ASSUMED", "BUS_BYTES_PER_S")
+BANDWIDTHS = ("link_bytes_per_s", "bus_bytes_per_s")
+"""Of `RoutingParameters`."""
 
 
 def scale_constants(pace: SimpleNamespace) -> None:
     """Change the constants in all modules of kvmesh that are imported."""
     factors = dict.fromkeys(SECONDS, 1 / pace.seconds) | dict.fromkeys(TOKENS, 1 / pace.tokens)
-    factors |= dict.fromkeys(BYTES_PER_S, pace.bandwidth_share)
     for names in [vars(module) for name, module in sys.modules.items() if name.startswith("kvmesh.")]:
         names.update({name: names[name] * factors[name] for name in factors.keys() & names.keys()})
+
+    factors = {"decode_tokens": 1 / pace.tokens} | dict.fromkeys(BANDWIDTHS, pace.bandwidth_share)
+    for name, factor in factors.items():
+        object.__setattr__(DEFAULT, name, getattr(DEFAULT, name) * factor)  # it is frozen, and all callers share it
 
 
 if __name__ == "__main__":

@@ -91,6 +91,28 @@ def test_a_cache_node_answers_for_a_request_with_a_salt(cli, agents, tmp_path, m
     assert expected not in " ".join(cli(command, "--text", "no salt", *at(agents, "c")).out.split())
 
 
+def test_route_shows_the_terms_of_the_score_that_decides(cli, agents, tmp_path):
+    agents.start("a")
+    agents.wait_alive(agents.start("b", join=("a",)), "a")
+    for name, queue_tokens in (("a", 3000), ("b", 1000)):
+        agents.mesh(name).tell_load(queue_tokens, 1000.0, serves={"tiny": CHAT})
+    (tokens := tmp_path / "tokens.json").write_text(json.dumps(TOKENS))
+
+    def route(*flags):
+        return cli("route", "--tokens", tokens, *flags, *at(agents, "a")).out
+
+    wait_until(
+        lambda: [one["queue_s"] for one in json.loads(route("--json"))["candidates"]] == [1, 3], 10, "they report"
+    )
+    for candidate in json.loads(route("--json"))["candidates"]:
+        *terms, total_s = candidate["score"].values()
+        assert (len(terms), sum(terms)) == (5, pytest.approx(total_s))
+        assert candidate["score"]["prefill_s"] == pytest.approx(3 * candidate["prefill_s"])
+
+    print(route())
+    assert "node queue + transfer + prefill + GPU copy + decode = score b 1" in " ".join(route().split())
+
+
 def test_a_node_whose_engine_is_down_says_so_and_gets_no_route(cli, agents):
     agents.start("a")
     agents.wait_alive(agents.start("b", join=("a",)), "a")

@@ -277,3 +277,10 @@ def test_the_command_takes_the_position_that_halves_prefill(cli: Cli, tmp_path: 
     ran = cli("replay", trace, "--prefill", 1024, "--prefill-halves-at", 10_240, "--json")
 
     assert json.loads(ran.out)["ttft_s"]["mean"] == pytest.approx(15)
+
+
+@pytest.mark.parametrize(("room", "is_short"), [(10, True), (1000, False)])
+def test_nodes_report_that_memory_is_short_if_they_prefill_evicted_chunks(room, is_short):
+    run = Replay(1, room, MACHINE, POLICIES["kvmesh"], Random(1))
+    run.run(requests(*((at_s, [*range(at_s % 4 * 10, at_s % 4 * 10 + 8)]) for at_s in range(20))))
+    assert (run.nodes["n1"].load.evicted_share > 0.5) == is_short

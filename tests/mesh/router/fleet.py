@@ -5,6 +5,7 @@ still sends ``response.created``, and a core that shuts down aborts new requests
 """
 
 import asyncio
+import functools
 import json
 import time
 from contextlib import AsyncExitStack, suppress
@@ -23,9 +24,10 @@ from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.engine import stop_sites
 from tests.support.ports import free_port
+from tests.support.virtual_time import run_in_virtual_time
 
 CHAT, MESSAGES, RESPONSES = APIS = "/v1/chat/completions", "/v1/messages", "/v1/responses"
 EVENTS = {  # the first one, output, an error, an abort
@@ -50,6 +52,10 @@ EVENTS = {  # the first one, output, an error, an abort
 }
 
 
+def virtual(test):
+    return functools.wraps(test)(lambda **arguments: run_in_virtual_time(test(**arguments)))
+
+
 def event(document):
     return f"data: {json.dumps(document)}\n\n".encode()
 
@@ -61,7 +67,8 @@ async def listen(app, port):
 
 
 class Stub:
-    """`mode`: works, fails, frozen or drains. `reports`: "all", "old" (only its queue), or "" without an agent."""
+    """`mode`: works, fails, frozen, paused or drains. `reports`: "all", "old" (only its queue), or "" without an
+    agent."""
 
     def __init__(self, name, slots=64, reports="all", model="m"):
         self.name, self.slots, self.reports, self.model, self.mode = name, slots, reports, model, "works"
@@ -69,6 +76,10 @@ class Stub:
         self.url = f"http://127.0.0.1:{self.port}"
         self.asked, self.open, self._stepped_at = [], 0, 0.0
         self.checked = []
+        self.without_output = 0
+        """The open requests that have had no output."""
+        self.lists_models = asyncio.Event()
+        self.lists_models.set()
         self._slots = asyncio.Semaphore(slots)
 
     async def start(self):
@@ -83,7 +94,7 @@ class Stub:
 
     def load(self):
         table, now = EngineLoads(), time.monotonic()
-        self._stepped_at = self._stepped_at if self.mode == "frozen" else now
+        self._stepped_at = self._stepped_at if self.mode in ("frozen", "paused") else now
         report = EngineReport(
             0, self.open, self.slots, since_step_s=now - self._stepped_at, is_leaving=self.mode == "drains"
         )
@@ -97,6 +108,9 @@ class Stub:
     async def _handle(self, request):
         if request.path not in APIS:
             self.checked.append(request.path)
+            await self.lists_models.wait()
+            if request.path == "/is_paused" and self.mode == "paused":
+                return web.json_response({"is_paused": True})
             response = web.json_response(
                 {"data": [{"id": self.model}]}, status=200 if "models" in request.path else 404
             )
@@ -120,21 +134,29 @@ class Stub:
             await send(end)
             return response
         self.open += 1
+        self.without_output += 1
+        has_output = False
         try:
             async with self._slots:
                 for _ in range(body["seconds"]):
-                    while self.mode == "frozen":  # noqa: ASYNC110
+                    while self.mode in ("frozen", "paused"):  # noqa: ASYNC110
                         await asyncio.sleep(0.5)
                     await send(output)
+                    self.without_output -= not has_output
+                    has_output = True
                     await asyncio.sleep(1)
         finally:
             self.open -= 1
+            self.without_output -= not has_output
         return response if body["stream"] else web.json_response(output)
+
+
+BROKEN = -1
 
 
 class Result(NamedTuple):
     status: int
-    """0: the client has given up."""
+    """0: the client has given up. `BROKEN`: the response has broken off."""
     body: bytes = b""
     headers: dict = {}  # noqa: RUF012
 
@@ -160,10 +182,11 @@ class Fleet(AsyncExitStack):
         self.push_async_callback(asyncio.wait, [task])
         self.callback(task.cancel)
 
-    async def router(self, max_wait_s=1e9):
+    async def router(self, max_wait_s=1e9, stall_timeout_s=120):
         pooled, fresh = [await self.enter_async_context(open_session(keep=keep)) for keep in (True, False)]
-        pool = EnginePool(pooled, [(stub.name, stub.url) for stub in self.stubs if not stub.reports])
+        pool = EnginePool(pooled, [(stub.name, stub.url) for stub in self.stubs if not stub.reports], stall_timeout_s)
         proxy = Proxy(pool, PromptRouter(ClusterMap(random=Random(1))), lambda *_: None, fresh, max_wait_s)
+        self.push_async_callback(proxy.close)
         self.push_async_callback((await listen(proxy.app(), port := free_port())).cleanup)
         proxy.url = f"http://127.0.0.1:{port}"
 
@@ -184,7 +207,10 @@ class Fleet(AsyncExitStack):
                 if picks:
                     return await self._through_gateway(to, path, body)
                 async with self.client.post(to.url + path, json=body) as response:
-                    return Result(response.status, await response.read(), response.headers)
+                    try:
+                        return Result(response.status, await response.read(), response.headers)
+                    except aiohttp.ClientPayloadError:
+                        return Result(BROKEN)
         return Result(0)
 
     async def _through_gateway(self, proxy, path, body):

@@ -7,14 +7,16 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from kvmesh.discovery import Run
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.router.decision import EngineSelector
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.statistics import Statistics
 from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
+from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import InferenceRequest
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import occupy
 
@@ -111,3 +113,18 @@ def test_ranks_that_cannot_be_selected_share_their_queue():
         decision = host.select(prompt(1000))
         Attempt(decision.engine, "m", decision.work)
     assert (decision.engine.needs_rank, decision.expected_s < 2) == (False, True)
+
+
+@pytest.mark.parametrize(("weight", "stays"), [(DEFAULT.gpu_copy_weight, True), (1, False)])
+def test_a_conversation_stays_in_its_gpu_though_its_host_has_it(weight, stays):
+    """Its engine has a queue of 1 s. The other one would copy it for 0.5 s, and evict as much."""
+    host, chat = Host(), prompt(40 * SPACE.chunk_tokens)
+    bus_bytes_per_s = 40 * SPACE.chunk_bytes / 0.5
+    index = SimpleNamespace(runs=lambda keys, **_: [Run("host", 40, "ram", 0)])
+    routes = PromptRouter(index, RoutingParameters(gpu_copy_weight=weight, bus_bytes_per_s=bus_bytes_per_s))
+    host.selector = EngineSelector(host.pool, routes, lambda *_: None, Statistics())
+
+    url = host.select(chat).engine.url
+    host.report(**{url: {"queue_tokens": 1000}})
+
+    assert (host.select(chat).engine.url == url) == stays

@@ -6,7 +6,6 @@ from collections import Counter, defaultdict, deque
 from dataclasses import replace
 from math import inf
 from random import Random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,10 +21,9 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing import route
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE, range_of
 from tests.support.engine import occupy
 
@@ -46,16 +44,17 @@ def cluster() -> ClusterMap:
 
 
 class Decider:
-    """A proxy whose engines are set anew for each request."""
+    """A proxy whose engines and open requests are set for each request."""
 
     def __init__(self, cluster: ClusterMap, max_wait_s: float = inf, **loads: NodeLoad) -> None:
         self.loads, self.open = loads, defaultdict(list)
         self.prefetched: list[tuple[str, ChunkedPrompt]] = []
+        self._served = defaultdict(list)
         self._proxy = Proxy(
             EnginePool(None, []), PromptRouter(cluster), lambda *call: self.prefetched.append(call), None, max_wait_s
         )
 
-    def decide(self, request: InferenceRequest, running: dict[str, int], *, stays_open=False) -> Any:
+    def decide(self, request: InferenceRequest, running: dict[str, int], *, stays_open=False, is_served=False) -> Any:
         """Select among one engine for each node in `running`, with so many open requests."""
         pool = self._proxy.selector._engines = EnginePool(None, [(node, f"http://{node}") for node in running])
         pool.loads = self.loads
@@ -64,9 +63,14 @@ class Decider:
             occupy(engine, running[engine.node])
             for work in self.open[engine.node]:
                 Attempt(engine, "m", work)
+            for prompt in self._served[engine.node]:
+                engine.account.add_cached(prompt)
+
         decision = self._proxy.select(request, ())
         if stays_open:
             self.open[decision.engine.node].append(decision.work)
+        if is_served:
+            self._served[decision.engine.node].append(decision.work.prompt)
         return decision
 
 
@@ -97,7 +101,6 @@ def test_a_node_where_it_would_wait_too_long_is_left_out(cluster: ClusterMap) ->
     patient.loads = {"a": busy, "b": busy}
     for _ in range(3):
         assert patient.decide(request, IDLE).status == 429
-    assert busy.sent_tokens == 0
     assert patient.decide(InferenceRequest("m", is_inference=False), IDLE).engine.node in IDLE
 
 
@@ -118,7 +121,7 @@ def test_the_holder_shares_a_prefix_when_it_has_more_requests_that_decode(cluste
 
 @pytest.mark.parametrize("dies_at", [0, 24], ids=["before the first request", "later"])
 @pytest.mark.parametrize("seed", range(3))
-def test_an_engine_without_its_agent_keeps_its_share(monkeypatch: pytest.MonkeyPatch, dies_at: int, seed: int) -> None:
+def test_an_engine_without_its_agent_keeps_its_share(dies_at: int, seed: int) -> None:
     """8 requests at once over 6 prefixes of 1,024 tokens. The node whose agent lives holds all of them."""
     random, cluster = Random(seed), ClusterMap(random=Random(1))
     prefixes = [range_of(2000 * number, 1024) for number in range(6)]
@@ -127,10 +130,10 @@ def test_an_engine_without_its_agent_keeps_its_share(monkeypatch: pytest.MonkeyP
         table.admit(SPACE.chain(prefix), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
     router, running, got = Decider(cluster), deque(maxlen=7), Counter()
     for number in range(dies_at + 48):
-        monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda number=number: number * 0.1))
         router.loads = {node: NodeLoad(0, 2400.0, {}, SERVES) for node in ("ab" if number < dies_at else "b")}
         tokens = [*random.choice(prefixes), *range_of(20_000 + 100 * number, 100)]
-        node = router.decide(InferenceRequest("m", "", tokens), {one: running.count(one) for one in "ab"}).engine.node
+        requests = {one: running.count(one) for one in "ab"}
+        node = router.decide(InferenceRequest("m", "", tokens), requests, is_served=True).engine.node
         running.append(node)
         got[node] += number >= dies_at
     assert 48 / 4 <= got["a"] <= 48 * 3 / 4
@@ -138,7 +141,7 @@ def test_an_engine_without_its_agent_keeps_its_share(monkeypatch: pytest.MonkeyP
 
 def test_an_engine_without_its_agent_has_what_was_sent_there_and_fetches_nothing(cluster: ClusterMap) -> None:
     router, request = Decider(cluster, a=load()), InferenceRequest("m", "", TOKENS)
-    found = router.decide(request, {"a": 9, "b": 0})
+    found = router.decide(request, {"a": 9, "b": 0}, is_served=True)
     assert (found.engine.node, router.prefetched, found.expected_s) == ("b", [], 1.6)
     assert router.decide(request, {"a": 0}).engine.node == "a"
     found = router.decide(request, {"a": 9, "b": 0})
@@ -159,14 +162,11 @@ def test_a_served_session_that_is_slow_to_move_gets_a_second_copy(cluster, bytes
     assert asked == [("a", "b", history.hashes.tag)] * copies
 
 
-def test_a_prompt_is_expected_on_its_node_until_the_map_can_show_it(
-    cluster: ClusterMap, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_prompt_is_expected_on_its_engine_before_the_map_shows_it(cluster: ClusterMap) -> None:
     decide = Decider(cluster, a=NodeLoad(0, 1e6, {}, SERVES)).decide
-    for now, is_expected in ((0.0, False), (0.9, True), (2.0, False)):
-        monkeypatch.setattr(route, "time", SimpleNamespace(monotonic=lambda now=now: now))
-        found = decide(InferenceRequest("m", "new", TOKENS), {"a": 0})
-        assert ("10 assumed" in found.reason) == is_expected
+    reasons = [decide(InferenceRequest("m", "new", TOKENS), {"a": 0}, stays_open=True).reason for _ in range(2)]
+
+    assert ["10 assumed" in reason for reason in reasons] == [False, True]
 
 
 def test_another_salt_hits_nothing(cluster: ClusterMap) -> None:
@@ -243,7 +243,7 @@ def test_one_short_prefill_is_no_rate():
 
 def test_an_assumption_is_no_hit_and_a_real_copy_beats_it(cluster):
     router, request = Decider(cluster, c=load(10**6)), InferenceRequest("m", tokens=(tokens := [7] * 160))
-    reasons = [router.decide(request, {"b": 0, "c": 0}).reason for _ in range(2)]
+    reasons = [router.decide(request, {"b": 0, "c": 0}, is_served=True).reason for _ in range(2)]
     assert reasons[1] == "0 of 10 chunks cached, 10 assumed from earlier requests"
     cluster.open("k").admit(SPACE.chain(tokens), bytes(16), SPACE.chunk_bytes, TIER_BITS["ram"])
     router.loads["c"] = load()

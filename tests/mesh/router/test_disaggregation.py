@@ -22,7 +22,7 @@ from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import EngineLoads, ProcessId
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine
 from tests.support.waiting import wait_until_async
@@ -122,9 +122,12 @@ def test_a_prompt_that_any_node_has_skips_the_prefiller():
 
 def test_a_burst_with_one_new_prefix_goes_through_the_prefiller():
     async def work(r):
-        r.p.hangs = True
-        for _ in range(3):
-            assert (await r.ask(prompt=[5] * 600))[2]["x-kvmesh-prefill-node"] == "p"
+        r.p.hangs = r.d.hangs = True
+        burst = [asyncio.create_task(r.ask(prompt=[5] * 600)) for _ in range(3)]
+        await wait_until_async(lambda: len(r.got(r.p)) == 3, 10, "the prefill engine has all")
+        for request in burst:
+            request.cancel()
+        await asyncio.wait(burst)
 
     run(work)
 

@@ -1,22 +1,16 @@
 """Routing while engines freeze, fail, drain, restart and scale, in virtual time: single cases, then a seeded model."""
 
 import asyncio
-import functools
 import json
 import random
 import time
 
 import pytest
 
-from kvmesh.router.engine_state import FORGET_S, REST_MAX_S
-from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, Fleet, Stub, traffic
-from tests.support.virtual_time import run_in_virtual_time
+from kvmesh.router.engine_state import FORGET_S, REST_MAX_S, STALL_S
+from tests.mesh.router.fleet import APIS, CHAT, MESSAGES, Fleet, Stub, traffic, virtual
 
 pytestmark = pytest.mark.slow  # hundreds of requests over HTTP
-
-
-def virtual(test):
-    return functools.wraps(test)(lambda **arguments: run_in_virtual_time(test(**arguments)))
 
 
 @virtual
@@ -125,6 +119,18 @@ async def test_two_routers_keep_their_promises_under_random_faults(seed, rng):
             assert all(one.is_ok or not one.status for one in results), "a request that could be retried has failed"
             return results, {stub: len(stub.asked) - old for stub, old in zip(fleet.stubs, before, strict=True)}
 
+        async def wait_patiently(stub):
+            """Clients that wait as long as it takes, while `stub` is the only broken engine."""
+            waiting = [asyncio.create_task(fleet.ask(router, seconds=3, patience_s=1000)) for router in routers * 4]
+            await asyncio.sleep(STALL_S + 3)
+            if stub.mode != "frozen" or stub.reports == "all":
+                assert not stub.without_output, "a request waits at an engine that is known not to answer"
+            await asyncio.sleep(50)
+            assert all(one.result().is_ok for one in waiting if one.done()), "a request was ended without need"
+            for one in waiting:
+                one.cancel()
+            await asyncio.wait(waiting)
+
         for _ in range(3):
             broken = rng.sample(fleet.stubs, rng.choice((1, 2)))
             for stub in broken:
@@ -134,7 +140,7 @@ async def test_two_routers_keep_their_promises_under_random_faults(seed, rng):
                 if stub.mode == "exits":
                     await stub.stop()
                 print(f"{time.monotonic():.0f}", [(one.name, one.mode, one.reports) for one in fleet.stubs])
-                await serve(90)
+                await asyncio.gather(serve(90), *([wait_patiently(stub)] if stub is broken[0] else []))
             results, asked = await serve(REST_MAX_S)
             assert all(asked[stub] <= 4 * len(routers) for stub in broken), "a broken engine gets more than probes"
             assert sum(not one.is_ok for one in results) <= sum(asked[one] for one in broken if one.mode == "frozen")

@@ -26,7 +26,7 @@ from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
 from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import occupy
 

@@ -162,14 +162,61 @@ def test_engines_tell_their_models_to_those_who_have_the_key() -> None:
             engine.models = ()
         await look(pool)
         assert nodes(pool, "a") == ["a", "b"]
-        await pool.read_models({"Authorization": "Bearer wrong"})
+        await pool.read_models({"Authorization": "Bearer wrong"}, "x")
         assert nodes(pool, "a") == ["a", "b"]
-        await asyncio.gather(pool.read_models(KEY), pool.read_models(KEY))
+        await asyncio.gather(pool.read_models(KEY, "x"), pool.read_models(KEY, "x"))
         await look(pool)
         assert nodes(pool, "a") == ["a"]
         asked = len(stubs[0].asked)
-        await pool.read_models(KEY)  # they are known
+        await pool.read_models(KEY, "x")  # they are known
         assert len(stubs[0].asked) == asked
         assert stubs[0].paths() == ["/v1/models"] * 5  # twice each without a key, once with a wrong and a right one
 
     checked(work)
+
+
+def test_a_hung_engine_delays_no_request_with_an_api_key() -> None:
+    async def work(pool: EnginePool, stubs: list[StubEngine]) -> None:
+        for stub, engine in zip(stubs, pool.all(), strict=True):
+            stub.key, engine.models = "sk-1", ()
+        await look(pool)
+        stubs[0].hangs = True
+
+        for _ in range(2):  # the first request waits for the other engine's list alone
+            await pool.read_models(KEY, "b")
+            assert (nodes(pool, "b"), pool._reading is not None) == (["b"], True)
+        await pool.close()
+
+    checked(work)
+
+
+def test_the_log_names_the_adapters_that_a_restarted_engine_has_lost(caplog) -> None:
+    def listing(*adapters):
+        cards = [{"id": "m"}, *({"id": name, "parent": "m"} for name in adapters)]
+        return lambda *_: web.json_response({"data": cards})
+
+    async def work(pool: EnginePool, stubs: list[StubEngine]) -> None:
+        for stub in stubs:
+            stub.handler = listing("sql")
+        await look(pool)
+        caplog.clear()
+
+        pool.all()[0].unreachable("refused")
+        stubs[0].handler = listing()
+        await look(pool)
+        await look(pool)
+        assert (caplog.text.count("on a lacks the LoRA adapters ['sql']"), nodes(pool, "sql")) == (1, ["b"])
+
+    checked(work)
+
+
+@pytest.mark.parametrize(("had_output", "name"), [(False, "up"), (True, "suspect")])
+def test_the_first_output_of_a_probe_ends_a_suspicion_unless_streams_have_failed_midway(had_output, name) -> None:
+    state = EngineState()
+    for _ in range(FAILURES_MAX):
+        state.failed("", "error", 10, had_output=had_output)
+    state.began("", 9, 11)
+    assert state.name == "suspect", "that request is older than the failures"
+
+    state.began("", 15, 16)
+    assert state.name == name

@@ -8,8 +8,9 @@ import pytest
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.node_selector import Candidate, NodeSelector
+from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.score import Candidate
 
 
 def prompt(name, chunks):
@@ -50,7 +51,7 @@ def test_the_gpu_cache_loses_the_end_of_the_oldest_prompt():
 
 def chosen(holders, *candidates):
     runs = [SimpleNamespace(node=node, run_chunks=50, disk_chunks=0) for node in holders]
-    return (selector := NodeSelector(Random(0))).choose(selector.costs(prompt("a", 50), candidates, runs, 0.0)).node
+    return (selector := NodeSelector(Random(0))).choose(selector.costs(prompt("a", 50), candidates, runs)).node
 
 
 @pytest.mark.parametrize(("home_s", "other_s", "node"), [(0.4, 0, "home"), (1, 0, "other"), (5, 3, "home")])

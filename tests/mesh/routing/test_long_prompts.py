@@ -10,9 +10,10 @@ from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.fetch.price import PrefillCost
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.history import EngineId
 from kvmesh.routing.loads import NodeLoad, RelayedReport
 from kvmesh.routing.prompt import ChunkedPrompt
-from kvmesh.routing.route import PromptRouter
+from kvmesh.routing.prompt_router import Option, PromptRouter
 from tests.support.chunks import SPACE, chain_of, pair, put
 from tests.support.long_prompts import chains
 from tests.support.waiting import wait_until
@@ -34,16 +35,15 @@ def load(own):
     return NodeLoad(own.queue_tokens, own.prefill_tokens_per_s, {"holder": 25e9 / 8}, reports=(relayed,))
 
 
-@pytest.fixture(params=["route", "router"])
-def costs(request):
+@pytest.fixture
+def costs():
     """The costs of a prompt by node; the node "holder" has `PROMPT`."""
     cluster = ClusterMap(random=Random(1))
     cluster.open("holder").admit(KEYS, bytes(16), PROMPT.chunk_bytes, TIER_BITS["ram"])
 
     def weigh(prompt, **reports):
-        accounts = {name: EngineAccount() for name in reports} if request.param == "router" else None
-        loads = {name: load(own) for name, own in reports.items()}
-        return {cost.node: cost for cost in PromptRouter(cluster).weigh([(prompt, loads)], accounts=accounts)[2]}
+        options = [Option(EngineId(name, "", 0), load(own), EngineAccount(), prompt) for name, own in reports.items()]
+        return {cost.node: cost for cost in PromptRouter(cluster).weigh(options, 0.0).costs}
 
     return weigh
 

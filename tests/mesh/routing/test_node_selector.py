@@ -1,22 +1,23 @@
 """The node selector: the cost of a prompt on each node, and the choice."""
 
 from collections import Counter
+from math import inf
+from pathlib import Path
 from random import Random
 
+import msgspec
 import pytest
 
 from kvmesh.discovery import ClusterMap, Journal, Run
 from kvmesh.disk import OWN_DISK
-from kvmesh.routing.node_selector import (
-    BYTES_PER_S_ASSUMED,
-    DECODE_TOKENS,
-    DISK_BYTES_PER_S,
-    RTT_S,
-    Candidate,
-    NodeSelector,
-)
+from kvmesh.routing.account import EngineAccount, SentRequest
+from kvmesh.routing.history import EngineId
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_selector import NodeSelector
+from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
-from kvmesh.routing.route import MAP_DELAY_S
+from kvmesh.routing.prompt_router import Option, PromptRouter
+from kvmesh.routing.score import Candidate
 
 KEYS = [bytes([n]) * 32 for n in range(10)]
 PROMPT = ChunkedPrompt(KEYS, 1000, 100, 1_000_000)  # 10 chunks of 100 tokens, 1 MB each
@@ -32,13 +33,13 @@ def run(name: str, chunks: int, tier: str = "ram") -> Run:
 
 
 def chosen(choice: NodeSelector, candidates: list[Candidate], runs: list[Run], prompt: ChunkedPrompt = PROMPT) -> str:
-    return choice.choose(choice.costs(prompt, candidates, runs, 0.0)).node
+    return choice.choose(choice.costs(prompt, candidates, runs)).node
 
 
 def test_the_parts_of_a_cost() -> None:
-    a, b = NodeSelector(Random(1)).costs(PROMPT, [node("a", 500, a=FAST), node("b", b=FAST, a=1e8)], [run("a", 8)], 0.0)
+    a, b = NodeSelector(Random(1)).costs(PROMPT, [node("a", 500, a=FAST), node("b", b=FAST, a=1e8)], [run("a", 8)])
     assert (a.queue_s, a.fetch_s, a.prefill_s, a.total_s) == pytest.approx((0.5, 0.0, 0.2, 0.7))
-    assert (b.queue_s, b.fetch_s, b.prefill_s) == pytest.approx((0.0, RTT_S + 8e6 / 1e8, 0.2))
+    assert (b.queue_s, b.fetch_s, b.prefill_s) == pytest.approx((0.0, DEFAULT.rtt_s + 8e6 / 1e8, 0.2))
     assert (a.held_chunks, a.fetch_chunks, b.held_chunks, b.fetch_chunks) == (8, 0, 0, 8)
 
 
@@ -46,31 +47,31 @@ def test_the_parts_of_a_cost() -> None:
     ("tier", "paths", "rate", "is_measured"),
     [
         ("ram", {"a": FAST}, FAST, True),
-        ("disk", {"a": FAST}, DISK_BYTES_PER_S, True),
-        ("ram", {}, BYTES_PER_S_ASSUMED, False),
+        ("disk", {"a": FAST}, DEFAULT.disk_bytes_per_s, True),
+        ("ram", {}, DEFAULT.link_bytes_per_s, False),
     ],
 )
 def test_fetch_cost_uses_expected_rate(tier: str, paths: dict[str, float], rate: float, is_measured: bool) -> None:
-    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", **paths)], [run("a", 10, tier)], 0.0)
-    assert cost.fetch_s == pytest.approx(RTT_S + 10e6 / rate)
+    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", **paths)], [run("a", 10, tier)])
+    assert cost.fetch_s == pytest.approx(DEFAULT.rtt_s + 10e6 / rate)
     assert cost.is_path_measured == is_measured
 
 
 def test_a_node_reads_its_own_disk_at_the_rate_that_it_has_measured() -> None:
     disk = {OWN_DISK: 1e8}
     runs = [run("a", 10, "disk"), run("b", 10, "disk")]
-    a, b, c = NodeSelector(Random(1)).costs(PROMPT, [node("a", b=1e7, **disk), node("b"), node("c", a=FAST)], runs, 0.0)
-    assert (a.fetch_s, b.fetch_s) == pytest.approx((0.1, 10e6 / DISK_BYTES_PER_S))
-    assert c.fetch_s == pytest.approx(RTT_S + 0.1), "a holder sends no faster than it reads"
+    a, b, c = NodeSelector(Random(1)).costs(PROMPT, [node("a", b=1e7, **disk), node("b"), node("c", a=FAST)], runs)
+    assert (a.fetch_s, b.fetch_s) == pytest.approx((0.1, 10e6 / DEFAULT.disk_bytes_per_s))
+    assert c.fetch_s == pytest.approx(DEFAULT.rtt_s + 0.1), "a holder sends no faster than it reads"
     assert (a.held_chunks, a.fetch_chunks) == (10, 0)
 
 
 def test_cost_skips_disk_read_if_computing_is_faster() -> None:
     runs = [run("a", 10, "disk")]
-    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a", **{OWN_DISK: 1e6})], runs, 0.0)
+    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a", **{OWN_DISK: 1e6})], runs)
     assert (cost.fetch_s, cost.held_chunks, cost.prefill_s) == (0.0, 0, 1.0)
     in_gpu = [run("a", 10, "gpu")]
-    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a", **{OWN_DISK: 1e6})], runs, 0.0, in_gpu=in_gpu)
+    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a", **{OWN_DISK: 1e6})], runs, in_gpu=in_gpu)
     assert (cost.fetch_s, cost.held_chunks) == (0.0, 10), "its engine has it, too"
 
 
@@ -81,10 +82,10 @@ def test_one_chunk_on_disk_does_not_hide_those_in_memory(disk_rate: float, held:
     for key in KEYS:
         journal.admit(key, bytes(16), 1, "disk" if key == KEYS[-1] else "ram")
     both = [node("a", **{OWN_DISK: disk_rate}), node("b", a=FAST)]
-    holder, peer = NodeSelector(Random(1)).costs(PROMPT, both, cluster.runs(KEYS), 0.0)
+    holder, peer = NodeSelector(Random(1)).costs(PROMPT, both, cluster.runs(KEYS))
     disk_s = (held - 9) * 1e6 / disk_rate
     assert (holder.held_chunks, holder.fetch_s) == (held, pytest.approx(disk_s))
-    assert (peer.fetch_chunks, peer.fetch_s) == (held, pytest.approx(RTT_S + 9e6 / FAST + disk_s))
+    assert (peer.fetch_chunks, peer.fetch_s) == (held, pytest.approx(DEFAULT.rtt_s + 9e6 / FAST + disk_s))
 
 
 @pytest.mark.parametrize("disk_rate", [1e6, 1e8, 1e11])
@@ -93,24 +94,26 @@ def test_one_chunk_on_disk_does_not_hide_those_in_memory(disk_rate: float, held:
 def test_a_copy_on_disk_is_no_worse_than_none(disk_rate: float, in_memory: int, paths: dict[str, float]) -> None:
     both = [Candidate(name, 0, 1000.0, {OWN_DISK: disk_rate, **paths}) for name in ("copy", "none")]
     runs = [run("peer", 10), Run("copy", 10, "disk", 0, in_memory)]
-    copy, none = NodeSelector(Random(1)).costs(PROMPT, both, runs, 0.0)
+    copy, none = NodeSelector(Random(1)).costs(PROMPT, both, runs)
     assert copy.total_s <= none.total_s
-    assert copy.weight_s <= none.weight_s
+    assert copy.score.total_s <= none.score.total_s
 
 
 def test_a_shorter_prefix_in_memory_is_fetched_though_a_slow_disk_has_more() -> None:
     runs = [run("a", 6), run("slow", 10, "disk")]
-    (cost,) = NodeSelector(Random(1), 1e6).costs(PROMPT, [node("b", a=FAST, slow=FAST)], runs, 0.0)
-    assert (cost.fetch_chunks, cost.fetch_s) == (6, pytest.approx(RTT_S + 6e6 / FAST))
+    (cost,) = NodeSelector(Random(1), RoutingParameters(disk_bytes_per_s=1e6)).costs(
+        PROMPT, [node("b", a=FAST, slow=FAST)], runs
+    )
+    assert (cost.fetch_chunks, cost.fetch_s) == (6, pytest.approx(DEFAULT.rtt_s + 6e6 / FAST))
 
 
 def test_cost_skips_fetch_if_computing_is_faster() -> None:
-    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", a=5e6)], [run("a", 10)], 0.0)
+    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("b", a=5e6)], [run("a", 10)])
     assert (cost.fetch_s, cost.fetch_chunks, cost.prefill_s) == (0.0, 0, 1.0)
 
 
 def test_a_whole_hit_still_computes_a_token() -> None:
-    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a")], [run("a", 10)], 0.0)
+    (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a")], [run("a", 10)])
     assert cost.prefill_s == 0.001
 
 
@@ -135,63 +138,79 @@ def test_a_cold_start_is_spread_by_chance() -> None:
     assert max(found.values()) < 200
 
 
-def test_routed_prompt_counts_as_cached_for_limited_time() -> None:
-    choice, both = NodeSelector(Random(1)), [node("a"), node("b")]
-    first = choice.costs(PROMPT, both, [], 0.0)[1]
-    choice.sent(KEYS, first, 0.0)
-    assert [cost.held_chunks for cost in choice.costs(PROMPT, both, [], 1.9)] == [0, 10]
-    assert [cost.held_chunks for cost in choice.costs(PROMPT, both, [], 2.1)] == [0, 0]
-    other = PROMPT._replace(keys=[*KEYS[:3], b"x" * 32])
-    assert [cost.held_chunks for cost in choice.costs(other, both, [], 1.0)] == [0, 3]
+class Engines:
+    """Engines that get prompts at one moment, before the cluster index shows any of them."""
+
+    def __init__(self, seed=1, parameters=DEFAULT, **rates):
+        self._routes = PromptRouter(ClusterMap(random=Random(1)), parameters, Random(seed))
+        self._loads = {name: NodeLoad(0, rate) for name, rate in rates.items()}
+        self.accounts = {name: EngineAccount() for name in rates}
+
+    def weigh(self, prompt):
+        options = [Option(EngineId(name, "", 0), self._loads[name], one, prompt) for name, one in self.accounts.items()]
+        return self._routes.weigh(options, 0.0)
+
+    def send(self, prompt):
+        best = self.weigh(prompt).best
+        self.accounts[best.node].add(SentRequest(prompt, best.prefill_s, is_stream=True), 0.0)
+        return best.node
+
+
+def test_a_prompt_counts_as_cached_where_it_was_sent_unless_it_has_failed() -> None:
+    engines = Engines(a=1000.0, b=1000.0)
+    account = engines.accounts[engines.send(PROMPT)]
+    assert sorted(cost.held_chunks for cost in engines.weigh(PROMPT).costs) == [0, 10]
+    branch = PROMPT._replace(keys=[*KEYS[:3], b"x" * 32])
+    assert sorted(cost.held_chunks for cost in engines.weigh(branch).costs) == [0, 3]
+
+    account.end(next(iter(account.open)), 0.0)
+    assert [cost.held_chunks for cost in engines.weigh(PROMPT).costs] == [0, 0]
 
 
 def test_a_burst_with_one_new_prefix_is_spread_before_its_node_is_full() -> None:
-    choice, queue = NodeSelector(Random(1)), dict.fromkeys("abcd", 0.0)
-    got: Counter[str] = Counter()
-    for _ in range(100):
-        costs = choice.costs(PROMPT, [node(name, tokens) for name, tokens in queue.items()], [], 0.0)
-        cost = choice.choose(costs)
-        choice.sent(KEYS, cost, 0.0)
-        queue[cost.node] += cost.prefill_s * 1000 + 50  # each also has 50 tokens of its own
-        got[cost.node] += 1
+    engines = Engines(**dict.fromkeys("abcd", 1000.0))
+    got = Counter(engines.send(PROMPT._replace(tokens=1050)) for _ in range(100))
+
     assert len(got) > 1
-    assert max(queue.values()) < 4 * 1000  # computing it again takes 1000
+    assert max(one.wait_s(0.0) for one in engines.accounts.values()) < 5  # computing it again takes 1 s
 
 
 def test_open_requests_count_when_nodes_are_compared_but_not_in_ttft() -> None:
     both = [Candidate("a", 0, 1000.0, {}, open_requests=2), node("b")]
-    busy, idle = NodeSelector(Random(1)).costs(PROMPT, both, [], 0.0)
+    busy, idle = NodeSelector(Random(1)).costs(PROMPT, both, [])
     assert busy.total_s == idle.total_s
-    assert busy.weight_s - idle.weight_s == pytest.approx(2 * DECODE_TOKENS / 1000)
+    assert busy.score.total_s - idle.score.total_s == pytest.approx(2 * DEFAULT.decode_tokens / 1000)
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_queued_requests_stay_with_the_node_that_prefills_their_prefix(seed: int) -> None:
-    """64 at once over 16 prefixes. Engines report each waiting prompt at its full length, and their rates differ."""
-    random = Random(seed)
-    choice, running, prefills = NodeSelector(random), Counter[str](), set()
-    for number, prefix in enumerate(random.sample(range(16), 64, counts=[4] * 16)):
-        prompt = ChunkedPrompt([bytes([prefix, index]) * 16 for index in range(4)], 1130, 256, 2**21)
-        rates = {"a": 2400.0, "b": 2000.0}
-        both = [Candidate(name, 1130 * running[name], rate, {}, running[name]) for name, rate in rates.items()]
-        cost = choice.choose(choice.costs(prompt, both, [], number / 50))
-        choice.sent(prompt.keys, cost, number / 50 + MAP_DELAY_S)
-        running[cost.node] += 1
-        prefills.add((prefix, cost.node))
-    assert len(prefills) == 16
-    assert min(running.values()) >= 20
+    """32 requests at once over two prefixes. A response takes as long as the prefill of 256 tokens."""
+
+    def prefills(parameters):
+        engines = Engines(seed, parameters, a=2400.0, b=2000.0, c=2400.0)
+        order = Random(seed).sample(range(2), 32, counts=[16, 16])
+        prompts = [ChunkedPrompt([bytes([prefix, at]) * 16 for at in range(4)], 1130, 256, 2**21) for prefix in order]
+        return len({(prompt.keys[0], engines.send(prompt)) for prompt in prompts})
+
+    assert prefills(DEFAULT) == 2
+    assert prefills(RoutingParameters(burst_share=inf)) > 2
 
 
-def test_sessions_move_less_while_evicted_prompts_are_prefilled_again():
-    selector = NodeSelector(Random(1))
+def test_sessions_move_less_while_memory_is_short():
+    selector, both = NodeSelector(Random(1)), [node("a", 200), node("b", a=1e8)]  # wait 0.2 s, or fetch for 0.1 s
 
-    def choice_after(sessions):
-        for number, session in enumerate(sessions):
-            keys = [f"{session} {chunk}".encode() for chunk in range(10)]
-            (cost,) = selector.costs(PROMPT._replace(keys=keys), [node("a")], [], 10.0 * number)
-            selector.sent(keys, cost, 10.0 * number)
-        return chosen(selector, [node("a", 200), node("b", a=1e8)], [run("a", 10)])  # wait 0.2 s, or fetch for 0.1 s
+    def choice(is_memory_short):
+        return selector.choose(selector.costs(PROMPT, both, [run("a", 10)], is_memory_short=is_memory_short)).node
 
-    assert choice_after(range(100)) == "b"
-    assert choice_after([*range(100, 200)] * 3) == "a"
-    assert choice_after(range(200, 700)) == "b"
+    assert (choice(False), choice(True)) == ("b", "a")
+
+
+def test_the_example_in_the_manual():
+    manual = (Path(__file__).parents[3] / "docs/routing.md").read_text()
+    prompt = ChunkedPrompt([bytes([at]) * 32 for at in range(200)], 51_200, 256, 80 << 20)
+    a = Candidate("a", 24_000, 12_000.0, {}, open_requests=12, gpu_chunks=190)
+    b = Candidate("b", 0, 12_000.0, {"a": 12.5e9}, open_requests=3, gpu_chunks=0)
+
+    for cost in NodeSelector(Random(1)).costs(prompt, [a, b], [run("a", 190)]):
+        figures = (cost.total_s, *msgspec.structs.astuple(cost.score))
+        assert f"| {cost.node} | {' | '.join(f'{one:.2f}' for one in figures)} |" in manual

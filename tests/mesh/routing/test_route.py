@@ -16,7 +16,8 @@ from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.routing import loads
 from kvmesh.routing.loads import ENGINES_MAX, QUEUE_KEPT_S, SERVED_KEPT_S, AgentLoads, EngineLoads, NodeLoad, ProcessId
-from kvmesh.routing.route import PREFILL_TOKENS_PER_S_ASSUMED
+from kvmesh.routing.parameters import DEFAULT
+from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import CallerError, ProtocolError, UnreachableError
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, pair, put
@@ -113,11 +114,12 @@ def test_route_assumes_unreported_load_and_counts_sent_prompts(
     monkeypatch.setattr(loads, "LOAD_FRESH_S", 60.0)
     agents.start("a")
     mesh = agents.mesh("a")
-    (cost,) = mesh.route(SPACE, [], tokens=1200)["candidates"]
+    (cost,) = mesh.route(SPACE, [], tokens=1_200_000)["candidates"]
     assert cost["assumed"] == ["queue", "prefill"]
-    assert (cost["queue_s"], cost["prefill_s"]) == (0.0, 1200 / PREFILL_TOKENS_PER_S_ASSUMED)
+    assert (cost["queue_s"], cost["prefill_s"]) == (0.0, 100)
     (cost,) = mesh.route(SPACE, [], tokens=1200, will_send=False)["candidates"]
-    assert (cost["queue_s"], cost["assumed"]) == (1200 / PREFILL_TOKENS_PER_S_ASSUMED, ["queue", "prefill"])
+    assert (50 < cost["queue_s"] <= 100, cost["assumed"]) == (True, ["queue", "prefill"])
+    assert cost["score"]["prefill_s"] == pytest.approx(DEFAULT.prefill_weight * cost["prefill_s"])
     assert mesh.route(SPACE, [], nodes=["x"]) == {
         "node": None, "reason": "no candidate agent responds", "candidates": []
     }  # fmt: skip
@@ -247,3 +249,26 @@ def test_the_engine_at_a_url_is_known_for_certain_or_not_at_all(
     for process in range(len(engines)):
         loads.ended(ProcessId(process, "id"))
     assert loads.served_at("http://it", is_loopback, 1.0) == {}
+
+
+def test_processes_of_several_models_do_not_get_the_only_engine_url():
+    engines = EngineLoads(("http://a",))
+    engines.tell(ProcessId(1, "id"), 0.0, queue_tokens=0, serves={"m": "{}"})
+    assert [one.url for one in engines.load(0.0, {}).reports] == ["http://a"]
+
+    engines.tell(ProcessId(2, "id"), 0.0, queue_tokens=0, serves={"other": "{}"}, report=b'{"is_leaving": true}')
+    assert not engines.load(0.0, {}).of("http://a").report.is_leaving
+
+
+def test_an_agent_reports_how_much_of_its_prefill_had_been_evicted(agents):
+    agent = agents.start("a", memory=8 * page_aligned(SPACE.chunk_bytes))
+    mesh, tokens = agents.mesh("a"), 4 * SPACE.chunk_tokens
+    chains = [SPACE.chain(range(start, start + tokens)) for start in range(4)]
+
+    def share_after(chain):
+        mesh.report_request(SPACE, [chain], prompt_tokens=tokens + 1, engine_tokens=0, loaded_tokens=0)
+        put(mesh, SPACE, chain)
+        return agents.do(agent.node.queries.reports.load).evicted_share
+
+    assert [share_after(chain) for chain in chains] == [0] * 4
+    assert [share_after(chain) for chain in chains * 2][-1] > DEFAULT.evicted_share_max

@@ -30,9 +30,10 @@ from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
 from kvmesh.routing.loads import NodeLoad
-from kvmesh.routing.node_selector import Candidate, NodeSelector
+from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.route import prompt_maker
+from kvmesh.routing.score import Candidate
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
 
 __all__ = ["shelf", "start"]
@@ -228,7 +229,7 @@ def test_routers_expect_the_fetch_time_that_the_engine_prices(hosts, caches, mon
     hosts.offered(caches, tokens_per_s=1)
     prompt = hosts.prompt(caches)
     candidate = Candidate("a", 0, 1.0, {"b": hosts.rates.bytes_per_s()})
-    [cost] = NodeSelector(Random(0)).costs(prompt, [candidate], [Run("b", CHUNKS, "ram", 0)], 0.0)
+    [cost] = NodeSelector(Random(0)).costs(prompt, [candidate], [Run("b", CHUNKS, "ram", 0)])
     [routed] = hosts.agents.mesh("a").route(prompt.space, prompt.keys, nodes=["a"])["candidates"]
     assert [cost.fetch_s, routed["fetch_s"]] == pytest.approx(priced * 2, rel=0.02)
 

@@ -1,0 +1,92 @@
+"""Turns the engines that are eligible for a request into the options that `PromptRouter` scores. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property
+
+from kvmesh.discovery import Run
+from kvmesh.router.engine import Engine
+from kvmesh.router.pool import EnginePool
+from kvmesh.routing.history import EngineId
+from kvmesh.routing.home import Home, home_of
+from kvmesh.routing.loads import NO_LOAD, NodeLoad
+from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of
+from kvmesh.routing.prompt_router import Option, PromptRouter, assumed_load
+from kvmesh.routing.shortlist import Shortlist
+
+PromptFor = Callable[[NodeLoad], ChunkedPrompt]
+"""Gives a request's prompt in the namespace of an engine."""
+
+
+class Candidates:
+    """The `engines` of one model. For a large fleet it is kept until their states or reports change."""
+
+    def __init__(self, pool: EnginePool, routes: PromptRouter, model: str, engines: list[Engine]) -> None:
+        self.engines = engines
+        self._pool = pool
+        self._routes = routes
+        self._model = model
+        self._is_large = len(engines) > routes.parameters.compared_engines_max
+
+    def home_of(self, request: InferenceRequest) -> Home | None:
+        """The engine of a request's conversation."""
+        return None if request.history is None else home_of(request.history, self._by_id, self._unreporting)
+
+    def options(self, prompt_for: PromptFor, home: Home | None = None) -> tuple[Sequence[Engine], list[Option]]:
+        """The engines to score, and the option of each."""
+        engines, runs = self._shortlisted(prompt_for, home) if self._is_large else (self.engines, {})
+
+        options = []
+        for engine in engines:
+            load = self._load_of(engine)
+            prompt = prompt_for(load)
+            options.append(Option(engine.id, load, engine.account, prompt, runs.get(id(prompt))))
+        return engines, options
+
+    def taken(self, engine: Engine) -> None:
+        """The request goes to `engine`."""
+        for shortlist in self._shortlists if self._is_large else ():
+            shortlist.taken(engine)
+
+    def _shortlisted(self, prompt_for: PromptFor, home: Home | None) -> tuple[list[Engine], dict[int, Sequence[Run]]]:
+        """With the holders of the prompt in each namespace, by the `id` of the prompt."""
+        engines = [] if home is None else [self._by_id[home.engine]]
+        runs = {}
+        for shortlist in self._shortlists:
+            prompt = prompt_for(self._load_of(shortlist.engines[0]))
+            runs[id(prompt)] = self._routes.runs(prompt)
+            engines += shortlist.for_prompt(prompt.keys, runs[id(prompt)])
+        return list(dict.fromkeys(engines)), runs
+
+    def _load_of(self, engine: Engine) -> NodeLoad:
+        return self._pool.load_of(engine) or self._assumed_load
+
+    def _backlog_tokens(self, engine: Engine) -> float:
+        load = self._load_of(engine)
+        requests = max(load.open_requests, engine.running_requests / load.ranks)
+        return (load.queue_tokens or 0.0) + requests * self._routes.parameters.decode_tokens
+
+    @cached_property
+    def _assumed_load(self) -> NodeLoad:
+        return assumed_load([self._pool.load_of(engine) or NO_LOAD for engine in self.engines])
+
+    @cached_property
+    def _by_id(self) -> dict[EngineId, Engine]:
+        return {engine.id: engine for engine in self.engines}
+
+    @cached_property
+    def _unreporting(self) -> list[EngineId]:
+        return [engine.id for engine in self.engines if not engine.reports_keys]
+
+    @cached_property
+    def _shortlists(self) -> list[Shortlist[Engine]]:
+        by_namespace: dict[str, list[Engine]] = {}
+        for engine in self.engines:
+            by_namespace.setdefault(description_of(self._model, self._load_of(engine).serves), []).append(engine)
+
+        parameters, random = self._routes.parameters, self._routes.random
+        return [
+            Shortlist(engines, lambda engine: engine.node, self._backlog_tokens, parameters, random)
+            for engines in by_namespace.values()
+        ]

@@ -1,0 +1,177 @@
+"""Compares engines for a prompt: the one way, for the proxy, the endpoint picker, `route`, ``/select`` and `replay`.
+
+The cluster index has the holders of the prompt's first chunks, agents report the load and the rates of their engines
+(`loads`), and each engine's account adds what was sent there since (`account`). `score` has the rule. Values that were
+not measured are assumed. No I/O, no clock; the random source is an argument.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from random import Random
+from statistics import fmean
+from typing import NamedTuple
+
+from kvmesh.discovery import ClusterMap, Run
+from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.history import EngineId
+from kvmesh.routing.home import Home, rendezvous_rank
+from kvmesh.routing.loads import NodeLoad, common_slowdown
+from kvmesh.routing.node_selector import NodeSelector
+from kvmesh.routing.parameters import DEFAULT, RoutingParameters
+from kvmesh.routing.prompt import ChunkedPrompt
+from kvmesh.routing.score import Candidate, Cost
+
+
+class AssumedLoad(NodeLoad):
+    """The load of a node whose agent does not answer. Its engines work without it."""
+
+
+class Option(NamedTuple):
+    """An engine that could take a request."""
+
+    engine: EngineId
+    load: NodeLoad
+    account: EngineAccount
+    prompt: ChunkedPrompt
+    """In this engine's namespace. Engines of one namespace have the same object."""
+    runs: Sequence[Run] | None = None
+    """`PromptRouter.runs` of the prompt, if the caller has them already."""
+
+
+class Choice(NamedTuple):
+    """The result of a comparison."""
+
+    index: int  # type: ignore[assignment]  # it hides `tuple.index`
+    """Of the best option."""
+    costs: list[Cost]
+    """Of all options, in their order."""
+
+    @property
+    def best(self) -> Cost:
+        """The cost of the best option."""
+        return self.costs[self.index]
+
+
+class PromptRouter:
+    """It has no state of its own: the caller adds the request to the account of the chosen engine."""
+
+    def __init__(
+        self, cluster: ClusterMap, parameters: RoutingParameters = DEFAULT, random: Random | None = None
+    ) -> None:
+        self.parameters = parameters
+        self.random = random or Random()  # noqa: S311 - it breaks ties
+        self.selector = NodeSelector(self.random, parameters)
+        self._map = cluster
+
+    def weigh(
+        self,
+        options: Sequence[Option],
+        now: float,
+        *,
+        max_wait_s: float = inf,
+        home: Home | None = None,
+        conversation: bytes = b"",
+    ) -> Choice:
+        """An engine whose queue takes longer than `max_wait_s` is chosen only if all do. `home`: where the prompt's
+        conversation is. `conversation`: its hash, by which all routers break a tie within a host alike."""
+        candidates = self._candidates(options, now)
+        is_memory_short = fmean(option.load.evicted_share for option in options) > self.parameters.evicted_share_max
+
+        by_namespace: dict[int, list[int]] = {}
+        for index, option in enumerate(options):
+            by_namespace.setdefault(id(option.prompt), []).append(index)
+
+        by_index: dict[int, Cost] = {}
+        for indexes in by_namespace.values():
+            group = [(options[index], candidates[index]) for index in indexes]
+            by_index.update(zip(indexes, self._costs(group, home, is_memory_short=is_memory_short), strict=True))
+        costs = [by_index[index] for index in range(len(options))]
+
+        in_time = [cost for cost in costs if cost.queue_s <= max_wait_s] or costs
+        at_home = next((index for index, one in enumerate(options) if home and one.engine == home.engine), None)
+        if home is not None and at_home is not None and costs[at_home] in in_time:
+            slack_s = home.slack_tokens / candidates[at_home].prefill_tokens_per_s
+            if costs[at_home].score.total_s <= self.selector.tie_limit_s(in_time) + slack_s:
+                return Choice(at_home, costs)
+
+        best = self.selector.choose(in_time)
+        if not conversation:
+            return Choice(costs.index(best), costs)
+
+        on_node = [costs.index(cost) for cost in self.selector.ties(in_time) if cost.node == best.node]
+        return Choice(max(on_node, key=lambda index: rendezvous_rank(conversation, options[index].engine)), costs)
+
+    def runs(self, prompt: ChunkedPrompt) -> Sequence[Run]:
+        """The nodes from which others can read the first chunks of a prompt."""
+        return self._map.runs(prompt.keys)
+
+    def cached_tokens(self, prompt: ChunkedPrompt) -> int:
+        """The longest prefix of a prompt that an agent has."""
+        return max((run.run_chunks for run in self.runs(prompt)), default=0) * prompt.chunk_tokens
+
+    def uncached_tokens(self, option: Option, cost: Cost) -> int:
+        """The tokens of a prompt that no agent has, nor the engine. What the engine still waits for does not count."""
+        prompt, held_chunks = option.prompt, cost.held_chunks
+        if 0 < held_chunks <= len(prompt.keys) and option.account.awaits(bytes(prompt.keys[held_chunks - 1])):
+            held_chunks -= cost.assumed_chunks
+        return prompt.tokens - max(held_chunks * prompt.chunk_tokens, self.cached_tokens(prompt))
+
+    def _candidates(self, options: Sequence[Option], now: float) -> list[Candidate]:
+        loads = [option.load for option in options]
+        slowdown = common_slowdown(loads)
+        fewest_slots = min((load.report.slots for load in loads if load.report.slots), default=1)
+
+        candidates = []
+        for (engine, load, account, prompt, _), rate in zip(options, self._prefill_rates(loads, slowdown), strict=True):
+            account.correct(load, rate, slowdown)
+            candidate = account.candidate(engine.node, prompt, now)
+            candidate.open_requests *= fewest_slots / (load.report.slots or fewest_slots)  # a larger server takes more
+            candidate.has_agent = not isinstance(load, AssumedLoad) and not load.is_draining
+            candidates.append(candidate)
+        return candidates
+
+    def _costs(
+        self, group: Sequence[tuple[Option, Candidate]], home: Home | None, *, is_memory_short: bool
+    ) -> list[Cost]:
+        """For the engines of one namespace."""
+        first, _ = group[0]
+        prompt = first.prompt
+        runs = self.runs(prompt) if first.runs is None else first.runs
+        is_fetchable = any(not isinstance(option.load, AssumedLoad) for option, _ in group)
+        real_chunks = max((run.run_chunks for run in runs), default=0) if is_fetchable else 0
+
+        for option, candidate in group:
+            if not candidate.has_agent and candidate.assumed_chunks <= real_chunks:
+                candidate.assumed_chunks = 0  # it may have failed together with its agent, so a real copy is better
+            if home is not None and option.engine == home.engine:
+                at_home = home.assumed_chunks(prompt, real_chunks, candidate.has_agent)
+                candidate.assumed_chunks = max(candidate.assumed_chunks, at_home)
+                if candidate.gpu_chunks is not None and (home.is_guess or home.unkeyed_chunks(prompt)):
+                    candidate.gpu_chunks = max(candidate.gpu_chunks, home.served_tokens // prompt.chunk_tokens)
+
+        in_gpu = self._map.runs(prompt.keys, in_gpu=True)
+        candidates = [candidate for _, candidate in group]
+        return self.selector.costs(prompt, candidates, runs, in_gpu=in_gpu, is_memory_short=is_memory_short)
+
+    def _prefill_rates(self, loads: Sequence[NodeLoad], slowdown: float) -> list[float]:
+        """The throughput to expect of each at the start of a prompt, so that an engine with long prompts does not look
+        slow. One that is poorly measured or old moves towards the best one. So an engine that looked slow, and was thus
+        avoided, gets a prompt again, which measures it. One that is close to the best counts as equal."""
+        costs = [load.prefill_cost(slowdown) for load in loads]
+        known = [cost.tokens_per_s for cost in costs if cost is not None] or [self.parameters.prefill_tokens_per_s]
+        mean, best = fmean(known), max(known)
+
+        rates = []
+        for load, cost in zip(loads, costs, strict=True):
+            weight = load.report.rate_weight
+            rate = mean if cost is None else weight * cost.tokens_per_s + (1 - weight) * best
+            rates.append(best if rate >= (1 - self.parameters.rate_noise_share) * best else rate)
+        return rates
+
+
+def assumed_load(reported: Sequence[NodeLoad]) -> AssumedLoad:
+    """The load of an engine that has reported none. It is assumed to serve what the others do."""
+    like = next((load for load in reported if load.serves), NodeLoad())
+    return AssumedLoad(serves=like.serves, sets=like.sets)

@@ -1,0 +1,178 @@
+"""The routing rule: scores one engine for one prompt. The lowest score wins.
+
+    expected TTFT = queue + fetch + prefill
+    score         = queue + transfer + prefill + GPU copy + decode, each with its weight (`parameters`)
+
+The score also counts what a request costs the others. docs/routing.md has the formula and an example. Pure functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from kvmesh.fetch.price import prefill_s, prefill_work
+from kvmesh.routing.parameters import RoutingParameters
+from kvmesh.routing.prompt import ChunkedPrompt
+
+
+class Candidate(msgspec.Struct, gc=False):
+    """An engine that could take the prompt. If a rate was not measured, the caller assumes one; paths may be
+    missing."""
+
+    node: str
+    queue_tokens: float
+    prefill_tokens_per_s: float
+    """Both for tokens at the start of a prompt."""
+    paths: Mapping[str, float]
+    """Bytes a second from peers, by name, and from its own disks (`OWN_DISK`), as its node measured them."""
+    open_requests: float = 0
+    """Requests that wait, prefill or decode there."""
+    has_agent: bool = True
+    """Without one it fetches nothing."""
+    assumed_chunks: int = 0
+    """The prefix that it probably has or is about to compute, whether or not the cluster index shows that."""
+    gpu_chunks: int | None = None
+    """The prefix that is probably still in its own cache. None: unknown."""
+    slowdown: float = 0.0
+    """See `PrefillCost`."""
+
+    def prefill_s(self, first: float, end: float) -> float:
+        """How long it prefills the tokens from position `first` up to `end`."""
+        return prefill_s(prefill_work(first, end, self.slowdown), self.prefill_tokens_per_s)
+
+
+class LoadPlan(NamedTuple):
+    """The chunks that a node would load beyond those in its memory."""
+
+    read_chunks: int = 0
+    """From its own disk."""
+    read_s: float = 0.0
+    fetch_chunks: int = 0
+    fetch_s: float = 0.0
+    is_path_measured: bool = True
+
+
+class Situation(NamedTuple):
+    """What is the same for all engines of one decision."""
+
+    cached_chunks: int
+    """The longest prefix that the cluster index shows, on any node."""
+    burst_chunks: int
+    """The prefix that some engine is prefilling, if that is most of the prompt; else 0."""
+    fewest_requests: float
+    is_memory_short: bool
+
+
+class Score(msgspec.Struct, frozen=True, gc=False):
+    """The weighted terms, in seconds."""
+
+    queue_s: float
+    transfer_s: float
+    prefill_s: float
+    gpu_copy_s: float
+    decode_s: float
+    total_s: float
+
+
+class Cost(msgspec.Struct, frozen=True, gc=False, eq=False):
+    """What a prompt is expected to take on one engine."""
+
+    node: str
+    queue_s: float
+    fetch_s: float
+    prefill_s: float
+    score: Score
+    chunks: int
+    """All chunks of the prompt."""
+    held_chunks: int
+    """Those that the node has, or will have when it computes the prompt."""
+    fetch_chunks: int
+    is_path_measured: bool
+    assumed_chunks: int
+    """Those of `held_chunks` that the cluster index does not show."""
+
+    @property
+    def total_s(self) -> float:
+        """Until the first token."""
+        return self.queue_s + self.fetch_s + self.prefill_s
+
+
+def cost_of(
+    prompt: ChunkedPrompt,
+    engine: Candidate,
+    held_chunks: int,
+    assumed_chunks: int,
+    plan: LoadPlan,
+    situation: Situation,
+    weights: RoutingParameters,
+) -> Cost:
+    """The cost on an engine whose node has `held_chunks` in memory, `assumed_chunks` among them, and would load
+    `plan`."""
+    held_chunks += plan.read_chunks
+    hit_chunks = held_chunks + plan.fetch_chunks
+    queue_s = engine.queue_tokens / engine.prefill_tokens_per_s
+    computing_s = engine.prefill_s(min(hit_chunks * prompt.chunk_tokens, prompt.tokens - 1), prompt.tokens)
+
+    terms = (
+        queue_s * (weights.moving_queue_weight if plan.fetch_chunks else 1),
+        plan.read_s + plan.fetch_s * (weights.scarce_fetch_weight if situation.is_memory_short else 1),
+        _prefill_term(prompt, engine, held_chunks, computing_s, situation, weights),
+        _gpu_copy_term(prompt, engine, hit_chunks, weights),
+        _decode_term(prompt, engine, held_chunks, situation, weights),
+    )
+    return Cost(
+        engine.node,
+        queue_s,
+        plan.read_s + plan.fetch_s,
+        computing_s,
+        Score(*terms, sum(terms)),
+        len(prompt.keys),
+        held_chunks,
+        plan.fetch_chunks,
+        plan.is_path_measured,
+        assumed_chunks,
+    )
+
+
+def _prefill_term(
+    prompt: ChunkedPrompt,
+    engine: Candidate,
+    held_chunks: int,
+    computing_s: float,
+    situation: Situation,
+    weights: RoutingParameters,
+) -> float:
+    """Without an agent, a prefill is an engine's only way to what others have. That part counts once, like a fetch, or
+    the engine would get no requests."""
+    if engine.has_agent or held_chunks >= situation.cached_chunks:
+        return weights.prefill_weight * computing_s
+
+    copying_s = engine.prefill_s(held_chunks * prompt.chunk_tokens, situation.cached_chunks * prompt.chunk_tokens)
+    copying_s = min(copying_s, computing_s)
+    return copying_s + weights.prefill_weight * (computing_s - copying_s)
+
+
+def _gpu_copy_term(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, weights: RoutingParameters) -> float:
+    """The copy of the hit from the host's memory. Each shard has its own bus."""
+    if engine.gpu_chunks is None or hit_chunks <= engine.gpu_chunks:
+        return 0.0
+
+    shards = prompt.space.shard[1] if prompt.space else 1
+    copied_bytes = (hit_chunks - engine.gpu_chunks) * prompt.chunk_bytes
+    return weights.gpu_copy_weight * copied_bytes / shards / weights.bus_bytes_per_s
+
+
+def _decode_term(
+    prompt: ChunkedPrompt, engine: Candidate, held_chunks: int, situation: Situation, weights: RoutingParameters
+) -> float:
+    """The open requests. In a burst with a new prefix they do not count against the engine that prefills it, and a
+    second prefill elsewhere counts once more for each request that it would stall."""
+    requests, tokens = engine.open_requests, weights.decode_tokens
+    if held_chunks >= situation.burst_chunks > 0:
+        requests = situation.fewest_requests
+    elif situation.burst_chunks:
+        tokens += (situation.burst_chunks - max(situation.cached_chunks, held_chunks)) * prompt.chunk_tokens
+    return requests * tokens / engine.prefill_tokens_per_s

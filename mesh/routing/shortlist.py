@@ -1,0 +1,82 @@
+"""Narrows a large fleet down to the engines that are worth scoring for one prompt.
+
+These are a conversation's own engine, the best engine of the nodes that hold most of the prompt, those that are
+prefilling more of it, the idlest engines, and some at random. So the last idle engine of a busy fleet is among them as
+soon as it has reported. Engines of another namespace have other keys and holders, so each namespace has a list of its
+own. No I/O, no clock.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from heapq import nlargest
+from itertools import islice
+from operator import attrgetter
+from random import Random
+from typing import Generic, Protocol, TypeVar
+
+from kvmesh.discovery import Run
+from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.parameters import RoutingParameters
+
+
+class _HasAccount(Protocol):
+    account: EngineAccount
+
+
+EngineT = TypeVar("EngineT", bound=_HasAccount)
+
+
+class Shortlist(Generic[EngineT]):
+    """The engines of one namespace, until their next reports. `backlog` orders them by their load."""
+
+    def __init__(
+        self,
+        engines: Iterable[EngineT],
+        node_of: Callable[[EngineT], str],
+        backlog: Callable[[EngineT], float],
+        parameters: RoutingParameters,
+        random: Random,
+    ) -> None:
+        self._node_of = node_of
+        self._parameters = parameters
+        self._random = random
+
+        self.engines = list(engines)
+        random.shuffle(self.engines)  # or all routers would try the same idle engine first
+        self._idlest_first = OrderedDict.fromkeys(sorted(self.engines, key=backlog))
+        self._by_node: dict[str, list[EngineT]] = {}
+        for engine in self._idlest_first:
+            self._by_node.setdefault(node_of(engine), []).append(engine)
+
+    def for_prompt(self, keys: Sequence[bytes], runs: Sequence[Run]) -> list[EngineT]:
+        """The engines to score. `runs`: the nodes that hold the prompt's first chunks. An engine may come twice."""
+        counts = self._parameters
+        holders = [run for run in runs if run.node in self._by_node]
+        first = self._random.randrange(len(holders) or 1)  # so that equal holders take turns
+        holders = nlargest(counts.holders_compared, holders[first:] + holders[:first], key=attrgetter("run_chunks"))
+
+        return [
+            *(self._by_node[run.node][0] for run in holders),
+            *self._ahead_of_index(keys, holders[0].run_chunks if holders else 0),
+            *islice(self._idlest_first, counts.idlest_compared),
+            *self._random.sample(self.engines, min(counts.random_compared, len(self.engines))),
+        ]
+
+    def taken(self, engine: EngineT) -> None:
+        """An engine gets a request, so the next decision looks at others."""
+        if engine in self._idlest_first:
+            self._idlest_first.move_to_end(engine)
+            on_node = self._by_node[self._node_of(engine)]
+            on_node.remove(engine)
+            on_node.append(engine)
+
+    def _ahead_of_index(self, keys: Sequence[bytes], cached_chunks: int) -> list[EngineT]:
+        """The engines that were sent more of a prompt than the cluster index shows, as in a burst."""
+        if cached_chunks >= len(keys):
+            return []
+
+        key = keys[cached_chunks]
+        ahead = [engine for engine in self.engines if key in engine.account.gpu]
+        return nlargest(self._parameters.holders_compared, ahead, key=lambda one: one.account.gpu.cached_chunks(keys))

@@ -1,0 +1,122 @@
+"""What becomes of the open requests of an engine that does not answer, in virtual time."""
+
+import asyncio
+import errno
+
+import aiohttp
+import pytest
+
+from kvmesh.router.engine_state import STALL_S
+from kvmesh.router.pool import is_cut_off
+from tests.mesh.router.fleet import APIS, BROKEN, CHAT, Fleet, Stub, virtual
+
+pytestmark = pytest.mark.slow  # minutes of polling, over HTTP
+
+
+async def started(fleet, router, path=CHAT, **fields):
+    """Four requests, some of which are at the first engine."""
+    requests = [asyncio.create_task(fleet.ask(router, path, patience_s=1000, **fields)) for _ in range(4)]
+    await asyncio.sleep(1.5)
+    assert fleet.stubs[0].open
+    return requests
+
+
+@pytest.mark.parametrize(("path", "stream"), [*((path, True) for path in APIS), (CHAT, False)])
+@virtual
+async def test_requests_without_output_leave_an_engine_that_reports_a_stall(path, stream):
+    async with Fleet(frozen := Stub("a"), Stub("b")) as fleet:
+        router, frozen.mode = await fleet.router(), "frozen"
+        requests = await started(fleet, router, path, stream=stream, seconds=2)
+
+        await asyncio.sleep(STALL_S - 4)
+        assert frozen.open
+        await asyncio.sleep(5)
+        assert not frozen.open
+        assert all(one.is_ok for one in await asyncio.gather(*requests))
+
+
+@pytest.mark.parametrize("stall_timeout_s", [45, 120])
+@virtual
+async def test_streams_end_only_after_the_stall_timeout(stall_timeout_s):
+    async with Fleet(frozen := Stub("a"), Stub("b")) as fleet:
+        requests = await started(fleet, await fleet.router(stall_timeout_s=stall_timeout_s), seconds=5)
+        frozen.mode, streams = "frozen", frozen.open
+
+        await asyncio.sleep(stall_timeout_s - 3)
+        assert frozen.open == streams
+        await asyncio.sleep(6)
+        assert [one.result().status for one in requests].count(BROKEN) == streams
+
+
+@pytest.mark.parametrize("has_output", [False, True])
+@virtual
+async def test_the_only_engine_keeps_its_requests_while_it_compiles_a_kernel(has_output):
+    async with Fleet(only := Stub("a")) as fleet:
+        router, only.mode = await fleet.router(), "works" if has_output else "frozen"
+        requests = await started(fleet, router, seconds=5)
+        only.mode = "frozen"
+
+        await asyncio.sleep(100)
+        refused = await fleet.ask(router)
+        assert (refused.status, b"a is suspect: no progress" in refused.body, b"127.0" in refused.body) == (503, 1, 0)
+
+        only.mode = "works"
+        assert all(one.is_ok for one in await asyncio.gather(*requests))
+
+
+@pytest.mark.parametrize("has_output", [False, True])
+@pytest.mark.parametrize(("mode", "reports"), [("paused", "all"), ("frozen", "old")], ids=["pause", "inferred stall"])
+@virtual
+async def test_a_pause_or_an_inferred_stall_ends_nothing(mode, reports, has_output):
+    async with Fleet(still := Stub("a", reports=reports), Stub("b", reports=reports)) as fleet:
+        router, still.mode = await fleet.router(stall_timeout_s=40), "works" if has_output else "frozen"
+        requests = await started(fleet, router, seconds=5)
+        still.mode, waiting = mode, still.open
+        fleet.spawn(router.engines.watch_sleep())
+
+        await asyncio.sleep(70)
+        still.mode = "works"
+        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert len(still.asked) == waiting
+        assert len(fleet.stubs[1].asked) == 4 - waiting
+
+
+@virtual
+async def test_one_late_health_check_ends_nothing():
+    async with Fleet(late := Stub("a", reports="old"), other := Stub("b", reports="old")) as fleet:
+        router, late.mode = await fleet.router(), "frozen"  # a long prefill
+        requests = await started(fleet, router, seconds=2)
+
+        late.lists_models.clear()
+        await asyncio.sleep(10)
+        assert router.stats()["state_changes"]["down"] == 1
+
+        late.lists_models.set()
+        late.mode = "works"
+        assert all(one.is_ok for one in await asyncio.gather(*requests))
+        assert len(late.asked) + len(other.asked) == 4
+
+
+@pytest.mark.parametrize("has_output", [False, True])
+@virtual
+async def test_an_unreachable_engine_loses_all_its_requests(has_output):
+    async with Fleet(far := Stub("a", reports=""), Stub("b", reports="")) as fleet:
+        router, far.mode = await fleet.router(), "works" if has_output else "frozen"
+        requests = await started(fleet, router, seconds=5)
+        far.mode, waiting = "frozen", far.open
+
+        far.lists_models.clear()
+        router.engines.all()[0].unreachable("timeout", is_cut_off=True)
+        await asyncio.sleep(3)
+        assert not far.open
+
+        statuses = sorted(one.status for one in await asyncio.gather(*requests))
+        assert statuses == [BROKEN] * waiting * has_output + [200] * (4 - waiting * has_output)
+
+
+def test_only_a_silent_host_counts_as_cut_off():
+    def failed(number):
+        return aiohttp.ClientConnectorError(None, OSError(number, "error"))
+
+    errors = (aiohttp.ConnectionTimeoutError(), failed(errno.EHOSTUNREACH), failed(errno.ECONNREFUSED), TimeoutError())
+    assert list(map(is_cut_off, errors)) == [True, True, False, False]

@@ -1,0 +1,106 @@
+"""A router with 512 engines scores few of them, overlooks none that matters, and spreads its health checks."""
+
+import asyncio
+import time
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvmesh.discovery import ClusterMap
+from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.keys.descriptions import namespace_to_json
+from kvmesh.router import pool as pool_module
+from kvmesh.router.engine import Attempt
+from kvmesh.router.pool import EnginePool
+from kvmesh.router.server import Proxy
+from kvmesh.routing.account import EngineAccount
+from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.routing.prompt_router import PromptRouter
+from tests.mesh.router.fleet import virtual
+from tests.support.chunks import SPACE, range_of
+
+NODES = [f"n{number}" for number in range(512)]
+RARE = replace(SPACE, revision="rare")
+TOKENS = range_of(0, 100 * SPACE.chunk_tokens)
+
+
+class Router:
+    def __init__(self, max_wait_s=1e9):
+        self.cluster = ClusterMap(random=Random(1))
+        self.pool = EnginePool(None, [(name, f"http://{name}") for name in NODES])
+        self._proxy = Proxy(self.pool, PromptRouter(self.cluster), lambda *_: None, None, max_wait_s)
+
+    def report(self, queue_tokens=0, **loads):
+        self.pool.update_from_agents({name: load(queue_tokens) for name in NODES} | loads)
+
+    def hold(self, node, space, chunks):
+        self.cluster.open(node).admit(space.chain(TOKENS)[:chunks], bytes(16), space.chunk_bytes, TIER_BITS["ram"])
+
+    def send(self, tokens=TOKENS):
+        decision = self._proxy.select(InferenceRequest("m", "", tokens), ())
+        Attempt(decision.engine, "m", decision.work)
+        return decision.engine.node
+
+
+def load(queue_tokens, space=SPACE):
+    found = NodeLoad(queue_tokens, 1000.0, {}, {"m": namespace_to_json(space).decode()})
+    found.reported_at = time.monotonic()
+    return found
+
+
+def test_a_decision_scores_few_engines(monkeypatch):
+    scored, candidate = [], EngineAccount.candidate
+    monkeypatch.setattr(EngineAccount, "candidate", lambda *call: scored.append(call) or candidate(*call))
+    router = Router()
+    router.report()
+    for node in NODES:
+        router.hold(node, SPACE, 90 if node == "n300" else 5)
+
+    assert router.send() == "n300"
+    assert len(scored) <= 14
+
+
+@pytest.mark.parametrize("max_wait_s", [1e9, 5])
+def test_the_last_idle_engine_is_found_at_once(max_wait_s):
+    router = Router(max_wait_s)
+    for node in NODES[::50]:
+        router.report(50_000, **{node: load(0)})
+        assert router.send(range_of(int(node[1:]), 100)) == node
+
+
+def test_the_only_engine_of_a_namespace_gets_the_prompts_that_it_has():
+    router = Router()
+    router.report(n7=load(100, RARE))
+    router.hold("n7", RARE, 100)
+    assert router.send() == "n7"
+
+
+def test_a_burst_with_one_new_prefix_is_prefilled_once():
+    router = Router()
+    router.report()
+    assert len({router.send(TOKENS + range_of(first, 5)) for first in range(8)}) == 1
+
+
+def test_a_burst_between_two_reports_is_spread():
+    router = Router()
+    router.report()
+    counts = Counter(router.send(range_of(first, 1000)) for first in range(512))
+    assert max(counts.values()) <= 2
+
+
+@virtual
+async def test_health_checks_start_a_few_at_a_time():
+    pool, starts = Router().pool, Counter()
+
+    async def check(_engine):
+        starts[time.monotonic()] += 1
+
+    pool._check = check
+    watching = asyncio.create_task(pool.watch())
+    await asyncio.sleep(pool_module.CHECK_INTERVAL_S)
+    watching.cancel()
+    await asyncio.wait([watching])
+    assert (starts.total(), max(starts.values()) <= pool_module.CHECKS_AT_ONCE) == (512, True)
