@@ -7,10 +7,12 @@ import os
 import statistics
 import tempfile
 import time
+import uuid
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest import mock
 
 import msgspec
 from yarl import URL
@@ -51,6 +53,8 @@ class HeldStreams:
 
     def __init__(self, stack: AsyncExitStack) -> None:
         self.streams: list[asyncio.StreamWriter] = []
+        self.checked: set[int] = set()
+        """The ports at which a router has asked for the models."""
         self._stack = stack
 
     async def listen(self) -> str:
@@ -67,6 +71,9 @@ class HeldStreams:
                 await reader.readexactly(int(head.partition(b"content-length: ")[2].partition(b"\r\n")[0] or 0))
 
                 path = head.split(b" ")[1]
+                if path == b"/v1/models":
+                    self.checked.add(writer.get_extra_info("sockname")[1])
+
                 if path == b"/v1/chat/completions":
                     writer.write(STREAM + PIECE)
                     self.streams.append(writer)
@@ -191,10 +198,11 @@ async def _idle(_rounds: int) -> list[Figure]:
     """Once. The engines are on eight agents, since this may be a small machine."""
     async with AsyncExitStack() as stack:
         nodes, engine = stack.enter_context(agents("abcdefgh", memory="64MiB")), HeldStreams(stack)
-        clients = {
-            await engine.listen(): stack.enter_context(kvmesh.connect(node.mesh.socket))
-            for node in nodes * (ENGINES // len(nodes))
-        }
+        clients = {}
+        for node in nodes * (ENGINES // len(nodes)):
+            with mock.patch("kvmesh.client.connection._process_id", uuid.uuid4().hex):  # as if in a process of its own
+                mesh = stack.enter_context(kvmesh.connect(node.mesh.socket))
+            clients[await engine.listen()] = mesh
 
         async def report() -> None:
             while True:
@@ -210,8 +218,12 @@ async def _idle(_rounds: int) -> list[Figure]:
         await asyncio.sleep(IDLE_S / 4)
 
         await asyncio.to_thread(stalls.write_text, f"{stall_probe.STALL_S}\n")
+        engine.checked.clear()
         before_s = front.cpu_s()
         await asyncio.sleep(IDLE_S)
+        if len(engine.checked) < ENGINES:
+            raise RuntimeError(f"the router has checked only {len(engine.checked)} engines")
+
         share = (front.cpu_s() - before_s) / IDLE_S
         longest_s = max(map(float, (await asyncio.to_thread(stalls.read_text)).split()))
 

@@ -10,7 +10,7 @@ from tests.support.plane import beside
 
 def test_chunks_are_told_as_they_come_and_fetched_without_the_map(agents, monkeypatch):
     a, b = nodes(agents, a=16, b=16)
-    monkeypatch.setattr(a.agent.journal, "admit", lambda *_: None)
+    monkeypatch.setattr(a.agent.journal, "admit_all", lambda *_: None)
     keys = chain(1)
     assert b.mesh.await_chunks("a", keys) == []
     with beside(lambda: b.mesh.await_chunks("a", keys, wait_s=2)) as answer:
@@ -49,7 +49,7 @@ def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, m
     if is_late:
         monkeypatch.setattr("kvmesh.fetch.directory.NAMED_S", 0.0)
     else:
-        monkeypatch.setattr(a.agent.journal, "admit", lambda *_: None)
+        monkeypatch.setattr(a.agent.journal, "admit_all", lambda *_: None)
     put(a, keys)
     if is_late:
         agents.wait_for(lambda: [run.run_chunks for run in b.agent.node.discovery.map.runs(keys)] == [4])

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvmesh.replay.baselines import ours
+from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.replay import Machine, Replay, TracedRequest
 from kvmesh.store import order
 from kvmesh.web.metrics import exposition_text
@@ -65,6 +65,6 @@ def test_an_agent_evicts_by_the_policy_and_drains(agents, policy):
 
 def test_replay_evicts_by_the_policy(policy):
     ids = [0] * 5 + [1, 2, 3, 4, 0]
-    replay = Replay(1, 2, Machine(1000, 0.01, 1e9, 16, 4096), ours, Random(0))
+    replay = Replay(1, 2, Machine(1000, 0.01, 1e9, 16, 4096), POLICIES["kvmesh"], Random(0))
     replay.run([TracedRequest(1000 * at, 16, 1, [one]) for at, one in enumerate(ids)])
     assert replay.document()["hit_rate"] == (0.5 if policy is LfuOrder else 0.4)

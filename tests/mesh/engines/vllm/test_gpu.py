@@ -238,7 +238,7 @@ def test_a_chunk_that_is_larger_than_a_staging_buffer_is_copied_in_pieces(pages,
 @pytest.mark.parametrize("shape", gpu_counts.MODELS, ids=lambda shape: shape.name)
 def test_a_batch_takes_one_kernel_and_one_wait_in_a_cache_of_real_size(agents, shape):
     assert kernels_of("index_copy_", (torch.zeros(32, 7 << 28, dtype=torch.uint8, device="meta"), 1)) == 16
-    agents.start("a", memory=256 << 20, allocated=True)
+    agents.start("a", memory=1 << 30, allocated=True)  # in a small arena, a load leases less than a batch
     counts = gpu_counts.load_counts(agents.mesh("a"), shape, 14)
     assert counts["kernels"] == counts["waits"] == counts["batches"] > 1
 
