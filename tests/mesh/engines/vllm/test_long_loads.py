@@ -149,8 +149,9 @@ def test_the_users_deadline_ends_a_load_at_a_prefix_that_all_shards_have(site, m
             stream.began_at -= 60
 
     after_each_piece(monkeypatch, pass_the_deadline)
+    monkeypatch.setattr("kvmesh.engines.vllm.lookups._prefetch", lambda *_: None)  # so that only the load fetches
     assert engine.answer(prompt).loaded_tokens == 128 * CHUNK  # the second piece was under way
-    assert site.stats("b")["fetch"]["landed"] < CHUNKS * TP  # a prefetch may have got beyond the second piece
+    assert site.stats("b")["fetch"]["landed"] == 128 * TP
 
 
 def test_a_load_that_is_slower_than_early_prefill_is_taken_once_the_engine_knows_its_pace(site, monkeypatch):
