@@ -312,8 +312,10 @@ def test_a_peer_that_is_half_open_costs_the_time_of_the_action(says: bytes) -> N
         await peer.send(says)
         (failed,) = await world.a.hears(StreamFailed)
         assert failed.reason.endswith("no response within 0.05 s")
-        while await peer.receive():
-            pass  # and then the end: the socket is closed
+
+        # After the request comes the end of the stream: a reset, if the node closed it before it had read `says`.
+        while not await peer.is_closed():
+            pass
 
     run(scene)
 
