@@ -58,6 +58,10 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """The mean position of `queue_tokens` in their prompts."""
     handover_wait_s_max: Seconds = 0.0
     """The largest `Handover.wait_s` that it accepts."""
+    step_tokens: Count = 0
+    """The most tokens that a step computes."""
+    prefill_slice_tokens: Count = 0
+    """The most of them that one prompt gets while other requests are open; 0: all."""
 
     @property
     def rate_weight(self) -> float:

@@ -332,6 +332,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         limits = EngineReport(
             handover_wait_s_max=PREFILL_WAIT_S_MAX,
             slots=config.scheduler_config.max_num_seqs,
+            step_tokens=config.scheduler_config.max_num_batched_tokens,
+            prefill_slice_tokens=_prefill_slice_tokens(config.scheduler_config),
             blocks=blocks,
             free_blocks=blocks,
             block_tokens=caches[0].block_tokens if is_uniform else 0,
@@ -364,11 +366,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: None)
     def _on_arrival(self, arrived: Sequence[Any]) -> None:
         request, scheduler = arrived[0], self._connector_scheduler
-        if (
-            scheduler is not None
-            and request.prompt_embeds is None
-            and not (request.mm_features or request.lora_request)
-        ):
+        if scheduler is not None and is_shareable(request) and not (request.mm_features or request.lora_request):
             scheduler.on_arrival(request, self._spaces.of(request.cache_salt, None))
 
     @safe(lambda: False)
@@ -546,6 +544,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         for part in (self._events, self._connector_scheduler, self._connector_worker, self._link):
             if part is not None:
                 part.close()
+
+
+def _prefill_slice_tokens(scheduler_config: Any) -> int:
+    """See `EngineReport`. An adaptive threshold changes with the load, so routers do not count on it."""
+    return (
+        0
+        if scheduler_config.long_prefill_token_threshold_adaptive
+        else int(scheduler_config.long_prefill_token_threshold)
+    )
 
 
 # MultiConnector finds the classes of its connectors' statistics by their names.

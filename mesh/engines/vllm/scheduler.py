@@ -2,8 +2,8 @@
 
 The methods have the names of vLLM's hooks that call them:
 
-    on_arrival                    a request has reached the engine during a step: prefetches its prefix
-    on_new_request                a new request: starts its lookup, in another thread
+    on_arrival                    a request has reached the engine during a step: starts its lookup (`arrivals`)
+    on_new_request                the scheduler gets it: starts the lookup in another thread, unless that was done
     get_num_new_matched_tokens    how many tokens could be loaded; None while that is not known. See `refresher`
     update_state_after_alloc      vLLM has allocated blocks for those tokens: plans a load
     build_connector_meta          one step: its loads, and a save for each chunk that was completed
@@ -37,6 +37,7 @@ from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.active_saves import BlockPool
+from kvmesh.engines.vllm.arrivals import Arrivals
 from kvmesh.engines.vllm.chains import Media
 from kvmesh.engines.vllm.checkpoints import Checkpoints
 from kvmesh.engines.vllm.handover.params import handover_of, is_for_decoder
@@ -160,8 +161,9 @@ class MeshConnectorScheduler:
         """For each load that some worker has ended early, by request: how many of its chunks are good."""
         self._is_prefilling = False
         """The last step computes prompt tokens, so it may take long."""
-        self._arrivals = 0
-        """Prefetches since that step."""
+        self._arrival_prefetches = 0
+        """Since that step."""
+        self._arrivals = Arrivals()
         self._is_idle = True
         """The last step computed nothing."""
         self._lookup_wait = LookupWait(clock)
@@ -178,11 +180,19 @@ class MeshConnectorScheduler:
 
     # --- loading ---------------------------------------------------------------------------------------------------
     def on_arrival(self, request: Any, spaces: FindSpaces) -> None:
-        """Prefetch for a request that will be near the head of the queue. Called in vLLM's input thread."""
-        if self._is_prefilling and self._settings.loads and len(self._waiting) + self._arrivals < QUEUE_HEAD_REQUESTS:
-            self._arrivals += 1
-            tokens = request.all_token_ids[: request.num_tokens - 1]
-            self._lookups.submit(PrefixLookup(tokens, (), spaces, self._rate, True, self._clock(), prefetches=True))
+        """Start the lookup of a request without media. During a prefill, it also prefetches if the request will be near
+        the head of the queue. Called in vLLM's input thread."""
+        prefetches = self._is_prefilling and len(self._waiting) + self._arrival_prefetches < QUEUE_HEAD_REQUESTS
+        is_disaggregated = is_for_decoder(request) or handover_of(request) is not None  # it needs another lookup
+        if not self._settings.loads or (is_disaggregated and not prefetches):
+            return
+
+        lookup = self._new_lookup(request, (), spaces, has_tail=self._settings.tails)
+        lookup.prefetches = prefetches
+        self._arrival_prefetches += prefetches
+        if not is_disaggregated:
+            self._arrivals.add(request, lookup)
+        self._lookups.submit(lookup)
 
     def may_load(self, request: Any) -> bool:
         """False if the request is known to load nothing."""
@@ -190,7 +200,7 @@ class MeshConnectorScheduler:
         return self._settings.loads and (tracker is None or not tracker.bypass)
 
     def on_new_request(self, request: Any, media: Media, spaces: FindSpaces, tag: PromptTag | None = None) -> None:
-        """Track a new request and start its lookup. A lookup thread calls `spaces`."""
+        """Track a new request, and start its lookup unless `on_arrival` has. A lookup thread calls `spaces`."""
         self._stepped_at = self._clock()
         tracker = self._requests[request.request_id] = RequestTracker(request, media, spaces, tag=tag)
         tracker.arrived_at = self._stepped_at
@@ -200,7 +210,11 @@ class MeshConnectorScheduler:
         if self._settings.loads:
             self._waiting[request.request_id] = tracker
             self._rate.waiting_requests = len(self._waiting)
-        self._look_up(tracker)
+
+        if (lookup := self._arrivals.take(request, spaces)) is not None:
+            self._attach(tracker, lookup)
+        else:
+            self._look_up(tracker)
 
     def get_num_new_matched_tokens(self, request: Any, computed: int) -> int | None:
         """How many tokens can be loaded after the first `computed`, which vLLM has. None: not known yet."""
@@ -302,31 +316,47 @@ class MeshConnectorScheduler:
     def _look_up(self, tracker: RequestTracker, chunks: int | None = None) -> None:
         """Start a lookup of a request's tokens, or only of its first `chunks` chunks."""
         request = tracker.request
-        tracker.preemptions_at_lookup = request.num_preemptions
+        handover = handover_of(request) if self._settings.handovers and tracker.lookup is None else None
+        has_tail = self._settings.tails or tracker.hands_over or handover is not None
+
+        lookup = self._new_lookup(request, tracker.media, tracker.spaces, has_tail=has_tail, chunks=chunks)
+        if handover is not None:
+            lookup.wait = HandoverWait(handover, time.monotonic())
+
+        self._attach(tracker, lookup)
+        self._lookups.submit(lookup)
+
+    def _new_lookup(
+        self, request: Any, media: Media, spaces: FindSpaces, *, has_tail: bool, chunks: int | None = None
+    ) -> PrefixLookup:
         # The last token is not loaded, but a draft model may read it ahead.
         end = request.num_tokens - (not self._lookahead_tokens)
         if chunks is not None:
             end = min(end, chunks * self._chunk_tokens + self._lookahead_tokens)
-        tokens, now = request.all_token_ids[:end], self._clock()
-        tracker.newer = None
-        handover = handover_of(request) if self._settings.handovers and tracker.lookup is None else None
-        has_tail = self._settings.tails or tracker.hands_over or handover is not None
-        tracker.lookup = PrefixLookup(
-            tokens,
-            tracker.media,
-            tracker.spaces,
+
+        return PrefixLookup(
+            request.all_token_ids[:end],
+            media,
+            spaces,
             self._rate,
             wants_load=self._settings.loads,
-            asked_at=now,
-            wait=None if handover is None else HandoverWait(handover, time.monotonic()),
+            asked_at=self._clock(),
             tail_tokens=self._tail_tokens if has_tail else 0,
         )
+
+    def _attach(self, tracker: RequestTracker, lookup: PrefixLookup) -> None:
+        """Make `lookup` the current one of a request. It may be running, or done."""
+        tracker.lookup = lookup
+        tracker.newer = None
+        tracker.preemptions_at_lookup = tracker.request.num_preemptions
+
         if tracker.tag is not None:
-            tracker.lookup.on_keys = functools.partial(self._report_keys, tracker)
-        self._lookups.submit(tracker.lookup)
+            lookup.on_keys = functools.partial(self._report_keys, tracker)
+            if lookup.by_cache:  # checked second, since its thread sets this before it reads `on_keys`
+                self._report_keys(tracker, lookup)
 
     def _report_keys(self, tracker: RequestTracker, lookup: PrefixLookup) -> None:
-        """Called by a lookup thread. So routers learn the keys while the request still waits in the queue."""
+        """Called as soon as a lookup has its keys. So routers learn them while the request still waits in the queue."""
         tag, tracker.tag = tracker.tag, None
         if tag is not None:
             self._reporter.send(tagged_report(tag, tracker, lookup))
@@ -391,7 +421,9 @@ class MeshConnectorScheduler:
         self._refresher.refresh_head(self._waiting.values(), self._clock())
         if self._clock() >= self._report_load_at:
             self._report_load()
-        self._stepped_at, self._is_prefilling, self._arrivals = self._clock(), prefilled is not None, 0
+        self._stepped_at = self._clock()
+        self._is_prefilling = prefilled is not None
+        self._arrival_prefetches = 0
         tokens = sum(scheduled.values())
         was_idle, self._is_idle = self._is_idle, not tokens
         if prefilled is not None:

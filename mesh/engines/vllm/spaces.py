@@ -13,6 +13,7 @@ import logging
 import uuid
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +30,19 @@ ADAPTERS_TOLD_MAX: Final = 32
 """At most this many of the most recently used LoRA adapters are reported to routers."""
 
 log = logging.getLogger("vllm.kvmesh")
+
+
+@dataclass(frozen=True, slots=True)
+class _RequestSpaces:
+    """A `FindSpaces`. Equal ones find equal namespaces."""
+
+    spaces: CacheSpaces
+    tenant: str
+    adapter: Any
+    change: str
+
+    def __call__(self) -> dict[CacheId, Namespace]:
+        return self.spaces.find(self.tenant, self.adapter, self.change)
 
 
 class CacheSpaces:
@@ -65,26 +79,27 @@ class CacheSpaces:
             with contextlib.suppress(ValueError):
                 self._seen.remove(adapter)  # vLLM's `LoRARequest`s are equal if their names are
             self._seen.append(adapter)
-        change = self._change if change is None else change
+        return _RequestSpaces(self, tenant, adapter, self._change if change is None else change)
 
-        def find() -> dict[CacheId, Namespace]:
-            if self._revision.value is None:
-                raise UnsupportedModelError("the weights are still being read")
-            revision = f"{self._revision.value} {change}" if change else self._revision.value
-            if adapter is not None:
-                revision += f" lora {self._adapter(adapter)}"
-            spaces = self._known.get((tenant, revision))
-            if spaces is None:
-                spaces = {
-                    which: space_of(cache, self._model, revision, tenant, self._chunk_tokens, self._lookahead_tokens)
-                    for which, cache in self._caches.items()
-                }
-                if len(self._known) >= SPACES_MAX:
-                    self._known = {}  # bounded, as there may be a tenant per user; namespaces are rebuilt on demand
-                self._known[tenant, revision] = spaces
-            return spaces
+    def find(self, tenant: str, adapter: Any, change: str) -> dict[CacheId, Namespace]:
+        """What the result of `of` returns."""
+        if self._revision.value is None:
+            raise UnsupportedModelError("the weights are still being read")
 
-        return find
+        revision = f"{self._revision.value} {change}" if change else self._revision.value
+        if adapter is not None:
+            revision += f" lora {self._adapter(adapter)}"
+
+        spaces = self._known.get((tenant, revision))
+        if spaces is None:
+            spaces = {
+                which: space_of(cache, self._model, revision, tenant, self._chunk_tokens, self._lookahead_tokens)
+                for which, cache in self._caches.items()
+            }
+            if len(self._known) >= SPACES_MAX:
+                self._known = {}  # bounded, as there may be a tenant per user; namespaces are rebuilt on demand
+            self._known[tenant, revision] = spaces
+        return spaces
 
     def served(self, names: list[str]) -> dict[str, Namespace]:
         """The namespaces in which the first worker stores requests without a salt, for routers.

@@ -35,7 +35,12 @@ def config_of(folder: Path, **changes: Any) -> Any:
     """As much of vLLM's configuration as is read. `changes`: by section and field, ``parallel__rank=1``."""
     text = Fields(model_type="llama", num_hidden_layers=2, hidden_size=64)
     config = Fields(
-        scheduler_config=Fields(max_num_seqs=256, max_num_batched_tokens=2048),
+        scheduler_config=Fields(
+            max_num_seqs=256,
+            max_num_batched_tokens=2048,
+            long_prefill_token_threshold=512,
+            long_prefill_token_threshold_adaptive=False,
+        ),
         model_config=Fields(
             model=str(folder),
             revision=None,

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 import kvmesh.engines.vllm
+from kvmesh.engines.vllm.arrivals import ARRIVALS_MAX
 from kvmesh.engines.vllm.messages import StepPlan
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.transport.errors import KVMeshError
@@ -240,24 +241,68 @@ def test_vllm_must_not_reset_the_block_size_of_a_recurrent_model(connector, tmp_
     assert cache_config.prefix_cache_retention_interval == 0
 
 
+class Core:
+    """vLLM's engine core, as far as its input thread goes."""
+
+    set_weight_version = collective_rpc = print
+
+    def __init__(self, start):
+        self.engine = start()
+        self.engine.step({})
+        self.scheduler = self.engine.scheduler._connector_scheduler
+
+    def preprocess_add_request(self, request):
+        return request, 0
+
+    def record_lookups(self):
+        """The list of all further lookups."""
+        lookups, submit = [], self.scheduler._lookups.submit
+        self.scheduler._lookups.submit = lambda lookup: (lookups.append(lookup), submit(lookup))
+        return lookups
+
+
 def test_a_request_that_arrives_during_a_prefill_is_prefetched(start) -> None:
-    class Core:
-        set_weight_version = collective_rpc = print
+    core = Core(start)
+    core.engine.scheduler.on_new_request(request_of("long"))
+    core.engine.blocks["long"] = [*range(1, 8)]
+    core.engine.step({"long": 100})
 
-        def __init__(self):
-            self.engine = start()
+    lookups = core.record_lookups()
+    assert [core.preprocess_add_request(request_of(name))[0].request_id for name in range(20)] == [*range(20)]
+    assert [lookup.prefetches for lookup in lookups] == [True] * 8 + [False] * 12
 
-        def preprocess_add_request(self, name):
-            return request_of(name), 0
 
-    engine, lookups = (core := Core()).engine, []
-    engine.step({})
-    engine.scheduler.on_new_request(request_of("long"))
-    engine.blocks["long"] = [*range(1, 8)]
-    engine.step({"long": 100})
-    engine.scheduler._connector_scheduler._lookups.submit = lookups.append
-    assert [core.preprocess_add_request(name)[0].request_id for name in range(20)] == [*range(20)]
-    assert [lookup.prefetches for lookup in lookups] == [True] * 8
+def test_a_lookup_is_done_before_the_scheduler_sees_its_request(start, agents) -> None:
+    core, request, tag = Core(start), request_of("first"), PromptTag(b"t" * 12)
+    request.session_id = with_tag("", tag)
+    lookups = core.record_lookups()
+
+    core.preprocess_add_request(request)
+    assert lookups[0].done.wait(10)
+    core.engine.scheduler.on_new_request(request)
+
+    assert lookups == [core.scheduler._requests["first"].lookup]
+    agents.wait_for(lambda: agents.entered["a"].prompts.tags() == [tag.prompt])
+
+
+@pytest.mark.parametrize("between", ["weights change", "id is reused", "many more arrive", "it is for a decoder"])
+def test_a_lookup_from_the_arrival_is_used_only_for_the_same_request_and_weights(start, between) -> None:
+    core, request = Core(start), request_of("first")
+    if between == "it is for a decoder":
+        request.kv_transfer_params = {"do_remote_decode": True}
+
+    core.preprocess_add_request(request)
+    if between == "weights change":
+        core.engine.scheduler.reset_cache()
+    if between == "id is reused":
+        request = request_of("first")
+    if between == "many more arrive":
+        for name in range(ARRIVALS_MAX):
+            core.preprocess_add_request(request_of(name))
+
+    lookups = core.record_lookups()
+    core.engine.scheduler.on_new_request(request)
+    assert lookups == [core.scheduler._requests["first"].lookup]
 
 
 def test_no_error_of_ours_reaches_vllm(start: Callable[[], Engine], caplog: pytest.LogCaptureFixture) -> None:
@@ -410,3 +455,13 @@ def test_a_tagged_request_gets_its_session_id_back_and_its_keys_are_reported(sta
     lookup = engine.scheduler._connector_scheduler._requests["first"].lookup
     [space] = lookup.by_cache.values()
     assert [*map(list, table.chains(tag.prompt))] == [space.chain(request.all_token_ids)]
+
+
+@pytest.mark.parametrize(("is_adaptive", "slice_tokens"), [(False, 512), (True, 0)])
+def test_routers_learn_how_prefills_share_a_step(start, is_adaptive, slice_tokens):
+    engine = start()
+    engine.config.scheduler_config.long_prefill_token_threshold_adaptive = is_adaptive
+    engine.step({})
+
+    limits = engine.scheduler._connector_scheduler._serving.limits
+    assert (limits.step_tokens, limits.prefill_slice_tokens) == (2048, slice_tokens)

@@ -1,0 +1,38 @@
+"""The lookups of requests that have reached the engine, and that its scheduler has yet to see.
+
+vLLM's input thread receives a request during a step, and the scheduler takes it after that step. A lookup that starts
+only then often outlasts the scheduler's wait (`lookup_wait`), which costs its request another step. So it starts on
+arrival. The input thread adds lookups, and the scheduler's thread takes them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from typing import Any, Final
+
+from kvmesh.engines.vllm.lookups import FindSpaces, PrefixLookup
+
+ARRIVALS_MAX: Final = 256
+"""Beyond this the oldest are dropped, since vLLM may have rejected their requests. A dropped lookup is made again."""
+
+
+class Arrivals:
+    """By request."""
+
+    def __init__(self) -> None:
+        self._lookups: OrderedDict[str, tuple[Any, PrefixLookup]] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def add(self, request: Any, lookup: PrefixLookup) -> None:
+        """A request has arrived."""
+        with self._lock:
+            self._lookups[request.request_id] = request, lookup
+            if len(self._lookups) > ARRIVALS_MAX:
+                self._lookups.popitem(last=False)
+
+    def take(self, request: Any, spaces: FindSpaces) -> PrefixLookup | None:
+        """The lookup of a request. None if it has none for these namespaces: the weights may have changed since."""
+        with self._lock:
+            arrived, lookup = self._lookups.pop(request.request_id, (None, None))
+        return lookup if lookup is not None and arrived is request and lookup.spaces == spaces else None
