@@ -43,6 +43,7 @@ from kvmesh.replay.link import SimulatedLink
 from kvmesh.replay.spill import SimulatedSpiller
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.history import EngineId
+from kvmesh.routing.holders import holders_of
 from kvmesh.routing.loads import LOAD_FRESH_S, NodeLoad
 from kvmesh.routing.memory_pressure import MemoryPressure
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
@@ -287,7 +288,7 @@ class Replay:
                 self.nodes.values(), lambda one: one.name, backlog_tokens, parameters, self.random
             )
 
-        shortlisted = self._shortlist.for_prompt(job.keys, self._map.runs(job.keys))
+        shortlisted = self._shortlist.for_prompt(job.keys, holders_of(self._map, job.keys))
         best = self.weigh(job, dict.fromkeys(shortlisted)).best
         self._shortlist.taken(self.nodes[best.node])
         return best

@@ -14,6 +14,7 @@ from math import inf
 from typing import Final
 
 from kvmesh.routing.gpu_cache import GpuCache
+from kvmesh.routing.interleaving import Interleaving, PrefillAhead, interleaving_of
 from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate
@@ -150,7 +151,29 @@ class EngineAccount:
             assumed_chunks=cached_chunks,
             gpu_chunks=cached_chunks if self._has_cache else None,
             slowdown=self._slowdown,
+            interleaving=self._interleaving(prompt, now),
         )
+
+    def _interleaving(self, prompt: ChunkedPrompt, now: float) -> Interleaving | None:
+        """None also if the prompt would wait for a slot or for blocks: the prefills ahead may be what holds them."""
+        report = self._load.report
+        if not report.prefill_slice_tokens or self._load.ranks > 1:
+            return None
+        if self._block_wait_s(prompt) or self._slot_wait_s(now):
+            return None
+
+        def token_s(position: int) -> float:
+            return (1 + self._slowdown * position) / self._rate
+
+        own = [(request.prefill_left_s(now), request.prompt.tokens) for request in self.open if request.begun_at > now]
+        ahead = [PrefillAhead(left_s, token_s(tokens)) for left_s, tokens in own if left_s]
+
+        # The report does not say how many of the other clients' requests are prefilling, so they count as one.
+        foreign_s = self._prefill_wait_s(now) - sum(left_s for left_s, _ in own)
+        if self._foreign_requests and foreign_s > 0:
+            ahead.append(PrefillAhead(foreign_s, token_s(report.queue_position)))
+
+        return interleaving_of(report, ahead, self.requests) if ahead else None
 
     def _add_to_gpu(self, prompt: ChunkedPrompt) -> None:
         self.gpu.add(prompt, (self._cache_tokens or CACHE_TOKENS_ASSUMED) - self._foreign_tokens)

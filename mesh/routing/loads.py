@@ -20,6 +20,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.price import PrefillCost
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
@@ -164,6 +165,12 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
             return self.report
         return read_report(min(self.reports, key=lambda one: one.age_s).report) or NO_REPORT
 
+    @functools.cached_property
+    def link_bytes_per_s(self) -> float:
+        """The median of its measured paths from peers; 0 if it has measured none."""
+        rates = [rate for source, rate in self.paths.items() if source != OWN_DISK]
+        return median(rates) if rates else 0.0
+
     def prefill_cost(self, slowdown: float | None = None) -> PrefillCost | None:
         """None if it has reported no rate. `slowdown`: by default its own."""
         if not self.prefill_tokens_per_s:
@@ -223,6 +230,12 @@ def valid_rate(rate: float | None) -> float | None:
 def common_slowdown(loads: Iterable[NodeLoad]) -> float:
     """The `PrefillCost.slowdown` of engines that serve one model. Those that have prefilled long prompts know it."""
     known = [slowdown for load in loads if (slowdown := load.newest_report.prefill_slowdown) is not None]
+    return median(known) if known else 0.0
+
+
+def common_link_bytes_per_s(loads: Iterable[NodeLoad]) -> float:
+    """The bandwidth between these nodes; 0 if none has measured it."""
+    known = [load.link_bytes_per_s for load in loads if load.link_bytes_per_s]
     return median(known) if known else 0.0
 
 

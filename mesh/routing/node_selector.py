@@ -45,7 +45,7 @@ class NodeSelector:
         is_memory_short: bool = False,
     ) -> list[Cost]:
         """The cost of `prompt` on each candidate, in their order. `runs`: the nodes from which others can read its
-        first chunks (`ClusterMap.runs`). `in_gpu`: the same, with chunks that only the engines of a node can use."""
+        chunks (`holders_of`). `in_gpu`: the same, with chunks that only the engines of a node can use."""
         held = {run.node: run for run in (*runs, *in_gpu)}
         sources = self.sources(runs, candidates)
         situation = self._situation(prompt, candidates, max(sources), is_memory_short=is_memory_short)
@@ -111,12 +111,13 @@ class NodeSelector:
         best, best_saved_s, paths = _NO_LOAD, 0.0, one.paths
         read, reading_s, fetched, fetching_s, measured = best
         disk_rate = paths.get(OWN_DISK, self._parameters.disk_bytes_per_s)
+        link_rate = one.assumed_bytes_per_s(self._parameters)
         for end in sorted((disk_end, *sources)):
             if (chunks := end - have - read - fetched) <= 0:
                 continue
             holders = sources.get(end) or next((some for stop, some in sources.items() if stop > end), [])
             rates = [min(paths[name], rate_max) for name, rate_max in holders if name in paths]
-            rate = max(rates or [min(self._parameters.link_bytes_per_s, rate_max) for _, rate_max in holders] or [0.0])
+            rate = max(rates or [min(link_rate, rate_max) for _, rate_max in holders] or [0.0])
             size_bytes = chunks * prompt.chunk_bytes + (0 if read or fetched else prompt.window_bytes)
             if end <= disk_end and disk_rate >= rate:
                 read, reading_s = read + chunks, reading_s + size_bytes / disk_rate
@@ -140,9 +141,9 @@ def _fetch_plan(
             rate = measured
     if chunks <= 0 or not holders:
         return _NO_LOAD
-    fetching_s = fetch_s(
-        chunks * prompt.chunk_bytes + prompt.window_bytes, rate or assumed.link_bytes_per_s, assumed.rtt_s
-    )
+
+    expected_rate = rate or one.assumed_bytes_per_s(assumed)
+    fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, expected_rate, assumed.rtt_s)
     if PRICE_SHARE * one.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens) <= fetching_s:
         return _NO_LOAD
     return LoadPlan(0, 0.0, chunks, fetching_s, rate > 0)

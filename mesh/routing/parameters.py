@@ -51,7 +51,7 @@ class RoutingParameters:
     prefill_tokens_per_s: float = 12_000.0
     """Llama 3.3 70B on two H100, as in `kvmesh replay`."""
     link_bytes_per_s: float = 1e9
-    """10 Gbit/s."""
+    """10 Gbit/s, unless other paths were measured to be faster."""
     disk_bytes_per_s: float = 2e9
     """One NVMe drive."""
     bus_bytes_per_s: float = 25e9

@@ -16,8 +16,9 @@ from typing import NamedTuple
 from kvmesh.discovery import ClusterMap, Run
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
+from kvmesh.routing.holders import holders_of
 from kvmesh.routing.home import Home, rendezvous_rank
-from kvmesh.routing.loads import NodeLoad, common_slowdown
+from kvmesh.routing.loads import NodeLoad, common_link_bytes_per_s, common_slowdown
 from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
@@ -104,8 +105,8 @@ class PromptRouter:
         return Choice(max(on_node, key=lambda index: rendezvous_rank(conversation, options[index].engine)), costs)
 
     def runs(self, prompt: ChunkedPrompt) -> Sequence[Run]:
-        """The nodes from which others can read the first chunks of a prompt."""
-        return self._map.runs(prompt.keys)
+        """The nodes from which others can read chunks of a prompt: see `holders_of`."""
+        return holders_of(self._map, prompt.keys)
 
     def cached_tokens(self, prompt: ChunkedPrompt) -> int:
         """The longest prefix of a prompt that an agent has."""
@@ -121,6 +122,7 @@ class PromptRouter:
     def _candidates(self, options: Sequence[Option], now: float) -> list[Candidate]:
         loads = [option.load for option in options]
         slowdown = common_slowdown(loads)
+        common_link = common_link_bytes_per_s(loads)
         fewest_slots = min((load.report.slots for load in loads if load.report.slots), default=1)
 
         candidates = []
@@ -129,6 +131,7 @@ class PromptRouter:
             candidate = account.candidate(engine.node, prompt, now)
             candidate.open_requests *= fewest_slots / (load.report.slots or fewest_slots)  # a larger server takes more
             candidate.has_agent = not isinstance(load, AssumedLoad) and not load.is_draining
+            candidate.link_bytes_per_s = load.link_bytes_per_s or common_link  # else a new node would stay idle
             candidates.append(candidate)
         return candidates
 
@@ -151,7 +154,7 @@ class PromptRouter:
                 if candidate.gpu_chunks is not None and (home.is_guess or home.unkeyed_chunks(prompt)):
                     candidate.gpu_chunks = max(candidate.gpu_chunks, home.served_tokens // prompt.chunk_tokens)
 
-        in_gpu = self._map.runs(prompt.keys, in_gpu=True)
+        in_gpu = holders_of(self._map, prompt.keys, in_gpu=True)
         candidates = [candidate for _, candidate in group]
         return self.selector.costs(prompt, candidates, runs, in_gpu=in_gpu, is_memory_short=is_memory_short)
 

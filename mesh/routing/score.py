@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from kvmesh.fetch.price import prefill_s, prefill_work
+from kvmesh.routing.interleaving import Interleaving
 from kvmesh.routing.parameters import RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt
 
@@ -38,6 +39,14 @@ class Candidate(msgspec.Struct, gc=False):
     """The prefix that is probably still in its own cache. None: unknown."""
     slowdown: float = 0.0
     """See `PrefillCost`."""
+    link_bytes_per_s: float = 0.0
+    """What other paths suggest for one that it has not measured; 0: nothing."""
+    interleaving: Interleaving | None = None
+    """Set if a prompt need not wait for all of `queue_tokens`."""
+
+    def assumed_bytes_per_s(self, parameters: RoutingParameters) -> float:
+        """For a path that it has not measured. Other paths only raise the default: one stalled peer makes them slow."""
+        return max(self.link_bytes_per_s, parameters.link_bytes_per_s)
 
     def prefill_s(self, first: float, end: float) -> float:
         """How long it prefills the tokens from position `first` up to `end`."""
@@ -113,8 +122,12 @@ def cost_of(
     `plan`."""
     held_chunks += plan.read_chunks
     hit_chunks = held_chunks + plan.fetch_chunks
+    hit_tokens = min(hit_chunks * prompt.chunk_tokens, prompt.tokens - 1)
+    computing_s = engine.prefill_s(hit_tokens, prompt.tokens)
+
     queue_s = engine.queue_tokens / engine.prefill_tokens_per_s
-    computing_s = engine.prefill_s(min(hit_chunks * prompt.chunk_tokens, prompt.tokens - 1), prompt.tokens)
+    if engine.interleaving is not None:
+        queue_s = min(queue_s, engine.interleaving.wait_s(prompt.tokens - hit_tokens))
 
     terms = (
         queue_s * (weights.moving_queue_weight if plan.fetch_chunks else 1),

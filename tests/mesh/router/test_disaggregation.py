@@ -52,7 +52,7 @@ class Routed:
         self.session = await stack.enter_async_context(open_session())
         self.pool = EnginePool(self.session, ())
         self.pool.update_from_agents({"p": load(roles[0], self.p.url, space), "d": load(roles[1], self.d.url)})
-        routes = PromptRouter(SimpleNamespace(runs=lambda keys, **_: self.runs))
+        routes = PromptRouter(SimpleNamespace(runs=lambda keys, start=0, **_: [] if start else self.runs))
         self.proxy = Proxy(
             self.pool, routes, lambda *_: None, self.session, signal_failure=lambda *one: self.signals.append(one)
         )

@@ -62,3 +62,47 @@ def test_a_session_moves_only_to_a_much_shorter_queue(home_s, other_s, node):
 
 def test_of_two_holders_the_one_with_the_prefix_in_its_gpu_wins():
     assert chosen("ab", Candidate("a", 0, 1000, {}, gpu_chunks=0), Candidate("b", 5, 1000, {}, gpu_chunks=50)) == "b"
+
+
+def queue_s_behind(prefills, tokens, *, decoding=1, foreign_tokens=0, **reported):
+    """The wait of a prompt of `tokens` tokens, on an engine of 1,000 tokens/s that has just got these prefills."""
+    limits = {"slots": 64, "blocks": 1000, "free_blocks": 1000, "block_tokens": 100}
+    report = EngineReport(**limits | {"step_tokens": 2000, "prefill_slice_tokens": 500} | reported)
+    engine = EngineAccount()
+    engine.correct(NodeLoad(foreign_tokens, open_requests=int(foreign_tokens > 0), report=report), 1000.0)
+
+    for index in range(decoding):
+        send(engine, f"decoding {index}", 1)
+    for index, length in enumerate(prefills):
+        engine.add(SentRequest(prompt(f"long {index}", length // 100), length / 1000, is_stream=True), 1.0)
+
+    new = prompt("new", tokens // 100)
+    [cost] = NodeSelector(Random(1)).costs(new, [engine.candidate("a", new, 1.0)], [])
+    return cost.queue_s
+
+
+@pytest.mark.parametrize(
+    ("prefills", "tokens", "more", "expected_s"),
+    [
+        ([40_000], 500, {}, 1.25),
+        ([40_000], 2000, {}, 2.75),
+        ([20_000, 20_000], 500, {}, 2.5),
+        ([], 500, {"foreign_tokens": 40_000}, 1.25),
+        ([40_000], 500, {"decoding": 0}, 3.5),
+        ([300], 500, {}, 0.3),
+        ([40_000], 50_000, {}, 40),
+        ([40_000], 500, {"prefill_slice_tokens": 0}, 40),
+        ([10_000] * 4, 500, {}, 40),
+        ([40_000], 500, {"slots": 2}, 40),
+    ],
+    ids=[
+        "a short turn", "four steps of its own", "two prefills", "another router's", "a lone prefill gets whole steps",
+        "a short prefill", "a long prompt", "no slices", "the steps are full", "no slot",
+    ],
+)  # fmt: skip
+def test_a_short_turn_waits_for_a_few_slices_of_a_long_prefill(prefills, tokens, more, expected_s):
+    assert queue_s_behind(prefills, tokens, **more) == pytest.approx(expected_s)
+
+
+def test_a_turn_that_lacks_blocks_waits_for_the_prefill_that_holds_them():
+    assert queue_s_behind([40_000], 500, blocks=420, free_blocks=420) > 40

@@ -7,6 +7,7 @@ import pytest
 
 from kvmesh.discovery import ClusterMap
 from kvmesh.discovery.packing import TIER_BITS
+from kvmesh.disk import OWN_DISK
 from kvmesh.fetch.price import PrefillCost
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.routing.account import EngineAccount
@@ -76,3 +77,28 @@ def test_a_new_engine_learns_the_cost_of_its_peers(agents):
     mesh = agents.mesh("b")
     wait_until(lambda: mesh._peers_prefill_cost(SPACE) == pytest.approx(COST), 10, "it has the cost")
     assert mesh.peers_prefill_rate(SPACE) == own.prefill_tokens_per_s
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "expected"),
+    [
+        ({}, {"holder": 25e9}, 25e9),
+        ({"a": 10e9, "b": 12e9, "c": 90e9}, {"holder": 25e9}, 12e9),
+        ({OWN_DISK: 3e9}, {"holder": 25e9, OWN_DISK: 3e9}, 25e9),
+        ({"holder": 5e9}, {"holder": 25e9}, 5e9),
+        ({"stalled": 1e3}, {}, 1e9),
+    ],
+    ids=["a new node", "its other paths", "a disk is no path", "measured", "a stalled peer"],
+)
+@pytest.mark.parametrize("tier", ["ram", "disk"])
+def test_a_path_that_was_not_measured_is_expected_to_be_like_the_others(own, others, expected, tier):
+    cluster = ClusterMap(random=Random(1))
+    cluster.open("holder").admit(KEYS, bytes(16), PROMPT.chunk_bytes, TIER_BITS[tier])
+    paths = {"new": own, "other": others, "holder": {OWN_DISK: 100e9}}
+    loads = {name: msgspec.structs.replace(load(report()), paths=paths[name]) for name in paths}
+    prompt = PROMPT._replace(chunk_bytes=8 << 20)
+    options = [Option(EngineId(name, "", 0), loads[name], EngineAccount(), prompt) for name in loads]
+
+    cost = PromptRouter(cluster).weigh(options, 0.0).costs[0]
+    assert cost.fetch_s == pytest.approx(len(KEYS) * prompt.chunk_bytes / expected, rel=0.01)
+    assert cost.is_path_measured == ("holder" in own)

@@ -1,0 +1,49 @@
+"""How much of a prompt each node holds, also if no node has its chunks in one piece.
+
+An engine does not save chunks that a peer has, and a drain spreads the branches of a shared prefix. So a node may hold
+a long conversation without its system prompt, or with a gap. Loads take such pieces from several nodes. A router that
+counted only runs from the first chunk would take the conversation to be uncached, and send it anywhere. No I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvmesh.discovery import ClusterMap, Run
+
+PIECES_MAX: Final = 8
+"""The pieces of a prompt that are followed. Each costs a search in the index."""
+
+
+def holders_of(cluster: ClusterMap, keys: Sequence[bytes], *, in_gpu: bool = False) -> list[Run]:
+    """For each node, its part of the longest prefix that the cluster has, as if that part came first. A gap is thus
+    priced like a missing end. `in_gpu`: see `ClusterMap.runs`."""
+    runs = cluster.runs(keys, in_gpu=in_gpu)
+    end = _longest(runs)
+
+    for _ in range(PIECES_MAX - 1):
+        later = cluster.runs(keys, start=end, in_gpu=in_gpu) if 0 < end < len(keys) else []
+        if not later:
+            break
+
+        by_node = {run.node: run for run in runs}
+        by_node |= {run.node: _joined(by_node.get(run.node), run) for run in later}
+        runs = [*by_node.values()]
+        end += _longest(later)
+    return runs
+
+
+def _longest(runs: Sequence[Run]) -> int:
+    return max((run.run_chunks for run in runs), default=0)
+
+
+def _joined(first: Run | None, second: Run) -> Run:
+    if first is None:
+        return second
+
+    chunks = first.run_chunks + second.run_chunks
+    size_bytes = first.size_bytes + second.size_bytes
+    if disk_chunks := first.disk_chunks + second.disk_chunks:
+        return Run(first.node, chunks, "disk", size_bytes, chunks - disk_chunks)
+    return Run(first.node, chunks, "gpu" if first.tier == second.tier == "gpu" else "ram", size_bytes)
