@@ -59,6 +59,8 @@ class Adopter:
         self.is_stopping = False
         self.spills_taken = 0
         """In chunks."""
+        self.second_copy_bytes = 0
+        """What this node has fetched for second copies."""
         self._store = store
         self._order = store.order
         self.takes_second_copies = True
@@ -184,7 +186,10 @@ class Adopter:
             one.key for one in lineage(order.chunks, query.parent, set())
         ]
         unused = [key for key in keys if key not in order.chunks or order.chunks[key] in order.second_copies]
+        lacking = [chunk.key for chunk in query.chunks if self._held.get(chunk.key) is None]
+
         answer = await self._take_spill(query, now)
+        self.second_copy_bytes += query.chunk_bytes * sum(self._held.get(key) is not None for key in lacking)
         order.second_copies.update(dict.fromkeys(filter(None, map(order.chunks.get, unused))))
         return answer
 

@@ -174,6 +174,7 @@ class Agent:
             | {
                 "duplicates_evicted": self._order.duplicates.evicted,
                 "second_copies": len(self._order.second_copies),
+                "second_copy_bytes": self.adopter.second_copy_bytes,
                 **self.spiller.counts,
             },
             "tenants": msgspec.to_builtins(self.tenants.labelled()),

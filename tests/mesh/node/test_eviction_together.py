@@ -90,6 +90,9 @@ def test_a_second_copy_takes_only_free_or_idle_memory(agents, taken, idle_s, hel
     b, session, own = second_copy(agents, taken, idle_s)
     assert (b.count(session), b.count(own)) == held
 
+    copied = filter(None, map(b.agent.store.get, session))
+    assert agents.do(b.agent.stats)["store"]["second_copy_bytes"] == sum(chunk.size_bytes for chunk in copied)
+
 
 @pytest.mark.parametrize("is_used", [False, True])
 def test_a_second_copy_goes_first_until_it_is_used(agents, is_used):
