@@ -48,10 +48,14 @@ BASELINES_DEBIAN := redis-server redis-tools libjemalloc2 liblzf1 libatomic1 lib
 	libnuma1 nginx libpcre2-8-0
 # The rivals of the serving benchmark, and what they need beyond vLLM's environment. They are installed without their
 # other dependencies, which are built for CUDA.
-RIVALS := lmcache==0.5.7.post1 $(filter mooncake-%,$(BASELINES)) $(NIXL) $(subst -cu12,,$(NIXL))
+# Mooncake 0.3.14 is only published for CUDA. It runs without a GPU, given CUDA's runtime and the stub of its driver.
+RIVALS := lmcache==0.5.7.post1 mooncake-transfer-engine==0.3.14 $(NIXL) $(subst -cu12,,$(NIXL))
 RIVALS_NEED := aiofile==3.12.3 aiofiles==25.1.0 caio==1.0.0 nvtx==0.2.17 opentelemetry-exporter-prometheus==0.67b1 \
-	redis==8.2.1
-RIVALS_DEBIAN := libibverbs1 libnl-3-200 libnl-route-3-200 libnuma1
+	redis==8.2.1 nvidia-cuda-runtime-cu12==12.9.79
+RIVALS_DEBIAN := libibverbs1 ibverbs-providers libnl-3-200 libnl-route-3-200 libnuma1
+CUDA_DRIVER_STUB := cuda-driver-dev_linux-64=12.9
+# The fast tokenizer of all engines in the serving benchmark.
+FASTOKENS := fastokens==0.3.5
 
 # --- rules -----------------------------------------------------------------------------------------------------------
 $(MADE)/venv:
@@ -100,13 +104,16 @@ $(MADE)/bench: $(MADE)/nixl
 	@touch $@
 
 # The same for the serving benchmark. vLLM's interpreter finds these through PYTHONPATH.
-$(MADE)/serving: $(MADE)/venv
+$(MADE)/serving: $(MADE)/vllm
 	@echo "==> set-up: $(RIVALS)" >&2
 	@rm -rf .venv/serving && mkdir -p .venv/serving/debian
 	@for packages in '$(RIVALS_NEED)' $(RIVALS); do \
 		$(PIP) install --no-deps --only-binary :all: --upgrade --target .venv/serving $$packages || \
 		echo "there is no $$packages here: its rows will be skipped" >&2; done
 	@$(call unpack-debian,.venv/serving/debian,$(RIVALS_DEBIAN))
+	@$(call conda-create,serving/driver,--no-deps $(CUDA_DRIVER_STUB))
+	@for stub in .venv/serving/driver/targets/*/lib/stubs/libcuda.so; do ln -s libcuda.so "$$stub.1"; done
+	@.venv/vllm/bin/python -m pip install --quiet --disable-pip-version-check --no-deps '$(FASTOKENS)'
 	@touch $@
 
 unpack-debian = cd $(1); download() { apt-get download -qq $(2) >/dev/null 2>&1; }; \

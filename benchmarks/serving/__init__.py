@@ -2,9 +2,9 @@
 
     client ──▶ proxy ──▶ (router) ──▶ N x vLLM ──▶ agents, or a rival's servers
 
-`workloads`, `traces` and `agents` say what is sent, and `testbed` on what. `systems` and `rivals` start the servers on
-`hosts`, with `engine` in place of a GPU. `runner` measures one run through `proxy`, and `results` saves it. `goals`,
-`report` and `chart` read only saved results.
+`workloads`, `traces` and `agents` say what is sent, and `testbed` on what. `systems`, `kvmesh_systems` and
+`rivals` start the servers on `hosts`, with `engine` in place of a GPU. `runner` orders the runs, `measurement` takes
+one through `proxy` and its `balancer`, and `results` saves it. `goals`, `report` and `chart` read only saved results.
 
 Systems run one after the other, since a start takes longer than a run. So compare times only on a quiet machine.
 """

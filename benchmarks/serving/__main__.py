@@ -20,7 +20,7 @@ from benchmarks.serving import report
 from benchmarks.serving.agents import read_sessions
 from benchmarks.serving.chart import chart
 from benchmarks.serving.hosts import Hosts, LinkedHosts
-from benchmarks.serving.model import small_model, token_bytes
+from benchmarks.serving.model import small_model, tiny_model, token_bytes
 from benchmarks.serving.processes import RunError, isolate
 from benchmarks.serving.results import SYSTEMS, load_runs
 from benchmarks.serving.runner import plan_runs, run_all
@@ -98,21 +98,22 @@ def _run(parser: argparse.ArgumentParser, told: argparse.Namespace) -> tuple[Pat
     if not (runs := plan_runs(systems, workloads, seeds, told.scale, testbed)):
         parser.error("the workload kill needs kvmesh-router, drain kvmesh-pd, and disaggregated kvmesh-pd or nixl-pd")
     python = Path(os.environ.get("KVMESH_VLLM") or Path(sys.prefix, "vllm/bin/python")).absolute()
-    model = Path()
+    model = long_model = Path()
     if python.is_file():
         model = told.model.absolute() if told.model else small_model()  # while there is a network
+        long_model = tiny_model() if told.pace else model
         isolate()
     out = (told.out or cache_folder() / "serving" / time.strftime("%Y%m%d-%H%M%S")).absolute()
     out.mkdir(parents=True, exist_ok=True)
     print(f"serving: results and logs are in {out}", file=sys.stderr)
     hosts = Hosts()
-    if testbed.link_bits_per_s is not None and python.is_file():
+    if testbed.pace is not None and python.is_file():
         try:
-            hosts = LinkedHosts(testbed.engines, testbed.link_bits_per_s, out / "logs")
+            hosts = LinkedHosts(testbed.engines + 1, out / "logs")  # and a spare
         except RunError as error:
             parser.error(str(error))
     with contextlib.closing(hosts):
-        installation = Installation(python, Path(sys.prefix, "serving"), model, testbed, hosts)
+        installation = Installation(python, Path(sys.prefix, "serving"), model, testbed, hosts, long_model)
         return out, run_all(runs, installation, told.trace, out)
 
 

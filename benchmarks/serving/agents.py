@@ -1,5 +1,4 @@
-"""The workload ``agents``: five minutes of a coding agent's trace, in its own timing, scaled down by
-`testbed.Scale`."""
+"""The workloads ``agents…``: five minutes of a coding agent's trace, with its token counts and in its own timing."""
 
 from __future__ import annotations
 
@@ -9,13 +8,13 @@ import gzip
 import json
 import re
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
 
 import msgspec
 
 from benchmarks.serving.proxy import Proxy
-from benchmarks.serving.testbed import Scale
 from kvmesh.replay.replay import TracedRequest
 
 ID_TOKENS = 1024
@@ -24,7 +23,7 @@ PROMPT_TOKENS_MAX = 190_000
 OUTPUT_TOKENS_MAX = 1024
 COMMON_IDS_MAX = 12
 """Different sessions share their tool definitions."""
-WINDOW_MS = 300_000
+WINDOW_S = 300
 WARM_UP_CONCURRENCY = 8
 
 
@@ -42,7 +41,7 @@ def read_sessions(path: Path) -> list[list[TracedRequest]]:
     session_of: dict[int, list[TracedRequest]] = {}
     for row in rows:
         ids = row.hash_ids
-        known = next((index for index, one in enumerate(ids) if one not in session_of), len(ids))
+        known = next((index for index, block_id in enumerate(ids) if block_id not in session_of), len(ids))
         if known > max(COMMON_IDS_MAX, len(ids) / 2):
             session = session_of[ids[known - 1]]
         else:
@@ -53,56 +52,82 @@ def read_sessions(path: Path) -> list[list[TracedRequest]]:
 
 
 class AgentReplay:
-    """The seed selects the window, and draws sessions until they have `requests` requests in it."""
+    """The seed selects five minutes of the trace, and draws sessions until they have `requests` requests in them. At a
+    lower `rate` the same requests take longer."""
 
-    def __init__(self, trace: Path, model: Path, scale: Scale, seed: int, requests: int) -> None:
+    def __init__(self, trace: Path, model: Path, seed: int, requests: int, rate: float = 1.0) -> None:
         vocabulary = json.loads((model / "tokenizer.json").read_bytes())["model"]["vocab"]
         self._words = [f" {word[1:]}" for word in vocabulary if re.fullmatch("\u0120[a-z]{3,5}", word)]  # a token each
-        self._scale, self._start_ms = scale, 1000 * (600 + 700 * (seed - 1) % 2400)
+        self._blocks: dict[int, list[str]] = {}
+        """The words of each id of the trace."""
+        self._rate = rate
+        self._start_ms = 1000 * (600 + 700 * (seed - 1) % 2400)
+
         self.sessions: list[list[TracedRequest]] = []
         self.earlier: dict[int, TracedRequest] = {}
-        """By session: its last request before the window."""
-        Random(seed).shuffle(drawn := [*read_sessions(trace)])
-        for session in drawn:
-            rows = [row for row in session if 0 <= row.timestamp - self._start_ms < WINDOW_MS]
-            before = [row for row in session if row.timestamp < self._start_ms][-1:]
-            fits = all(row.input_length <= PROMPT_TOKENS_MAX for row in before + rows)
-            if rows and fits and sum(map(len, self.sessions)) < requests:
-                self.earlier |= {len(self.sessions): row for row in before}
-                self.sessions.append(rows)
+        """By session: its last request before the run."""
+        self._draw(Random(seed), read_sessions(trace), requests)
 
     async def warm_up(self, proxy: Proxy) -> None:
-        """Send each session's last request before the window."""
-        queue = iter(sorted(self.earlier.items(), key=lambda one: one[1].timestamp))
+        """Send each session's last request before the run."""
+        queue = iter(sorted(self.earlier.items(), key=lambda entry: entry[1].timestamp))
 
         async def send() -> None:
             for session, row in queue:
-                await proxy.send(session, *self._request(msgspec.structs.replace(row, output_length=16)))
+                await proxy.send(session, self.body(msgspec.structs.replace(row, output_length=16)), row.hash_ids)
 
         async with proxy.serving():
             await asyncio.gather(*(send() for _ in range(WARM_UP_CONCURRENCY)))
 
-    async def run(self, proxy: Proxy, speed: float) -> None:
+    async def run(self, proxy: Proxy, on_start: Callable[[], object]) -> None:
         """Send each request at its time, but not before its session's previous response has ended."""
-        made = [[(row.timestamp - self._start_ms, self._request(row)) for row in rows] for rows in self.sessions]
-        zero_s = time.monotonic()
+        bodies = [[self.body(row) for row in rows] for rows in self.sessions]
+        on_start()
+        start_s = time.monotonic()
 
         async def send(session: int) -> None:
-            for at_ms, request in made[session]:
-                await asyncio.sleep(zero_s + at_ms / 1000 / self._scale.seconds / speed - time.monotonic())
-                await proxy.send(session, *request)
+            for row, body in zip(self.sessions[session], bodies[session], strict=True):
+                await asyncio.sleep(start_s + self._offset_s(row) / self._rate - time.monotonic())
+                await proxy.send(session, body, row.hash_ids)
 
         async with proxy.serving():
-            await asyncio.gather(*map(send, range(len(made))))
+            await asyncio.gather(*map(send, range(len(self.sessions))))
 
-    def _request(self, row: TracedRequest) -> tuple[bytes, list[int]]:
-        """The body, and a number for each token of the prompt."""
-        scale, every = self._scale, range(len(self._words))
-        words = [word for one in row.hash_ids for word in Random(one).choices(every, k=ID_TOKENS // scale.tokens)]
-        del words[max(1, row.input_length // scale.tokens) :]
+    def body(self, row: TracedRequest) -> bytes:
+        """A completion request with the row's lengths, in which equal ids are equal text."""
+        words = [word for block_id in row.hash_ids for word in self._block(block_id)]
         body = {
-            "model": "m", "prompt": "".join(self._words[word] for word in words), "ignore_eos": True, "temperature": 0,
-            "max_tokens": max(2, round(min(row.output_length, OUTPUT_TOKENS_MAX) / scale.steps)),
-            "stream": True, "stream_options": {"include_usage": True},
-        }  # fmt: skip
-        return json.dumps(body).encode(), words
+            "model": "m",
+            "prompt": "".join(words[: max(1, row.input_length)]),
+            "max_tokens": max(2, min(row.output_length, OUTPUT_TOKENS_MAX)),
+            "ignore_eos": True,
+            "temperature": 0,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+        }
+        return json.dumps(body).encode()
+
+    def _draw(self, random: Random, sessions: Sequence[list[TracedRequest]], requests: int) -> None:
+        shuffled = [*sessions]
+        random.shuffle(shuffled)
+
+        drawn_requests = 0
+        for session in shuffled:
+            rows = [row for row in session if 0 <= self._offset_s(row) < WINDOW_S]
+            before = [row for row in session if self._offset_s(row) < 0][-1:]
+            fits = all(row.input_length <= PROMPT_TOKENS_MAX for row in before + rows)
+            if not (rows and fits and drawn_requests < requests):
+                continue
+
+            drawn_requests += len(rows)
+            if before:
+                self.earlier[len(self.sessions)] = before[0]
+            self.sessions.append(rows)
+
+    def _offset_s(self, row: TracedRequest) -> float:
+        return (row.timestamp - self._start_ms) / 1000
+
+    def _block(self, block_id: int) -> list[str]:
+        if block_id not in self._blocks:
+            self._blocks[block_id] = Random(block_id).choices(self._words, k=ID_TOKENS)
+        return self._blocks[block_id]

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from statistics import fmean
+from typing import NamedTuple
 
 from benchmarks.figures import Figure
 from benchmarks.serving.results import DISAGGREGATING, SYSTEMS, Row
 from benchmarks.serving.workloads import DISAGGREGATED, DRAIN
 
-OURS = ROUND_ROBIN, ROUTER, TWO_ROUTERS = ("kvmesh", "kvmesh-router", "kvmesh-routers")
+ROUND_ROBIN, ROUTER, TWO_ROUTERS = "kvmesh", "kvmesh-router", "kvmesh-routers"
 RIVALS = tuple(name for name in SYSTEMS if name.startswith(("local", "lmcache", "mooncake")))
 MEASURES = {
     "cached_percent": ("hit rate", "%"),
@@ -20,34 +21,51 @@ MEASURES = {
     "ttft_p90_ms": ("p90 TTFT", "ms"),
     "itl_mean_ms": ("mean inter-token latency", "ms"),
     "itl_p99_ms": ("p99 inter-token latency", "ms"),
+    "computed_tokens": ("computed prompt tokens", "tokens"),
     "later_computed_tokens": ("computed prompt tokens of later turns", "tokens"),
 }
-COUNTS = ("cached_percent", "later_computed_tokens", "failed", "killed_node_percent")
+COUNTS = ("cached_percent", "computed_tokens", "later_computed_tokens", "failed", "killed_node_percent")
 """These hold also if the cores were saturated."""
-GOALS: list[tuple[str, str, str, Sequence[str], float]] = [
-    ("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.7),
-    ("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.5),
-    ("agents", "ttft_p50_ms", ROUTER, RIVALS, 1.05),
-    ("agents", "ttft_mean_ms", TWO_ROUTERS, [ROUTER], 1.1),
-    ("agents-busy", "requests_per_s", ROUTER, RIVALS, 1.15),
-    ("agents-200", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
-    ("chat", "requests_per_s", ROUTER, RIVALS, 1),
-    ("chat", "requests_per_s", ROUTER, ["oracle"], 0.95),
-    ("chat", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
-    ("queue", "cached_percent", ROUND_ROBIN, ["lmcache", "mooncake"], 1),
-    ("random", "ttft_mean_ms", ROUND_ROBIN, ["none"], 1.03),
-    ("random", "itl_mean_ms", ROUND_ROBIN, ["none"], 1.03),
-    (DISAGGREGATED, "itl_p99_ms", "kvmesh-pd", ["nixl-pd"], 1.5),
-    (DISAGGREGATED, "ttft_p50_ms", "kvmesh-pd", ["nixl-pd"], 1.5),
-    (DISAGGREGATED, "later_computed_tokens", "kvmesh-pd", ["nixl-pd"], 1),
-]
-"""A workload, and the arguments of `Results.against`."""
+
+
+class Goal(NamedTuple):
+    """`system` has at least `times` the figure of the best of `others`; of a time or a cost, at most."""
+
+    workload: str
+    field: str
+    system: str
+    others: Sequence[str]
+    times: float
+    on_own_seeds: bool = False
+    """The system need not have run with all seeds of the workload."""
+
+
+GOALS = (
+    Goal("agents", "ttft_mean_ms", ROUTER, RIVALS, 0.65),
+    Goal("agents", "ttft_p90_ms", ROUTER, RIVALS, 0.45),
+    Goal("agents", "ttft_p50_ms", ROUTER, RIVALS, 0.8),
+    Goal("agents", "ttft_mean_ms", TWO_ROUTERS, [ROUTER], 1.1, on_own_seeds=True),
+    Goal("agents-full", "computed_tokens", ROUTER, RIVALS, 1),
+    Goal("agents-full", "ttft_mean_ms", ROUTER, RIVALS, 1),
+    Goal("agents-replace", "ttft_p90_ms", ROUTER, RIVALS, 1),
+    Goal("agents-200", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
+    Goal("chat", "requests_per_s", ROUTER, RIVALS, 1),
+    Goal("chat", "requests_per_s", ROUTER, ["oracle"], 0.95),
+    Goal("chat", "ttft_mean_ms", ROUTER, RIVALS, 0.9),
+    Goal("queue", "cached_percent", ROUND_ROBIN, ["lmcache", "mooncake"], 1),
+    Goal("random", "ttft_mean_ms", ROUND_ROBIN, ["none"], 1.03),
+    Goal("random", "itl_mean_ms", ROUND_ROBIN, ["none"], 1.03),
+    Goal(DISAGGREGATED, "itl_p99_ms", "kvmesh-pd", ["nixl-pd"], 1.5),
+    Goal(DISAGGREGATED, "ttft_p50_ms", "kvmesh-pd", ["nixl-pd"], 1.5),
+    Goal(DISAGGREGATED, "later_computed_tokens", "kvmesh-pd", ["nixl-pd"], 1),
+)
 
 
 class Results:
     """The runs of one workload."""
 
     def __init__(self, rows: Sequence[Row], workload: str) -> None:
+        self._workload = workload
         self._rows = [row for row in rows if row["workload"] == workload]
 
     def value(self, system: str, field: str) -> float | str:
@@ -61,17 +79,33 @@ class Results:
             return f"the cores were saturated with {system}"
         return fmean(row[field] for row in rows)
 
-    def against(self, field: str, system: str, others: Sequence[str], times: float) -> Figure:
-        """The goal that a system has at least `times` the figure of the best of `others`; for a time, at most."""
-        name, unit = MEASURES[field]
-        figure = Figure(f"{name}, {system}", None, unit)
-        own, theirs = self.value(system, field), {other: self.value(other, field) for other in others}
+    def label(self, system: str) -> str:
+        """A system's name for people. Failed requests have no TTFT, so a comparison must name them."""
+        return SYSTEMS[system] + self._failures(system)
+
+    def on_seeds_of(self, system: str) -> Results:
+        """The runs with the seeds with which `system` has run."""
+        seeds = {row["seed"] for row in self._rows if row["system"] == system}
+        return Results([row for row in self._rows if row["seed"] in seeds], self._workload)
+
+    def against(self, goal: Goal) -> Figure:
+        """A goal's figure."""
+        name, unit = MEASURES[goal.field]
+        figure = Figure(f"{name}, {goal.system}{self._failures(goal.system)}", None, unit)
+
+        own = self.value(goal.system, goal.field)
+        theirs = {other: self.value(other, goal.field) for other in goal.others}
         known = {other: value for other, value in theirs.items() if not isinstance(value, str)}
-        best = (min if figure.less_is_better else max)(known, key=known.__getitem__, default=others[-1])
-        figure = replace(figure, baseline=f"{SYSTEMS[best]}, times {times:g}")
+        best = (min if figure.less_is_better else max)(known, key=known.__getitem__, default=goal.others[-1])
+
+        figure = replace(figure, baseline=f"{self.label(best)}, times {goal.times:g}")
         if isinstance(own, str) or not known:
             return replace(figure, skipped=own if isinstance(own, str) else str(theirs[best]))
-        return replace(figure, value=own, baseline_value=known[best], goal=round(times * known[best], 2))
+        return replace(figure, value=own, baseline_value=known[best], goal=round(goal.times * known[best], 2))
+
+    def _failures(self, system: str) -> str:
+        failed = sum(row["failed"] for row in self._rows if row["system"] == system)
+        return f" ({failed} failed)" if failed else ""
 
     def alone(self, name: str, system: str, field: str, unit: str, goal: float | None = None) -> Figure:
         """A figure without a baseline."""
@@ -95,7 +129,12 @@ def goal_figures(rows: Sequence[Row]) -> list[Figure]:
 
 def _goals(rows: Sequence[Row], workload: str) -> Iterator[Figure]:
     results, system = Results(rows, workload), DISAGGREGATING[0]
-    yield from (results.against(*goal[1:]) for goal in GOALS if goal[0] == workload)
+    for goal in GOALS:
+        if goal.workload == workload:
+            yield (results.on_seeds_of(goal.system) if goal.on_own_seeds else results).against(goal)
+
+    if workload == "agents-replace":
+        yield results.alone("failed requests", ROUTER, "failed", "lost", goal=0)
     if workload == "kill":
         yield results.alone("failed requests", ROUTER, "failed", "lost", goal=0)
         yield results.alone("its engine's share of later requests", ROUTER, "killed_node_percent", "%", goal=25)

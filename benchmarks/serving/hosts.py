@@ -1,7 +1,8 @@
 """Where each engine and its cache run: on loopback, or in a network namespace with a link of limited bandwidth.
 
 The namespaces hang on a bridge in the benchmark's own namespace (`processes.isolate`), so no packet leaves the machine.
-Each ends with the process that holds it.
+Each ends with the process that holds it. Only the KV cache is shrunk, and requests keep their size. So each host
+reaches the hub over a second link, which has no limit.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from benchmarks.serving.processes import HOST, ISOLATED, Processes, RunError
 BRIDGE, SUBNET = "serving", "10.79.50"
 MTU_BYTES = 65_000
 """Large packets: a real NIC segments them itself, and here that would take the engines' CPU."""
-BURST_BYTES = 2 * 65_536
+SLOW_MTU_BYTES = 9000
+SLOW_LINK_BITS_PER_S = 500e6
+"""Slower links get the smaller packets, since their queues would hold only a few large ones."""
+BURST_BYTES_MIN = 65_536
 QUEUE_MS = 20
 
 
@@ -33,28 +37,29 @@ class Hosts:
         """The start of a command that runs on a host."""
         return []
 
-    def scale_links(self, times: float) -> None:
-        """Give all links so many times their first bandwidth."""
+    def limit_links(self, bits_per_s: float) -> None:
+        """Set the bandwidth of the links between hosts, in each direction."""
 
     def close(self) -> None:
         """Remove the hosts."""
 
 
 class LinkedHosts(Hosts):
-    """`count` hosts, whose links carry `bits_per_s` in each direction. Raises `RunError`."""
+    """`count` hosts. Raises `RunError`."""
 
     hub = f"{SUBNET}.1"
 
-    def __init__(self, count: int, bits_per_s: float, logs: Path) -> None:
+    def __init__(self, count: int, logs: Path) -> None:
         if not os.environ.get(ISOLATED):
             raise RunError("--pace needs network namespaces for its links: run it as root, or allow user namespaces")
-        self._holders, self._bits_per_s = Processes(logs), bits_per_s
+
+        self._holders = Processes(logs)
         try:
             _run(f"ip link add name {BRIDGE} mtu {MTU_BYTES} up type bridge")
             _run(f"ip address add {self.hub}/24 dev {BRIDGE}")
             for node in range(count):
                 self._add(node)
-            self.scale_links(1)
+            self.limit_links(SLOW_LINK_BITS_PER_S)  # fails early on a kernel that cannot
         except BaseException:
             self.close()
             raise
@@ -65,11 +70,14 @@ class LinkedHosts(Hosts):
     def enter(self, node: int) -> list[object]:
         return ["nsenter", f"--net={self._namespace(node)}"]
 
-    def scale_links(self, times: float) -> None:
-        limit = f"root tbf rate {times * self._bits_per_s:.0f}bit burst {BURST_BYTES} latency {QUEUE_MS}ms"
+    def limit_links(self, bits_per_s: float) -> None:
+        mtu_bytes = SLOW_MTU_BYTES if bits_per_s < SLOW_LINK_BITS_PER_S else MTU_BYTES
+        burst_bytes = max(2 * mtu_bytes + 1024, BURST_BYTES_MIN)
+        limit = f"root tbf rate {bits_per_s:.0f}bit burst {burst_bytes} latency {QUEUE_MS}ms"
+
         for node, name in enumerate(self._holders.running):
             _run(f"tc qdisc replace dev {name} {limit}")
-            _run(f"nsenter --net={self._namespace(node)} tc qdisc replace dev eth0 {limit}")
+            self._run_on(node, f"ip link set dev eth0 mtu {mtu_bytes}", f"tc qdisc replace dev eth0 {limit}")
 
     def close(self) -> None:
         self._holders.stop(*self._holders.running)
@@ -81,13 +89,18 @@ class LinkedHosts(Hosts):
         name, ours = f"host{node}", os.readlink("/proc/self/ns/net")
         self._holders.start(name, ["unshare", "--net", "sleep", "infinity"])
         self._holders.wait_until(lambda: os.readlink(self._namespace(node)) != ours, "a host has its namespace")
-        peer = f"peer name eth0 mtu {MTU_BYTES} netns {self._holders.running[name].pid}"
+        pid, address = self._holders.running[name].pid, self.address(node)
+
+        peer = f"peer name eth0 mtu {MTU_BYTES} netns {pid}"
         _run(f"ip link add name {name} mtu {MTU_BYTES} master {BRIDGE} up type veth {peer}")
-        for command in (
-            "ip link set dev lo up",
-            f"ip address add {self.address(node)}/24 dev eth0",
-            "ip link set dev eth0 up",
-        ):
+        self._run_on(node, "ip link set dev lo up", f"ip address add {address}/24 dev eth0", "ip link set dev eth0 up")
+
+        _run(f"ip link add name hub{node} mtu {MTU_BYTES} up type veth peer name eth1 mtu {MTU_BYTES} netns {pid}")
+        _run(f"ip route add {address}/32 dev hub{node} src {self.hub}")
+        self._run_on(node, "ip link set dev eth1 up", f"ip route add {self.hub}/32 dev eth1 src {address}")
+
+    def _run_on(self, node: int, *commands: str) -> None:
+        for command in commands:
             _run(f"nsenter --net={self._namespace(node)} {command}")
 
 

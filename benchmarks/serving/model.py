@@ -1,4 +1,4 @@
-"""The benchmark's model: a random Llama of 4 layers, with SmolLM2's tokenizer. Its KV cache takes 8 KiB a token."""
+"""The benchmark's models: random Llamas with SmolLM2's tokenizer."""
 
 from __future__ import annotations
 
@@ -9,12 +9,25 @@ from typing import Any
 
 from kvmesh.demo.model import REPOSITORY, cache_folder
 
+LONG_CONTEXT_TOKENS = 196_608
+
 
 def small_model() -> Path:
-    """The model's folder. The first call makes it, and downloads the tokenizer."""
-    folder = cache_folder() / "random-llama-4x256"
+    """The folder of the model for short prompts. Its KV cache takes 8 KiB a token."""
+    return _random_llama(layers=4, hidden_size=256, heads=4, context_tokens=8192)
+
+
+def tiny_model() -> Path:
+    """The folder of the model for long prompts. Its KV cache takes `testbed.TINY_TOKEN_BYTES` a token."""
+    return _random_llama(layers=1, hidden_size=32, heads=1, context_tokens=LONG_CONTEXT_TOKENS)
+
+
+def _random_llama(*, layers: int, hidden_size: int, heads: int, context_tokens: int) -> Path:
+    """The first call makes the model, and downloads the tokenizer."""
+    folder = cache_folder() / f"random-llama-{layers}x{hidden_size}"
     if folder.is_dir():
         return folder
+
     import huggingface_hub
     import torch
     import transformers
@@ -25,8 +38,9 @@ def small_model() -> Path:
     finally:
         huggingface_hub.close_session()
     config = library.LlamaConfig(
-        vocab_size=len(tokenizer), hidden_size=256, intermediate_size=1024, num_hidden_layers=4,
-        num_attention_heads=4, num_key_value_heads=4, max_position_embeddings=8192, initializer_range=0.1,
+        vocab_size=len(tokenizer), hidden_size=hidden_size, intermediate_size=4 * hidden_size,
+        num_hidden_layers=layers, num_attention_heads=heads, num_key_value_heads=heads,
+        max_position_embeddings=context_tokens, initializer_range=0.1,
         bos_token_id=tokenizer.bos_token_id, eos_token_id=tokenizer.eos_token_id,
     )  # fmt: skip
     with tempfile.TemporaryDirectory(dir=folder.parent) as scratch, torch.random.fork_rng():

@@ -72,6 +72,8 @@ class Processes:
         self._logs = logs
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self._killed_cpu_s: dict[str, float] = {}
+        self.ending: set[str] = set()
+        """Those that were told to end. They are not polled: that would discard the CPU time of one that has ended."""
 
     def start(self, name: str, command: Sequence[object], **environment: str) -> None:
         """Start a process, and do not wait for it."""
@@ -87,8 +89,8 @@ class Processes:
         """Poll `condition`, whose `OSError` means not yet. Raises `RunError` if a process ends, or after the time."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
-            for name, process in self.running.items():
-                if process.poll() is not None:
+            for name, process in [*self.running.items()]:
+                if name not in self.ending and process.poll() is not None:
                     raise RunError(f"{name} has exited: see {self._logs / name}.log")
             with contextlib.suppress(OSError):
                 if condition():
@@ -102,7 +104,7 @@ class Processes:
         for name, process in self.running.items():
             with contextlib.suppress(psutil.NoSuchProcess):
                 parent = psutil.Process(process.pid)
-                found[name] = sum(sum(one.cpu_times()[:4]) for one in (parent, *parent.children(recursive=True)))
+                found[name] = sum(sum(member.cpu_times()[:4]) for member in (parent, *parent.children(recursive=True)))
         return found
 
     def kill(self, name: str) -> None:
@@ -110,9 +112,15 @@ class Processes:
         self._killed_cpu_s[name] = self.cpu_s()[name]
         _kill(self.running.pop(name))
 
+    def terminate(self, name: str) -> None:
+        """SIGTERM, without waiting. `wait_until` accepts that the process ends, and `stop` collects it."""
+        self.running[name].terminate()
+        self.ending.add(name)
+
     def stop(self, *names: str) -> None:
         """SIGTERM to those of these processes that run, then SIGKILL to what is left of them."""
         self._killed_cpu_s.clear()
+        self.ending.difference_update(names)
         stopping = [self.running.pop(name) for name in names if name in self.running]
         for process in stopping:
             process.terminate()

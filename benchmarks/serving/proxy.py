@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import json
 import time
 from collections import defaultdict
@@ -18,8 +17,10 @@ from dataclasses import dataclass, field
 import aiohttp
 from aiohttp import web
 
+from benchmarks.serving.balancer import Balancer
 from benchmarks.serving.processes import HOST, free_port
-from benchmarks.serving.results import Request, ideal_tokens
+from benchmarks.serving.results import Request, known_prefixes
+from benchmarks.serving.ttft_parts import Timeline, ttft_parts
 
 RESPONSE_TIMEOUT = aiohttp.ClientTimeout(total=300)
 BODY_BYTES_MAX = 1 << 24
@@ -37,13 +38,13 @@ class Exchange:
     pieces: list[tuple[float, bytes]] = field(default_factory=list)
     """Of the response, each with its time."""
     prompt: Sequence[int] = ()
-    """Its tokens, if the response does not have them."""
+    """Its ids in the trace, if the response does not have its tokens."""
 
 
 class Proxy:
-    """Sends completions to `targets` in turn, and all else to `engine`. `on_request` gets the number of requests that
-    were sent before. `first_turns`: see `ClientPlan`. `balancer`: with "sticky", a conversation, or prompts that begin
-    alike, stay with their first target; "least" takes the target with the fewest open requests."""
+    """Sends completions to the one of `targets` that `balancer` chooses, and all else to `engine`. A session is a
+    conversation, or prompts that begin alike. `on_request` gets the number of requests that were sent before.
+    `first_turns`: see `ClientPlan`."""
 
     def __init__(
         self,
@@ -53,14 +54,15 @@ class Proxy:
         on_request: Callable[[int], None],
         first_turns: int = 0,
         *,
-        balancer: str = "",
+        balancer: Balancer,
     ) -> None:
-        self._balancer, self._open = balancer, [0] * len(targets)
-        self._chosen: dict[int | str, int] = {}
-        self._first_turns = first_turns
         self.exchanges: list[Exchange] = []
-        self._targets, self._turns = targets, itertools.cycle(range(len(targets)))
-        self._engine, self._previous_turns, self._on_request = engine, previous_turns, on_request
+        self._targets = targets
+        self._engine = engine
+        self._previous_turns = previous_turns
+        self._on_request = on_request
+        self._first_turns = first_turns
+        self._balancer = balancer
         self._ended: defaultdict[int, asyncio.Event] = defaultdict(asyncio.Event)
 
     @contextlib.asynccontextmanager
@@ -89,13 +91,6 @@ class Proxy:
             index = self._previous_turns[index]
         return index if self._previous_turns else str(json.loads(body)["prompt"][:256])
 
-    def _target(self, session: int | str) -> int:
-        if self._balancer == "least":
-            return self._open.index(min(self._open))
-        if self._balancer != "sticky" or session not in self._chosen:
-            self._chosen[session] = next(self._turns)
-        return self._chosen[session]
-
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         body = await request.read()
         index = int(request.headers.get("x-request-id", "0").rpartition("-")[2])  # a trace's requests have ids
@@ -116,8 +111,10 @@ class Proxy:
     ) -> None:
         """Send one request while `serving`, record its response, and copy it to `stream`."""
         self._on_request(len(self.exchanges))
-        self._open[node := self._target(session)] += 1
-        self.exchanges.append(exchange := Exchange(f"n{node}", time.monotonic(), prompt=prompt))
+        node = self._balancer.begin(session)
+        exchange = Exchange(f"n{node}", time.monotonic(), prompt=prompt)
+        self.exchanges.append(exchange)
+
         try:
             async with self._session.post(f"{self._targets[node]}/v1/completions", data=body, headers=JSON) as response:
                 exchange.node = response.headers.get("x-kvmesh-node", exchange.node)
@@ -129,15 +126,31 @@ class Proxy:
                         await stream.write(piece)
         except (aiohttp.ClientError, OSError) as error:
             exchange.error = repr(error)
-        self._open[node] -= 1
+        self._balancer.end(node)
 
 
-def parse_exchanges(exchanges: Sequence[Exchange], warm_up: int = 0) -> list[Request]:
-    """The requests after the first `warm_up`, in the order in which they were sent. Times count from the first."""
-    parsed = [_parse(exchange, exchanges[warm_up].start_s) for exchange in exchanges]
-    for (request, _), ideal in zip(parsed, ideal_tokens([prompt for _, prompt in parsed]), strict=True):
-        request.ideal_tokens = ideal
-    return [request for request, _ in parsed[warm_up:]]
+def parse_exchanges(
+    exchanges: Sequence[Exchange],
+    warm_up: int = 0,
+    *,
+    id_tokens: int = 1,
+    timelines: Mapping[str, Timeline] | None = None,
+) -> list[Request]:
+    """The requests after the first `warm_up`, in the order in which they were sent. Times count from the first.
+    `id_tokens`: the length of an id in `Exchange.prompt`. `timelines`: those of the engines, by response id."""
+    zero_s = exchanges[warm_up].start_s
+    parsed = [_parse(exchange, zero_s) for exchange in exchanges]
+    requests = [request for request, _ in parsed]
+
+    for request, known in zip(requests, known_prefixes([prompt for _, prompt in parsed]), strict=True):
+        # An engine always computes the last token.
+        request.ideal_tokens = max(0, min(known * id_tokens, request.prompt_tokens - 1))
+
+        timeline = (timelines or {}).get(request.response_id)
+        if timeline is not None and not request.error:
+            request.ttft_parts_s = ttft_parts(timeline, zero_s + request.start_s, zero_s + request.token_times_s[0])
+
+    return requests[warm_up:]
 
 
 def _parse(exchange: Exchange, zero_s: float) -> tuple[Request, list[int]]:
@@ -147,6 +160,7 @@ def _parse(exchange: Exchange, zero_s: float) -> tuple[Request, list[int]]:
     for at_s, piece in exchange.pieces:
         *lines, rest = (rest + piece).split(b"\n")
         for event in (json.loads(line[6:]) for line in lines if line.startswith(b"data: {")):
+            request.response_id = event.get("id", request.response_id)
             for choice in event.get("choices", ()):
                 prompt = choice.get("prompt_token_ids") or prompt
                 request.token_times_s.append(round(at_s - zero_s, 5))

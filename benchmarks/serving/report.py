@@ -4,19 +4,33 @@ from __future__ import annotations
 
 import itertools
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from benchmarks.figures import goal_text, ratio_text, value_text, where_text
 from benchmarks.serving.goals import goal_figures
-from benchmarks.serving.results import Row, Run
+from benchmarks.serving.results import CPU_GROUPS, Row, Run
+from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import WORKLOADS
 
 COLUMNS = 80
-LAYOUT = "{:<15} {:>7} {:>6} {:>6} {:>6} {:>16} {:>8} {:>6}"
+NAME_COLUMNS = 17
+LAYOUT = "{:<17} {:>7} {:>6} {:>6} {:>5} {:>17} {:>8} {:>6}"
 HEADINGS = (
     LAYOUT.format("", "ok/", "cached", "ideal", "", "TTFT ms", "ITL ms", "cores"),
     LAYOUT.format("system", "failed", "%", "%", "req/s", "mean/p50/p90", "mean/p99", "busy %"),
+)
+COST_LAYOUT = "{:<17} {:>8} {:>11}" + " {:>8}" * len(CPU_GROUPS)
+PART_LAYOUT = "{:<17}" + " {:>8}" * len(PARTS)
+COST_FIELDS = ("link_gb", "second_copy_gb", *(f"{group}_cpu_s" for group in CPU_GROUPS))
+COST_HEADINGS = (
+    "Costs: GB between hosts at real size, and CPU seconds as measured",
+    COST_LAYOUT.format("", "GB", "GB second", *["CPU s"] * len(CPU_GROUPS)),
+    COST_LAYOUT.format("system", "in all", "copies", *CPU_GROUPS),
+)
+PART_HEADINGS = (
+    "The median request's TTFT, in ms; without a router, its column is plain HTTP",
+    PART_LAYOUT.format("system", *PARTS),
 )
 
 
@@ -33,18 +47,38 @@ def document(runs: Sequence[Run]) -> dict[str, Any]:
 
 
 def text(report: Mapping[str, Any]) -> str:
-    """The runs by workload and seed, and then the goals."""
-    lines = [_wrap(report["testbed"], 0), "", *HEADINGS]
-    for (workload, seed), rows in itertools.groupby(report["runs"], lambda row: (row["workload"], row["seed"])):
-        lines += ["", f"{workload}, seed {seed}: {WORKLOADS[workload].summary}", *map(_run_text, rows)]
+    """The runs by workload and seed, their costs, the parts of their TTFT, and the goals."""
+    rows = report["runs"]
+    measured = [row for row in rows if not row["skipped"]]
+
+    lines = [_wrap(report["testbed"], 0)]
+    lines += _table(HEADINGS, rows, _run_text)
+    lines += _table(COST_HEADINGS, measured, _cost_text)
+    lines += _table(PART_HEADINGS, [row for row in measured if row["median_parts_ms"]], _parts_text)
     lines += ["", "Goals, in the mean of the seeds", *map(_goal_text, report["figures"])]
     return "\n".join([*lines, "", _wrap(where_text(report["machine"]), 0)])
+
+
+def _table(headings: Sequence[str], rows: Sequence[Row], row_text: Callable[[Row], str]) -> list[str]:
+    lines = ["", *headings] if rows else []
+    for (workload, seed), group in itertools.groupby(rows, lambda row: (row["workload"], row["seed"])):
+        lines += ["", f"{workload}, seed {seed}: {WORKLOADS[workload].summary}", *map(row_text, group)]
+    return lines
+
+
+def _cost_text(row: Row) -> str:
+    return COST_LAYOUT.format(row["system"], *(f"{row[field]:.1f}" for field in COST_FIELDS))
+
+
+def _parts_text(row: Row) -> str:
+    return PART_LAYOUT.format(row["system"], *(f"{row['median_parts_ms'][part]:.0f}" for part in PARTS))
 
 
 def _run_text(row: Row) -> str:
     name = row["system"]
     if row["skipped"]:
-        return _wrap(f"{name:<15} not measured: {row['skipped']}", 16)
+        return _wrap(f"{name:<{NAME_COLUMNS}} not measured: {row['skipped']}", NAME_COLUMNS + 1)
+
     cells = (
         "{ok}/{failed} {cached_percent:.1f} {ideal_blocks_percent:.1f} {requests_per_s:.2f} "
         "{ttft_mean_ms:.0f}/{ttft_p50_ms:.0f}/{ttft_p90_ms:.0f} {itl_mean_ms:.0f}/{itl_p99_ms:.0f} {busy_percent:.0f}"
@@ -53,7 +87,7 @@ def _run_text(row: Row) -> str:
     words[5] = words[5] if WORKLOADS[row["workload"]].concurrency else "-"  # only two tokens are streamed
     notes = [f"at scale {row['scale']:g}"] * (row["scale"] != 1)
     notes += ["the cores were saturated: its times do not count"] * row["is_saturated"]
-    return LAYOUT.format(name, *words) + "".join(f"\n{'':<16}({note})" for note in notes)
+    return LAYOUT.format(name, *words) + "".join(f"\n{'':<{NAME_COLUMNS}} ({note})" for note in notes)
 
 
 def _goal_text(figure: Row) -> str:

@@ -13,6 +13,7 @@ import msgspec
 
 from benchmarks.figures import percentile
 from benchmarks.serving.testbed import Testbed
+from benchmarks.serving.ttft_parts import PARTS
 from benchmarks.serving.workloads import WORKLOADS
 
 SYSTEMS = {
@@ -21,11 +22,15 @@ SYSTEMS = {
     "kvmesh": "kvmesh, round robin",
     "kvmesh-router": "kvmesh, router",
     "kvmesh-routers": "kvmesh, two routers",
+    "kvmesh-nocopies": "kvmesh, no second copies",
     "lmcache": "LMCache, round robin",
     "lmcache-sticky": "LMCache, sticky",
+    "lmcache-bound125": "LMCache, bounded load 1.25",
     "lmcache-least": "LMCache, fewest requests",
     "mooncake": "Mooncake, round robin",
     "mooncake-sticky": "Mooncake, sticky",
+    "mooncake-bound125": "Mooncake, bounded load 1.25",
+    "mooncake-bound150": "Mooncake, bounded load 1.5",
     "mooncake-least": "Mooncake, fewest requests",
     "mooncake-router": "Mooncake, vllm-router",
     "oracle": "oracle, round robin",
@@ -40,6 +45,15 @@ COMPUTED = "vllm:prompt_tokens_by_source_total/local_compute"
 SATURATED_SHARE = 0.75
 """If the machine's cores were busy for more of a paced run, it has measured them and not the system."""
 KILLED_NODE = "n0"
+CPU_GROUPS = {
+    "engines": ("engine",),
+    "routers": ("router",),
+    "agents": ("agent", "lmcache"),
+    "masters": ("master", "coordinator"),
+}
+"""By the start of a process's name. Mooncake's transfers run in the engines."""
+MEDIAN_SHARE = 0.2
+"""The median request is the mean of this share of the requests, those nearest to the median TTFT."""
 
 Row = Mapping[str, Any]
 """See `Run.summary`."""
@@ -58,6 +72,14 @@ class Request:
     reason: str = ""
     """Why the router chose the node."""
     error: str = ""
+    response_id: str = ""
+    ttft_parts_s: dict[str, float] = field(default_factory=dict)
+    """See `ttft_parts.PARTS`. Only paced engines record them."""
+
+    @property
+    def ttft_s(self) -> float:
+        """Of a request that succeeded."""
+        return self.token_times_s[0] - self.start_s
 
 
 @dataclass(slots=True)
@@ -90,6 +112,8 @@ class Run:
     """The client's own summary. Its TTFT includes the wait for a previous turn."""
     testbed: Testbed = field(default_factory=Testbed)
     link_bytes: int = 0
+    """Between hosts, as measured: with protocol overhead and control traffic."""
+    second_copy_bytes: int = 0
     block_tokens: int = 1
     busy_share: float = 0.0
     """Of the machine's cores, from the first request to the last response."""
@@ -106,7 +130,7 @@ class Run:
 
     def summary(self) -> dict[str, Any]:
         """The run's row. Shares are percent of the prompt tokens of the requests that succeeded. With
-        `first_turns`, latencies are those of the first turns. Times are as measured, in the run's `Scale`."""
+        `first_turns`, latencies are those of the first turns."""
         good = [request for request in self.requests if not request.error]
         row: dict[str, Any] = {"system": self.system, "workload": self.workload, "seed": self.seed, "scale": self.scale}
         row |= {"ok": len(good), "failed": len(self.requests) - len(good), "skipped": self.skipped}
@@ -115,9 +139,8 @@ class Run:
             return row | {"skipped": self.skipped or f"all {len(self.requests)} requests failed"}
         percent = 100 / sum(request.prompt_tokens for request in good)
         timed = [request for request in self.requests[: self.first_turns] if not request.error] or good
-        ttft_s = [request.token_times_s[0] - request.start_s for request in timed]
+        ttft_s = [request.ttft_s for request in timed]
         itl_s = [b - a for request in timed for a, b in itertools.pairwise(request.token_times_s)] or [0.0]
-        engines_s = sum(seconds for name, seconds in self.cpu_s.items() if name.startswith("engine"))
         later = [] if self.killed_after is None else self.requests[self.killed_after :]
         kept = sum(request.node == KILLED_NODE and not request.error for request in later)
         counted, cached = top_tokens(self.top_before, self.top) or (0, 0)
@@ -127,23 +150,38 @@ class Run:
             "later_computed_tokens": self.later_counters.get(COMPUTED, 0.0),
             "ideal_percent": percent * sum(request.ideal_tokens for request in good),
             "ideal_blocks_percent": percent
-            * sum(one.ideal_tokens - one.ideal_tokens % self.block_tokens for one in good),
+            * sum(request.ideal_tokens - request.ideal_tokens % self.block_tokens for request in good),
             "top_percent": 100 * cached / counted if counted else None,
             "requests_per_s": len(good) / max(request.token_times_s[-1] for request in good),
             "ttft_mean_ms": 1e3 * fmean(ttft_s),
             "ttft_p90_ms": 1e3 * percentile(ttft_s, 0.9),
             "itl_mean_ms": 1e3 * fmean(itl_s),
-            "link_mb": self.link_bytes / 1e6,
             "busy_percent": 100 * self.busy_share,
             "ttft_p50_ms": 1e3 * percentile(ttft_s, 0.5),
             "ttft_p99_ms": 1e3 * percentile(ttft_s, 0.99),
             "itl_p50_ms": 1e3 * percentile(itl_s, 0.5),
             "itl_p99_ms": 1e3 * percentile(itl_s, 0.99),
-            "engines_cpu_s": engines_s,
-            "helpers_cpu_s": sum(self.cpu_s.values()) - engines_s,
             "killed_node_percent": 100 * kept / len(later) if later else None,
             "load": self.machine["load"],
+            "median_parts_ms": _median_parts_ms(timed),
+            **self._costs(),
         }
+
+    def _costs(self) -> dict[str, float]:
+        """The bytes between hosts at real size, and the CPU time of each kind of process."""
+        real_gb = self.testbed.shrink_factor(WORKLOADS[self.workload].profile) / 1e9
+        costs = {"link_gb": self.link_bytes * real_gb, "second_copy_gb": self.second_copy_bytes * real_gb}
+        for group, names in CPU_GROUPS.items():
+            costs[f"{group}_cpu_s"] = sum(seconds for name, seconds in self.cpu_s.items() if name.startswith(names))
+        return costs
+
+
+def _median_parts_ms(requests: Sequence[Request]) -> dict[str, float]:
+    """The parts of the median request's TTFT; empty if the engines have not recorded them."""
+    ordered = sorted(requests, key=lambda request: request.ttft_s)
+    skipped = int(len(ordered) * (1 - MEDIAN_SHARE) / 2)
+    middle = [request.ttft_parts_s for request in ordered[skipped : len(ordered) - skipped] if request.ttft_parts_s]
+    return {part: 1e3 * fmean(parts[part] for parts in middle) for part in PARTS} if middle else {}
 
 
 def load_runs(folder: Path) -> list[Run]:
@@ -153,9 +191,9 @@ def load_runs(folder: Path) -> list[Run]:
     return sorted(runs, key=lambda run: ([*WORKLOADS].index(run.workload), run.seed))
 
 
-def ideal_tokens(prompts: Sequence[Sequence[int]]) -> list[int]:
-    """For each prompt its longest prefix in an earlier one: what one cache without bound or delay would supply. An
-    engine always computes the last token."""
+def known_prefixes(prompts: Sequence[Sequence[int]]) -> list[int]:
+    """For each prompt the length of its longest prefix in an earlier one: what one cache without bound or delay would
+    supply."""
     tree: dict[int, Any] = {}
     found = []
     for prompt in prompts:
@@ -163,7 +201,7 @@ def ideal_tokens(prompts: Sequence[Sequence[int]]) -> list[int]:
         for token in prompt:
             known += token in branch
             branch = branch.setdefault(token, {})
-        found.append(min(known, max(0, len(prompt) - 1)))
+        found.append(known)
     return found
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -11,9 +12,24 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.serving.processes import RunError, free_port
-from benchmarks.serving.systems import WARM_UP_TIMEOUT_S, Connector, Deployment, complete, fetch, new_prompt
+from benchmarks.serving.systems import (
+    LEAVING_NODE,
+    WARM_UP_TIMEOUT_S,
+    Connector,
+    Deployment,
+    call_worker,
+    complete,
+    fetch,
+    new_prompt,
+)
 
 TRANSFERRED = "vllm:external_prefix_cache_hits_total"
+DRAIN_S = 20.0
+"""How long Mooncake may move a leaving host's cache: kvmesh's default ``--shutdown-s``."""
+DRAIN_CONCURRENCY = 4096
+"""Mooncake's default moves four blocks at a time."""
+LEASE_MS = 60_000
+"""A read fails if it outlasts its lease, and a long prompt takes longer than Mooncake's default."""
 
 
 class BehindVllmRouter(Deployment):
@@ -43,16 +59,16 @@ class NixlDeployment(BehindVllmRouter):
         self.processes.wait_until(transfers, "it disaggregates", WARM_UP_TIMEOUT_S)
         return [router]
 
-    def _start_cache(self) -> list[Connector]:
+    def _start_cache(self, node: int) -> Connector:
         connector: dict[str, Any] = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"}
         connector["kv_connector_extra_config"] = {"num_threads": 0}  # no thread pool beside its progress thread
-        environment = self._installation.rival_environment() | {"UCX_TLS": "tcp"}
-        environment["UCX_NET_DEVICES"] = "eth0" if self._hosts.enter(0) else "lo"
-        channels = [
-            {"VLLM_NIXL_SIDE_CHANNEL_HOST": self._hosts.address(node), "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
-            for node in self._nodes
-        ]
-        return [(connector, environment | channel) for channel in channels]
+
+        return connector, self._installation.rival_environment() | {
+            "UCX_TLS": "tcp",
+            "UCX_NET_DEVICES": "eth0" if self._hosts.enter(node) else "lo",
+            "VLLM_NIXL_SIDE_CHANNEL_HOST": self._hosts.address(node),
+            "VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port()),
+        }
 
 
 class RivalDeployment(BehindVllmRouter):
@@ -64,6 +80,7 @@ class RivalDeployment(BehindVllmRouter):
 
     def prepare(self, system: str) -> list[str]:
         self.processes.stop("router")
+        self._router = ""
         self._reset_engines(reset_external=True)
         self._wait_until_sharing()
         if not system.endswith("-router"):
@@ -71,7 +88,21 @@ class RivalDeployment(BehindVllmRouter):
         router = self._start_router("--policy=cache_aware", "--worker-urls", *self.engines)
         self.processes.wait_until(lambda: complete(router, new_prompt()), "the router responds", WARM_UP_TIMEOUT_S)
         check_routes_by_cache(lambda prompt: complete(router, prompt), self._served)
+        self._router = router
         return [router]
+
+    def shut_down_host(self) -> None:
+        if self._router:
+            fetch(f"{self._router}/remove_worker?url={self.url_of(LEAVING_NODE)}", {})
+        self._drain()
+        super().shut_down_host()
+
+    def add_spare_host(self) -> None:
+        if self._router:
+            fetch(f"{self._router}/add_worker?url={self.url_of(self.spare_node)}", {})
+
+    def _drain(self) -> None:
+        """Move the cache of `LEAVING_NODE` to the other hosts, if the system can."""
 
     def _served(self) -> Counter[str]:
         pattern = r'http_requests_total{handler="/v1/completions".*} (\d+)'
@@ -101,45 +132,63 @@ class LMCacheDeployment(RivalDeployment):
         for path in Path("/dev/shm").glob(f"*{self._scratch.name}*"):  # a server that was killed leaves its pool
             path.unlink(missing_ok=True)
 
-    def _start_cache(self) -> list[Connector]:
-        environment, hub, coordinator = self._installation.rival_environment(), self._hosts.hub, free_port()
-        lmcache: list[Any] = [self._installation.python, "-m", "lmcache.cli.main"]
-        command = [*lmcache, "coordinator", "--host", hub, "--port", coordinator]
-        self.processes.start("coordinator", command, **environment)
-        connectors = []
-        for node in self._nodes:
-            host, port = self._hosts.address(node), free_port()
-            command = [*lmcache, "server", "--host", host, "--port", port, "--http-host", host]
-            command += ["--http-port", free_port(), "--prometheus-port", free_port(), "--eviction-policy", "LRU"]
-            command += ["--l1-size-gb", self._pool_bytes / (1 << 30), "--no-l1-use-lazy"]
-            command += ["--supported-transfer-mode", "engine_driven", "--shm-name", f"{self._scratch.name}_{node}"]
-            command += ["--coordinator-url", f"http://{hub}:{coordinator}", "--coordinator-advertise-ip", host]
-            command += ["--p2p-advertise-url", f"{host}:{free_port()}", "--p2p-transfer-engine", "mooncake_te"]
-            command += ["--chunk-size=128"] * (self._units.tokens > 1)
-            self._start_on(node, "lmcache", command, **environment)
-            settings = {"host": f"tcp://{host}", "port": port, "mp_transfer_mode": "engine_driven"}
-            connector = {
-                "kv_connector": "LMCacheMPConnector",
-                "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
-                "kv_connector_extra_config": {f"lmcache.mp.{name}": value for name, value in settings.items()},
-            }
-            connectors.append((connector, environment))
-        return connectors
+    def _start_services(self) -> None:
+        self._lmcache: list[Any] = [self._installation.python, "-m", "lmcache.cli.main"]
+        self._coordinator_port = free_port()
+        command = [*self._lmcache, "coordinator", "--host", self._hosts.hub, "--port", self._coordinator_port]
+        self.processes.start("coordinator", command, **self._installation.rival_environment())
+
+    def _start_cache(self, node: int) -> Connector:
+        environment = self._installation.rival_environment()
+        host, port = self._hosts.address(node), free_port()
+        coordinator = f"http://{self._hosts.hub}:{self._coordinator_port}"
+
+        command = [*self._lmcache, "server", "--host", host, "--port", port, "--http-host", host]
+        command += ["--http-port", free_port(), "--prometheus-port", free_port(), "--eviction-policy", "LRU"]
+        command += ["--l1-size-gb", self._pool_bytes / (1 << 30), "--no-l1-use-lazy"]
+        command += ["--supported-transfer-mode", "engine_driven", "--shm-name", f"{self._scratch.name}_{port}"]
+        command += ["--coordinator-url", coordinator, "--coordinator-advertise-ip", host]
+        command += ["--p2p-advertise-url", f"{host}:{free_port()}", "--p2p-transfer-engine", "mooncake_te"]
+        self._start_on(node, "lmcache", command, **environment)
+
+        settings = {"host": f"tcp://{host}", "port": port, "mp_transfer_mode": "engine_driven"}
+        connector = {
+            "kv_connector": "LMCacheMPConnector",
+            "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
+            "kv_connector_extra_config": {f"lmcache.mp.{name}": value for name, value in settings.items()},
+        }
+        return connector, environment
 
 
 class MooncakeDeployment(RivalDeployment):
     """Mooncake Store over TCP: a master, and the pools inside the engines. Paced engines save to their own pool."""
 
-    def _start_cache(self) -> list[Connector]:
-        hub, port, file = self._hosts.hub, free_port(), self._scratch / "mooncake.json"
+    def _start_services(self) -> None:
+        hub, port, http_port = self._hosts.hub, free_port(), free_port()
+        self._master = f"http://{hub}:{http_port}"
+
         settings = {
             "metadata_server": "P2PHANDSHAKE", "master_server_address": f"{hub}:{port}", "protocol": "tcp",
             "device_name": "", "global_segment_size": self._pool_bytes, "local_buffer_size": 64 << 20,
         }  # fmt: skip
-        file.write_text(json.dumps(settings))
-        environment = self._installation.rival_environment() | {"MOONCAKE_CONFIG_PATH": str(file)}
-        environment |= {"VLLM_MOONCAKE_LOAD_RECV_THREADS": "4", "MC_STORE_MEMCPY": "1"}
-        command = [self._installation.rivals / "mooncake/mooncake_master", f"--rpc_address={hub}"]
-        command += [f"--rpc_port={port}", f"--metrics_host={hub}", f"--metrics_port={free_port()}"]
-        self.processes.start("master", command, **environment)
-        return [({"kv_connector": "MooncakeStoreConnector"}, environment) for _ in self._nodes]
+        (self._scratch / "mooncake.json").write_text(json.dumps(settings))
+
+        command = [self._installation.rivals / "mooncake/mooncake_master", f"--rpc_address={hub}", f"--rpc_port={port}"]
+        command += [f"--metrics_host={hub}", f"--metrics_port={http_port}", f"--default_kv_lease_ttl={LEASE_MS}"]
+        self.processes.start("master", command, **self._installation.rival_environment())
+
+    def _start_cache(self, node: int) -> Connector:
+        return {"kv_connector": "MooncakeStoreConnector"}, self._installation.rival_environment() | {
+            "MOONCAKE_CONFIG_PATH": str(self._scratch / "mooncake.json"),
+            "VLLM_MOONCAKE_LOAD_RECV_THREADS": "4",
+            "MC_STORE_MEMCPY": "1",
+        }
+
+    def _drain(self) -> None:
+        """With the master's drain job. The spare's pool is mounted already, but is no target: it has not joined."""
+        segments = [call_worker(url, "mooncake_segment") for url in self.engines]
+        leaving = segments.pop(LEAVING_NODE)
+
+        job = {"segments": [leaving], "target_segments": segments, "max_concurrency": DRAIN_CONCURRENCY}
+        fetch(f"{self._master}/api/v1/drain_jobs", job)
+        time.sleep(DRAIN_S)

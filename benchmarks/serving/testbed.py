@@ -1,4 +1,4 @@
-"""What a run's engines are: how many, with which model, and at what pace."""
+"""What a run's engines are: how many, with which model and caches, and at what pace."""
 
 from __future__ import annotations
 
@@ -14,14 +14,28 @@ TRANSFER_SHARE: Final = REFERENCE_TOKEN_BYTES * 8 / REFERENCE_LINK_BITS_PER_S * 
 """There, a token's transfer takes this share of its prefill time."""
 REFERENCE_BUS_BYTES_PER_S: Final = 25e9
 """From the host's memory to the GPU."""
+REFERENCE_PROMPT_TOKENS: Final = 100_000
+"""Where prefill slows down with the position, `Pace.tokens_per_s` is the mean rate of a cold prompt of this length."""
+REFERENCE_SLOWDOWN: Final = 4 * 32 * 32 * 128 / (2 * 8e9)
+"""The token at position p costs 1 + p times this as much as the first. A forward pass takes 2N + 4LHQp FLOPs a token,
+with N parameters, and L layers of H heads of size Q: a third of the training cost in appendix B of "PaLM: Scaling
+Language Modeling with Pathways" (Chowdhery et al., 2022)."""
+TINY_TOKEN_BYTES: Final = 256
+"""The KV cache of a token in the model for long prompts."""
 
 
-class Scale(NamedTuple):
-    """How many real ones a token, a second and a decode step of a paced run stand for."""
+class Profile(NamedTuple):
+    """How the servers of a paced run are set up for a workload."""
 
-    tokens: int = 1
-    seconds: float = 1.0
-    steps: int = 1
+    gpu_tokens: int = 10_240
+    """The size of an engine's own cache."""
+    host_tokens: int = 65_536
+    """The size of a host's part of the shared cache."""
+    speed: float = 1.0
+    """Of the GPUs and the links."""
+    has_long_prompts: bool = False
+    """Then the model is the tiny one, prefill slows down with the position, and only the first and the last token of a
+    response are streamed: all of them would take both cores."""
 
 
 class Pace(NamedTuple):
@@ -48,32 +62,47 @@ class Testbed:
     model: str = ""
     """The name of the user's model, which runs on GPUs. Empty: the benchmark's own, on the CPU."""
     token_bytes: int = 8 << 10
-    """Of the model's KV cache."""
+    """Of the model's KV cache, for short prompts."""
     long_prefill_tokens: int = 0
     """vLLM's ``long_prefill_token_threshold`` in a paced run; 0 is none."""
 
-    def timing(self, scale: Scale) -> dict[str, float]:
-        """What the servers of a paced run need to know, in its units."""
+    def token_bytes_of(self, profile: Profile) -> int:
+        """The KV cache of a token in the model that serves a profile."""
+        return TINY_TOKEN_BYTES if profile.has_long_prompts else self.token_bytes
+
+    def shrink_factor(self, profile: Profile) -> float:
+        """How many real bytes of KV cache a byte of the run stands for."""
+        return 1.0 if self.pace is None else REFERENCE_TOKEN_BYTES / self.token_bytes_of(profile)
+
+    def timing(self, profile: Profile) -> dict[str, float]:
+        """The fields of `engine.gpu_timing.GpuTiming`."""
         assert self.pace is not None
-        bandwidth_share = self.token_bytes / REFERENCE_TOKEN_BYTES * scale.seconds / scale.tokens
-        return scale._asdict() | {
-            "step_s": self.pace.step_s * scale.steps / scale.seconds,
-            "tokens_per_s": self.pace.tokens_per_s * scale.seconds / scale.tokens,
-            "decode_share": scale.steps / scale.tokens,
-            "copy_s": self.token_bytes / (REFERENCE_BUS_BYTES_PER_S * bandwidth_share),
-            "bandwidth_share": bandwidth_share,
+        slowdown = REFERENCE_SLOWDOWN if profile.has_long_prompts else 0.0
+        token_s = 1 / (self.pace.tokens_per_s * profile.speed)
+
+        return {
+            "step_s": self.pace.step_s / profile.speed,
+            "decode_token_s": token_s,
+            "first_token_s": token_s / (1 + slowdown * REFERENCE_PROMPT_TOKENS / 2),
+            "slowdown": slowdown,
+            "copy_token_s": REFERENCE_TOKEN_BYTES / (REFERENCE_BUS_BYTES_PER_S * profile.speed),
         }
 
-    @property
-    def link_bits_per_s(self) -> float | None:
+    def bandwidth_share(self, profile: Profile) -> float:
+        """A bandwidth of the run, divided by the real one that it stands for."""
+        return profile.speed / self.shrink_factor(profile)
+
+    def link_bits_per_s(self, profile: Profile) -> float:
         """Each host's link in a paced run. The model's KV cache is small, so a slower link keeps `TRANSFER_SHARE`."""
-        return None if self.pace is None else self.token_bytes * 8 * self.pace.tokens_per_s / TRANSFER_SHARE
+        assert self.pace is not None
+        gpu_share = self.pace.tokens_per_s / REFERENCE_TOKENS_PER_S
+        return REFERENCE_LINK_BITS_PER_S * self.bandwidth_share(profile) * gpu_share
 
     def __str__(self) -> str:
         if self.pace is None:
             return f"{self.engines} vLLM servers, {f'{self.model} on GPUs' if self.model else 'on the CPU'}"
         return (
-            f"{self.engines} vLLM servers, GPUs simulated by their timing: {self.pace.step_s * 1000:g} ms a step and "
-            f"{self.pace.tokens_per_s:,g} tokens/s. At 25 Gbit/s a transfer takes "
-            f"{TRANSFER_SHARE:.2f} of the prefill time"
+            f"{self.engines} vLLM servers. Their GPUs are simulated: {self.pace.step_s * 1000:g} ms a step, and "
+            f"{self.pace.tokens_per_s:,g} tokens/s of prefill. Bytes and links are shrunk alike: at 25 Gbit/s a "
+            f"transfer takes {TRANSFER_SHARE:.2f} of the prefill time"
         )

@@ -6,7 +6,7 @@ import zlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.serving.testbed import Scale
+from benchmarks.serving.testbed import Profile
 from benchmarks.serving.traces import OUTPUT_TOKENS, chat_trace
 
 CHAT_TURNS = 6
@@ -15,10 +15,14 @@ DISAGGREGATED = "disaggregated"
 DRAIN = "drain"
 DISAGGREGATED_TURNS = 3
 PREFIX_TOKENS = 1030
-AGENT_SCALE = Scale(tokens=32, seconds=8, steps=2)
-HALF_SPEED = Scale(seconds=0.5)
+SHORT_PROMPTS = Profile()
+"""An engine's own cache holds less than the prefixes of a workload."""
+HALF_SPEED = Profile(speed=0.5)
 """At full speed, two cores would be the limit."""
-REAL_SIZE = Scale()
+AMPLE_MEMORY = Profile(gpu_tokens=425_984, host_tokens=2_097_152, has_long_prompts=True)
+"""For Llama 8B, 52 GiB in a GPU and 256 GiB in a host. Four hosts evict nothing in a run."""
+SHORT_MEMORY = Profile(gpu_tokens=200_000, host_tokens=500_000, has_long_prompts=True)
+"""Four hosts hold 2 million of a run's 3 to 4 million distinct tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +35,10 @@ class Workload:
     concurrency: int = 0
     """0: the requests are those of a trace, in its timing (`agents`)."""
     prefixes: int = 0
-    units: Scale = REAL_SIZE
-    speed: float = 1.0
-    """Of the trace."""
+    profile: Profile = SHORT_PROMPTS
+    rate: float = 1.0
+    """The share of the trace's request rate."""
+    replaces_host: bool = False
     link_times: float = 1.0
     """The links' bandwidth, in 25 Gbit/s."""
 
@@ -41,11 +46,12 @@ class Workload:
 WORKLOADS = {
     workload.name: workload
     for workload in (
-        Workload("agents", "coding agents, 25 Gbit/s", 150, units=AGENT_SCALE),
-        Workload("agents-busy", "coding agents at 1.5 times the rate", 150, units=AGENT_SCALE, speed=1.5),
-        Workload("agents-200", "coding agents, 200 Gbit/s", 150, units=AGENT_SCALE, link_times=8),
-        Workload("chat", "conversations of 6 turns", 144, 12, units=HALF_SPEED),
-        Workload("queue", "shared prefixes, 16 requests an engine", 128, 32, prefixes=32, units=HALF_SPEED),
+        Workload("agents", "coding agents, 25 Gbit/s", 150, profile=AMPLE_MEMORY),
+        Workload("agents-full", "coding agents, the hosts' memory is full", 150, profile=SHORT_MEMORY, rate=0.5),
+        Workload("agents-replace", "coding agents, a host is replaced", 150, profile=AMPLE_MEMORY, replaces_host=True),
+        Workload("agents-200", "coding agents, 200 Gbit/s", 150, profile=AMPLE_MEMORY, link_times=8),
+        Workload("chat", "conversations of 6 turns", 144, 12, profile=HALF_SPEED),
+        Workload("queue", "shared prefixes, 16 requests an engine", 128, 32, prefixes=32, profile=HALF_SPEED),
         Workload(DISAGGREGATED, "long first turns of chats, then two short ones", 48, 3),
         Workload(DRAIN, "the same, while a prefill node is drained and restarted", 48, 3),
         Workload("random", "no reuse", 32, 4),

@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace as Fields
 from typing import Any
 from xml.etree import ElementTree
 
@@ -23,17 +24,22 @@ from benchmarks.figures import Figure, machine
 from benchmarks.serving import report, testbed
 from benchmarks.serving.__main__ import main
 from benchmarks.serving.agents import AgentReplay
+from benchmarks.serving.balancer import Balancer
 from benchmarks.serving.chart import BAR_WIDTH, chart
-from benchmarks.serving.engine import scaled
+from benchmarks.serving.engine import shrunk
+from benchmarks.serving.engine.gpu_timing import GpuTiming
+from benchmarks.serving.engine.timelines import Timelines
 from benchmarks.serving.processes import RunError
 from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
-from benchmarks.serving.results import Request, Run, ideal_tokens, load_runs, top_tokens
+from benchmarks.serving.results import Request, Run, known_prefixes, load_runs, top_tokens
 from benchmarks.serving.rivals import check_routes_by_cache
 from benchmarks.serving.runner import plan_runs, run_all
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
-from benchmarks.serving.workloads import WORKLOADS, client_plan
-from tests.deploy.support import ROOT
+from benchmarks.serving.ttft_parts import PARTS
+from benchmarks.serving.workloads import AMPLE_MEMORY, HALF_SPEED, SHORT_PROMPTS, WORKLOADS, client_plan
+from kvmesh.fetch import shares
+from kvmesh.routing.parameters import RoutingParameters
 
 HERE = machine()
 PACED = testbed.Testbed(4, testbed.Pace())
@@ -62,11 +68,15 @@ def stream(prompt: list[int], cached: int) -> bytes:
 
 
 def test_the_ideal_is_the_longest_earlier_prefix_without_the_last_token() -> None:
-    assert ideal_tokens([[1, 2, 3], [1, 2, 4, 3], [9, 2, 3], [1, 2, 3], [], [1, 2, 4, 3, 5]]) == [0, 2, 0, 2, 0, 4]
+    assert known_prefixes([[1, 2, 3], [1, 2, 4, 3], [9, 2, 3], [1, 2, 3], [], [1, 2, 4, 3, 5]]) == [0, 2, 0, 3, 0, 4]
+
+    usage = b'data: {"choices": [{}], "usage": {"prompt_tokens": 2500}}\n'
+    exchanges = [Exchange("n0", 0.0, pieces=[(1.0, usage)], prompt=ids) for ids in ([1, 2, 3], [1, 2, 4], [1, 2, 3])]
+    assert [request.ideal_tokens for request in parse_exchanges(exchanges, id_tokens=1024)] == [0, 2048, 2499]
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_a_trace_is_scaled_down_and_keeps_its_prefixes(tmp_path: Path, pack: Any) -> None:
+def test_a_trace_keeps_its_token_counts_and_its_prefixes(tmp_path: Path, pack: Any) -> None:
     turns = [(500, range(20)), (610, range(22)), (620, [*range(5), *range(50, 70)]), (950, range(24))]
     rows = [
         {"timestamp": 1000 * at_s, "input_length": 1024 * len(ids), "output_length": 100, "hash_ids": [*ids]}
@@ -74,18 +84,33 @@ def test_a_trace_is_scaled_down_and_keeps_its_prefixes(tmp_path: Path, pack: Any
     ]
     (tmp_path / "trace").write_bytes(pack("\n\n".join(map(json.dumps, rows)).encode()))
     (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": ["\u0120one", "\u0120two", "x"]}}))
-    replay = AgentReplay(tmp_path / "trace", tmp_path, WORKLOADS["agents"].units, 1, 300)
+    replay = AgentReplay(tmp_path / "trace", tmp_path, 1, 300)
     assert sorted([row.timestamp for row in rows] for rows in replay.sessions) == [[610_000], [620_000]]
     ((session, before),) = replay.earlier.items()
-    first, second = (json.loads(replay._request(row)[0]) for row in (before, *replay.sessions[session]))
-    assert (len(second["prompt"].split()), second["max_tokens"]) == (22 * 32, 50)
+    first, second = (json.loads(replay.body(row)) for row in (before, *replay.sessions[session]))
+    assert (len(second["prompt"].split()), second["max_tokens"]) == (22 * 1024, 100)
     assert second["prompt"].startswith(first["prompt"])
 
 
-def test_the_scaled_constants_exist() -> None:
-    source = "".join(path.read_text() for path in ROOT.glob("mesh/**/*.py"))
-    assert not [name for name in scaled.SECONDS + scaled.TOKENS if f"\n{name}" not in source]
-    assert all(hasattr(scaled.DEFAULT, name) for name in scaled.BANDWIDTHS)
+def test_only_the_assumed_bandwidths_are_converted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shrunk, "DEFAULT", RoutingParameters())
+    monkeypatch.setattr(shares, "PLAN_RATE_ASSUMED_BYTES_PER_S", 1000)
+    shrunk.shrink_bandwidths(0.5)
+
+    assert RoutingParameters(link_bytes_per_s=0.5e9, bus_bytes_per_s=12.5e9) == shrunk.DEFAULT
+    assert shares.PLAN_RATE_ASSUMED_BYTES_PER_S == 500
+
+
+def test_a_long_prefill_slows_down_and_takes_20_s_for_100_000_tokens() -> None:
+    gpu = GpuTiming(**PACED.timing(AMPLE_MEMORY))
+    assert sum(gpu.tokens_s(first, 2000) for first in range(0, 100_000, 2000)) == pytest.approx(20)
+    assert gpu.tokens_s(100_000, 2) / gpu.tokens_s(0, 2) == pytest.approx(4.28, abs=0.01)
+
+
+@pytest.mark.parametrize(("profile", "seconds"), [(SHORT_PROMPTS, 0.2), (HALF_SPEED, 0.4)])
+def test_short_prompts_have_one_prefill_rate(profile: testbed.Profile, seconds: float) -> None:
+    gpu = GpuTiming(**PACED.timing(profile))
+    assert [gpu.tokens_s(first, 1000) for first in (0, 6000)] == pytest.approx([seconds] * 2)
 
 
 @pytest.mark.parametrize("policy", ["cache", "turns", "first idle"])
@@ -131,7 +156,7 @@ def test_the_proxy_alternates_and_holds_a_turn_until_the_one_before_has_ended() 
         app = web.Application()
         app.router.add_post("/v1/completions", engine)
         async with StubServer(app) as server, aiohttp.ClientSession() as session:
-            proxy = Proxy([f"http://127.0.0.1:{server.port}"] * 2, "", {1: 0}, lambda _: None)
+            proxy = Proxy([f"http://127.0.0.1:{server.port}"] * 2, "", {1: 0}, lambda _: None, balancer=Balancer("", 2))
             async with proxy.serving() as url:
 
                 async def post(index: int, prompt: list[int]) -> None:
@@ -160,24 +185,84 @@ def test_a_stream_that_ends_early_is_a_failure() -> None:
 
 
 def test_the_row_of_a_run() -> None:
-    one = run("kvmesh", "prefix", cpu_s={"engine0": 6.0, "agent0": 0.5})
+    one = run("kvmesh", "queue", cpu_s={"engine0": 6.0, "agent0": 0.5, "agent1": 1.0, "router2": 2.0, "master": 3.0})
     one.requests.append(Request("n0", 1.0, error="status 502"))
     expected = {
         "ok": 2, "failed": 1, "cached_percent": 25.6, "ideal_percent": 30, "ideal_blocks_percent": 25.6,
         "requests_per_s": 1, "ttft_p50_ms": 200, "ttft_p99_ms": 500, "itl_p50_ms": 100, "itl_p99_ms": 800,
-        "engines_cpu_s": 6, "helpers_cpu_s": 0.5,
+        "engines_cpu_s": 6, "agents_cpu_s": 1.5, "routers_cpu_s": 2, "masters_cpu_s": 3,
     }  # fmt: skip
     assert {name: one.summary()[name] for name in expected} == pytest.approx(expected)
 
 
 def test_goals_are_held_against_the_best_rival() -> None:
     def seeds(system, *seconds):
-        return [replace(run(system, "agents-busy", seconds=one), seed=seed) for seed, one in enumerate(seconds)]
+        return [replace(run(system, "chat", seconds=each), seed=seed) for seed, each in enumerate(seconds)]
 
     ours, slow = seeds("kvmesh-router", 1.3, 2.2), seeds("mooncake", 2, 2)
-    assert verdicts(*ours, *slow, of="throughput") == [True]
-    assert verdicts(*ours, *slow, *seeds("local-sticky", 1.7, 1.7), of="throughput") == [False]
-    assert verdicts(ours[0], *slow, of="throughput") == [None], "a seed is missing"
+    assert verdicts(*ours, *slow, of="throughput")[0] is True
+    assert verdicts(*ours, *slow, *seeds("local-sticky", 1.6, 1.6), of="throughput")[0] is False
+    assert verdicts(ours[0], *slow, of="throughput")[0] is None, "a seed is missing"
+
+
+def test_two_routers_are_compared_with_one_on_their_own_seed() -> None:
+    runs = [
+        replace(run(system, "agents", requests=[Request("n0", 0.0, [ttft_s], 1000)]), seed=seed)
+        for system, seed, ttft_s in [("kvmesh-router", 1, 1.0), ("kvmesh-router", 2, 9.0), ("kvmesh-routers", 1, 1.2)]
+    ]
+    assert verdicts(*runs, of="kvmesh-routers") == [False]
+
+
+@pytest.mark.parametrize("system", ["kvmesh-router", "mooncake-sticky"])
+def test_a_comparison_names_failed_requests(system: str) -> None:
+    runs = {name: run(name, "agents") for name in ("kvmesh-router", "mooncake-sticky")}
+    runs[system].requests += [Request("n0", 1.0, error="status 500")] * 2
+    document = report.document([*runs.values()])
+
+    assert "(2 failed)" in report.text(document).partition("Goals")[2]
+    assert "(2 failed)" in chart(document)
+
+
+@pytest.mark.parametrize(("workload", "gb"), [("agents", 512), ("chat", 16)])
+def test_bytes_between_hosts_are_reported_at_real_size(workload: str, gb: int) -> None:
+    row = run("kvmesh-router", workload, testbed=PACED, link_bytes=10**9, second_copy_bytes=10**9 // 4).summary()
+    assert (row["link_gb"], row["second_copy_gb"]) == pytest.approx((gb, gb / 4))
+
+
+def test_the_parts_of_a_ttft_follow_from_the_engines_timeline(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Fields(now=0.0)
+    monkeypatch.setattr(
+        "benchmarks.serving.engine.timelines.time", Fields(monotonic=lambda: clock.now, time=lambda: 500 + clock.now)
+    )
+    offers = iter([(None, False), (256, True)])
+    connector = Fields(get_num_new_matched_tokens=lambda *_: next(offers), update_state_after_alloc=print)
+    scheduler = Fields(connector=connector, _update_from_kv_xfer_finished=print)
+    core = Fields(preprocess_add_request=print, scheduler=scheduler)
+    timelines, request = Timelines(core), Fields(request_id="cmpl-7-0-abc", arrival_time=511.0)
+
+    for clock.now, event in [
+        (13, lambda: core.preprocess_add_request(request)),
+        (14, lambda: connector.get_num_new_matched_tokens(request, 0)),
+        (17, lambda: connector.get_num_new_matched_tokens(request, 0)),
+        (17, lambda: connector.update_state_after_alloc(request, [], 256)),
+        (22, lambda: scheduler._update_from_kv_xfer_finished(Fields(finished_recving={request.request_id}))),
+        (25, lambda: timelines.record(request.request_id, "prefilling")),
+        (31, lambda: timelines.record(request.request_id, "prefilled")),
+    ]:
+        event()
+
+    token = b'data: {"id": "cmpl-7", "choices": [{}], "usage": {"prompt_tokens": 300}}\n'
+    [parsed] = parse_exchanges([Exchange("n0", 10.0, pieces=[(38.0, token)])], timelines=timelines.take())
+    expected = {"router": 1, "tokenize": 2, "lookup": 3, "step": 4, "load": 5, "prefill": 6, "response": 7}
+    assert parsed.ttft_parts_s == expected
+
+
+def test_the_median_request_leaves_out_the_fast_and_the_slow_ones() -> None:
+    requests = [
+        Request("n0", 0.0, [seconds], 1000, ttft_parts_s=dict.fromkeys(PARTS, 0.0) | {"load": seconds})
+        for seconds in (90, 1, 2, 3, 4, 5, 6, 7, 80, 70)
+    ]
+    assert run("kvmesh", "agents", requests=requests).summary()["median_parts_ms"]["load"] == 5500
 
 
 @pytest.mark.parametrize(("busy_share", "met"), [(0.7, True), (0.8, None)])
@@ -189,9 +274,10 @@ def test_the_times_of_a_saturated_run_do_not_count(busy_share: float, met: bool 
 
 
 def test_the_link_keeps_the_ratio_of_transfer_to_prefill() -> None:
-    assert testbed.Testbed(4, testbed.Pace(), token_bytes=128 << 10).link_bits_per_s == pytest.approx(25e9)
-    assert testbed.Testbed(4, testbed.Pace.parse("10,10000")).link_bits_per_s == pytest.approx(25e9 / 16 * 2)
-    assert testbed.Testbed(4).link_bits_per_s is None
+    assert testbed.Testbed(4, testbed.Pace(), token_bytes=128 << 10).link_bits_per_s(SHORT_PROMPTS) == 25e9
+    assert testbed.Testbed(4, testbed.Pace.parse("10,10000")).link_bits_per_s(SHORT_PROMPTS) == 25e9 / 16 * 2
+    assert PACED.link_bits_per_s(HALF_SPEED) == 25e9 / 16 / 2
+    assert PACED.link_bits_per_s(AMPLE_MEMORY) == 25e9 / 512
 
 
 @pytest.mark.parametrize(
@@ -205,12 +291,44 @@ def test_a_bad_testbed_is_refused(words: list[str], capsys: pytest.CaptureFixtur
 
 def test_the_sticky_balancer_keeps_a_prefix_and_a_conversation_on_one_engine() -> None:
     def targets(previous_turns: dict[int, int], prompts: str) -> list[int]:
-        proxy = Proxy(["x", "y", "z"], "", previous_turns, lambda _: None, balancer="sticky")
+        balancer = Balancer("sticky", 3)
+        proxy = Proxy(["x", "y", "z"], "", previous_turns, lambda _: None, balancer=balancer)
         bodies = [json.dumps({"prompt": start * 300 + str(index)}).encode() for index, start in enumerate(prompts)]
-        return [proxy._target(proxy._session_of(index, body)) for index, body in enumerate(bodies)]
+        return [balancer.begin(proxy._session_of(index, body)) for index, body in enumerate(bodies)]
 
     assert targets({}, "aabab") == [0, 0, 1, 0, 1]
     assert targets({2: 1, 3: 0, 4: 2}, "aaaaa") == [0, 1, 1, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("policy", "expected"),
+    [
+        ("sticky", [0, 0, 0, 0, 0, 0, 0]),
+        ("bound125", [0, 1, 0, 1, 0, 1, 2]),
+        ("bound150", [0, 1, 0, 1, 0, 1, 0]),
+        ("least", [0, 1, 2, 0, 1, 2, 0]),
+    ],
+)
+def test_bounded_load_passes_a_session_on_while_its_engine_is_busy(policy: str, expected: list[int]) -> None:
+    balancer = Balancer(policy, 3)
+    targets = [balancer.begin("session") for _ in expected]
+    assert targets == expected
+
+    for target in targets:
+        balancer.end(target)
+    assert balancer.begin("session") == 0
+
+
+@pytest.mark.parametrize("policy", ["", "sticky", "bound125", "least"])
+def test_a_balancer_skips_an_engine_that_is_down_and_uses_a_new_one(policy: str) -> None:
+    balancer = Balancer(policy, 2)
+    assert balancer.begin("old") == 0
+
+    balancer.remove(0)
+    assert balancer.begin("old") == 1
+
+    balancer.add(2)
+    assert {balancer.begin(session) for session in range(4)} == {1, 2}
 
 
 def test_only_requests_after_the_kill_count_for_its_engine() -> None:
@@ -234,15 +352,22 @@ def test_unrunnable_benchmark_is_reported_as_skipped(tmp_path: Path) -> None:
         "lmcache is not installed: make bench-serving",
         "mooncake is not installed: make bench-serving",
     ]
-    assert "lmcache         not measured: lmcache is not installed" in report.text(report.document(load_runs(tmp_path)))
+    assert "lmcache           not measured: lmcache is not installed" in report.text(
+        report.document(load_runs(tmp_path))
+    )
 
 
 def test_saved_runs_are_reported_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for workload in WORKLOADS:
-        run("kvmesh-router", workload, seconds=9.0, killed_after=1).save(tmp_path)
+        ours = run("kvmesh-nocopies", workload, seconds=9.0, killed_after=1)
+        ours.requests[0].ttft_parts_s = dict.fromkeys(PARTS, 10.0)
+        ours.save(tmp_path)
+        replace(ours, system="kvmesh-router").save(tmp_path)
         Run("lmcache", workload, 1, HERE, skipped="it failed: " + "for a long reason " * 9).save(tmp_path)
     assert main(["--from", str(tmp_path), "--chart", str(tmp_path / "chart.svg")]) == 0
-    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
+    text = capsys.readouterr().out
+    assert max(map(len, text.splitlines())) <= 80
+    assert ("Costs" in text, "median request" in text) == (True, True)
     assert (tmp_path / "chart.svg").read_text().startswith("<svg")
     assert main(["--from", str(tmp_path), "--json"]) == 0
     document = json.loads(capsys.readouterr().out)

@@ -1,7 +1,7 @@
 """A vLLM worker that takes a GPU's time and almost no CPU: ``--worker-cls paced_worker.PacedWorker``.
 
-As on a GPU, a step returns when it is launched, connectors are polled then, and the scheduler is asynchronous. Loads of
-kvmesh and Mooncake share one bus to the GPU. The API server, the scheduler, the paged cache, the connectors and the
+As on a GPU, a step returns when it is launched, connectors are polled then, and the scheduler is asynchronous. An
+engine's loads share one bus to the GPU. The API server, the scheduler, the paged cache, the connectors and the
 bytes that they move are real. The cache's content is meaningless: this measures time. ``PACE`` is `Testbed.timing`.
 """
 
@@ -20,7 +20,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from scaled import scale_constants  # type: ignore[import-not-found]
+from gpu_timing import GpuTiming  # type: ignore[import-not-found]
+from timelines import Timelines, wrap  # type: ignore[import-not-found]
 from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
 from vllm.forward_context import set_forward_context
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
@@ -32,7 +33,8 @@ TOKEN = 1000
 """The one that is always sampled."""
 WARM_UP_SHARE = 0.02
 MADV_POPULATE_READ, MADV_POPULATE_WRITE = 22, 23
-PACE = SimpleNamespace(**json.loads(os.environ["PACE"]))
+PACE = GpuTiming(**json.loads(os.environ["PACE"]))
+STREAMS_ALL_TOKENS = not os.environ.get("FIRST_AND_LAST_TOKENS")
 GPU = SimpleNamespace(busy_until=0.0, bus_until=0.0, lock=threading.Lock(), is_warming=False)
 
 
@@ -67,26 +69,43 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
         """Called by vLLM."""
         super().load_model(*args, **kwargs)
         callers = (frame.frame.f_locals.get("self") for frame in inspect.stack(0))
-        self._core: Any = next(one for one in callers if hasattr(type(one), "preprocess_add_request"))
+        self._core: Any = next(caller for caller in callers if hasattr(type(caller), "preprocess_add_request"))
+        self._timelines: Any = None
 
     def execute_model(self, step: Any) -> Any:
         """Launch a step."""
         scheduled, requests = step.num_scheduled_tokens, self._core.scheduler.requests
         if has_kv_transfer_group():
             get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
+
         with (
             set_forward_context(None, self.vllm_config),
             KVConnectorModelRunnerMixin.maybe_get_kv_connector_output(step) as transfers,
         ):
-            if tokens := sum(count if count > 1 else PACE.decode_share for count in scheduled.values()):
-                took_s = PACE.step_s + tokens / PACE.tokens_per_s * (WARM_UP_SHARE if GPU.is_warming else 1)
-                GPU.busy_until = max(time.monotonic(), GPU.busy_until) + took_s
+            if scheduled:
+                self._occupy_gpu(scheduled, requests)
         if not scheduled:
             return ModelRunnerOutput.with_kv_conn_output_only(transfers)
-        sampled = [[] if requests[one].is_prefill_chunk else [TOKEN] for one in scheduled]
-        rows = {one: row for row, one in enumerate(scheduled)}
+
+        sampled = [[] if requests[request_id].is_prefill_chunk else [TOKEN] for request_id in scheduled]
+        rows = {request_id: row for row, request_id in enumerate(scheduled)}
         self._launched = _Launched(ModelRunnerOutput([*rows], rows, sampled, kv_connector_output=transfers))
         return None
+
+    def _occupy_gpu(self, scheduled: dict[str, int], requests: dict[str, Any]) -> None:
+        """`scheduled`: the tokens of each request in this step. The scheduler counts them as computed already."""
+        tokens_s = sum(
+            PACE.tokens_s(requests[request_id].num_computed_tokens - count, count)
+            for request_id, count in scheduled.items()
+        )
+        begins_at = max(time.monotonic(), GPU.busy_until)
+        GPU.busy_until = begins_at + PACE.step_s + tokens_s * (WARM_UP_SHARE if GPU.is_warming else 1)
+
+        for request_id in scheduled:
+            if self._timelines is not None and not requests[request_id].num_output_tokens:
+                self._timelines.record(request_id, "prefilling", begins_at)
+                if not requests[request_id].is_prefill_chunk:
+                    self._timelines.record(request_id, "prefilled", GPU.busy_until)
 
     def sample_tokens(self, _grammar: Any) -> Any:
         """The output of the step that was just launched."""
@@ -97,10 +116,21 @@ class PacedWorker(CPUWorker):  # type: ignore[misc]
         if self._core.batch_queue is None:
             _schedule_as_on_gpu(self._core)
             _pace_connectors(self.vllm_config.cache_config.block_size)
+            _pace_lmcache(self._core.scheduler.connector)
+            self._timelines = Timelines(self._core)
+
         GPU.is_warming = phase == "warm-up"
         self._core.scheduler.scheduler_config.long_prefill_token_threshold = int(long_prefill_tokens)
         if phase == "run":
             _map_shared_memory()
+
+    def take_timelines(self) -> Any:
+        """Called through ``/collective_rpc``: see `Timelines.take`."""
+        return self._timelines.take()
+
+    def mooncake_segment(self) -> str:
+        """Called through ``/collective_rpc``: the name of this host's memory in Mooncake Store."""
+        return str(get_kv_transfer_group().connector_worker.store.get_hostname())
 
 
 def _schedule_as_on_gpu(core: Any) -> None:
@@ -115,13 +145,13 @@ def _schedule_as_on_gpu(core: Any) -> None:
         batches = update(*args)
         for batch in batches.values():
             batch.outputs = [
-                one
-                for one in batch.outputs
-                if one.finished or scheduler.requests[one.request_id].num_output_tokens == 1
+                output
+                for output in batch.outputs
+                if output.finished or scheduler.requests[output.request_id].num_output_tokens == 1
             ]
         return {client: batch for client, batch in batches.items() if batch.outputs}
 
-    if PACE.tokens > 1:  # streaming every token at this speed would take both cores
+    if not STREAMS_ALL_TOKENS:
         scheduler.update_from_output = first_and_last_tokens
 
 
@@ -129,7 +159,6 @@ def _pace_connectors(block_tokens: int) -> None:
     if "kvmesh.engines.vllm.worker" in sys.modules:
         from kvmesh.engines.rate import PrefillRate
         from kvmesh.engines.vllm.paged_cache import PagedCache
-        from kvmesh.engines.vllm.saves import SavePlanner
         from kvmesh.engines.vllm.worker import MeshConnectorWorker
 
         def write(call: Any, cache: Any, *args: Any) -> Any:
@@ -137,17 +166,12 @@ def _pace_connectors(block_tokens: int) -> None:
             call(cache, *args)
             return lambda: _sleep_until(end)
 
-        scale_constants(PACE)
-        _wrap(PagedCache, "write", write)
-        _wrap(
+        wrap(PagedCache, "write", write)
+        wrap(
             MeshConnectorWorker, "note_model_work", lambda _, own: setattr(own, "_wait_for_model", Event().synchronize)
         )
-        _wrap(PrefillRate, "observe", lambda call, *args: GPU.is_warming or call(*args))
-        if PACE.tokens > 1:  # responses are not scaled as prompts are, and no later prompt has them
-            _wrap(
-                SavePlanner, "_final_tokens", lambda call, own, one: min(call(own, one), one.request.num_prompt_tokens)
-            )
-            _wrap(SavePlanner, "next_save_at", lambda call, *args, **named: call(*args, **named) and sys.maxsize)
+        wrap(PrefillRate, "observe", lambda call, *args: GPU.is_warming or call(*args))
+
     if store := sys.modules.get("vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker"):
 
         def load(call: Any, thread: Any, request: Any) -> None:
@@ -159,21 +183,41 @@ def _pace_connectors(block_tokens: int) -> None:
             _sleep_until(thread.copy_end)
             call(thread, request_id)
 
-        _wrap(store.KVCacheStoreRecvingThread, "_handle_request", load)
-        _wrap(store.KVCacheStoreRecvingThread, "set_finished_request", finish)
+        wrap(store.KVCacheStoreRecvingThread, "_handle_request", load)
+        wrap(store.KVCacheStoreRecvingThread, "set_finished_request", finish)
         worker = get_kv_transfer_group().connector_worker  # a segment's name has a port that Mooncake chooses
         worker.store_replicate_config.preferred_segment = worker.store.get_hostname()
 
 
-def _wrap(owner: Any, name: str, around: Any) -> None:
-    call = getattr(owner, name)
-    setattr(owner, name, lambda *args, **named: around(call, *args, **named))
+def _pace_lmcache(scheduler_side: Any) -> None:
+    """Its lookup has brought the chunks to this host, so a load is only the copy to the GPU."""
+    if type(scheduler_side).__name__ != "LMCacheMPConnector":
+        return
+
+    copy_ends: dict[str, float] = {}
+    loaded: set[str] = set()
+
+    def allocate(call: Any, request: Any, blocks: Any, tokens: int) -> None:
+        if tokens:
+            copy_ends[request.request_id] = _reserve_bus(tokens)
+        call(request, blocks, tokens)
+
+    def get_finished(call: Any, finished_requests: set[str]) -> tuple[Any, set[str]]:
+        sent, received = call(finished_requests)
+        loaded.update(received or ())
+
+        copied = {request_id for request_id in loaded if copy_ends.get(request_id, 0.0) <= time.monotonic()}
+        loaded.difference_update(copied)
+        return sent, copied
+
+    wrap(scheduler_side, "update_state_after_alloc", allocate)
+    wrap(get_kv_transfer_group(), "get_finished", get_finished)
 
 
 def _reserve_bus(tokens: int) -> float:
     """When a copy to the GPU ends. A thread that has overslept by a millisecond leaves no gap."""
     with GPU.lock:
-        GPU.bus_until = max(GPU.bus_until, time.monotonic() - 0.001) + tokens * PACE.copy_s * (not GPU.is_warming)
+        GPU.bus_until = max(GPU.bus_until, time.monotonic() - 0.001) + tokens * PACE.copy_token_s * (not GPU.is_warming)
         return float(GPU.bus_until)
 
 

@@ -1,0 +1,176 @@
+"""The deployments of kvmesh: agents and routers, with or without disaggregation."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import kvmesh
+from benchmarks.serving.processes import child_environment, free_port
+from benchmarks.serving.systems import (
+    ENGINE_MODULES,
+    LEAVING_NODE,
+    WARM_UP_TIMEOUT_S,
+    Connector,
+    Deployment,
+    complete,
+    fetch,
+)
+
+KVMESH = (sys.executable, "-m", "kvmesh.cli")
+ROUTERS = {"kvmesh-router": ["router"], "kvmesh-nocopies": ["router"], "kvmesh-routers": ["router", "router2"]}
+"""The router processes of each system."""
+
+
+class KVMeshDeployment(Deployment):
+    """An agent for each engine, with a key and over TCP, as on several hosts. Each run has new agents and a new router.
+    For the system ``local`` the agents do not join each other: each host only offloads to its own memory."""
+
+    def prepare(self, system: str) -> list[str]:
+        self.processes.stop("router", "router2", *self._agents())
+        self._left_copy_bytes = 0
+        self._is_mesh = not system.startswith("local")
+        self._seeds = [f"{self._hosts.address(node)}:{free_port()}" for node in self._nodes]
+        for node in self._nodes:
+            self._start_agent(node, self._seeds[node])
+
+        flags = ["--no-second-copies"] if system == "kvmesh-nocopies" else []
+        routers = [self._start_router(name, *flags) for name in ROUTERS.get(system, [])]
+        self._reset_engines(reset_external=False)  # a reset of the connector would stop the sharing for good
+        if not self._is_mesh:
+            self._on_each_engine(lambda url, _: self._wait_until_offloading(url))
+            return self.engines
+
+        self._wait_for_agents()
+        self._wait_until_sharing()
+        for router in routers:
+            self._wait_for_router(router)
+        return routers or self.engines
+
+    def shut_down_host(self) -> None:
+        """The engine and its agent get SIGTERM together, as in a pod: the agent drains to its peers."""
+        self._left_copy_bytes = self._second_copy_bytes_of(f"agent{LEAVING_NODE}")
+        super().shut_down_host()
+        self.processes.terminate(f"agent{LEAVING_NODE}")
+
+    def add_spare_host(self) -> None:
+        self._start_agent(self.spare_node, f"{self._hosts.address(self.spare_node)}:{free_port()}")
+
+    def second_copy_bytes(self) -> int:
+        return self._left_copy_bytes + sum(map(self._second_copy_bytes_of, self._live_agents()))
+
+    def _second_copy_bytes_of(self, agent: str) -> int:
+        with kvmesh.connect(self._scratch / f"{agent}.sock") as mesh:
+            return int(mesh.stats()["store"]["second_copy_bytes"])
+
+    def _wait_for_router(self, router: str) -> None:
+        nodes: set[str] = set()
+
+        def reaches_all() -> bool:
+            self._on_each_engine(lambda *_: nodes.add(complete(router, self._new_prompt())[1]))
+            return len(nodes) == len(self.engines)
+
+        self.processes.wait_until(reaches_all, "the router uses all engines", WARM_UP_TIMEOUT_S)
+
+    def top(self) -> dict[str, Any] | None:
+        with kvmesh.connect(self._scratch / "agent1.sock") as mesh:  # agent0 may have been killed
+            return mesh.top()
+
+    def explain(self, rows: int) -> dict[str, Any]:
+        found = {}
+        for name in self._live_agents():
+            with kvmesh.connect(self._scratch / f"{name}.sock") as mesh:
+                found[name] = mesh.last_gets(rows)
+        return found
+
+    def _agents(self) -> list[str]:
+        return [name for name in self.processes.running if name.startswith("agent")]
+
+    def _live_agents(self) -> list[str]:
+        return [name for name in self._agents() if name not in self.processes.ending]
+
+    def _start_services(self) -> None:
+        keygen = [*KVMESH, "keygen", str(self._scratch / "key")]
+        subprocess.run(keygen, check=True, capture_output=True, env=child_environment())
+
+    def _start_cache(self, node: int) -> Connector:
+        connector = {
+            "kv_connector": "MeshConnector",
+            "kv_connector_module_path": "kvmesh.engines.vllm",
+            "kv_connector_extra_config": {"socket": str(self._scratch / f"agent{node}.sock")},
+        }
+        return connector, {"PYTHONPATH": str(Path(kvmesh.__path__[0]).parent)}  # the links of the editable install
+
+    def _program(self) -> list[object]:
+        testbed = self._installation.testbed
+        if testbed.pace is None:
+            return [*KVMESH]
+        return [sys.executable, ENGINE_MODULES / "shrunk.py", testbed.bandwidth_share(self._profile)]
+
+    def _start_router(self, name: str = "router", *flags: str) -> str:
+        hub, port = self._hosts.hub, free_port()
+        node_flags = self._node_flags(name, f"{hub}:0", self._seeds)
+        self.processes.start(name, [*self._program(), "router", "--port", port, *node_flags, *flags])
+        return f"http://{hub}:{port}"
+
+    def _start_agent(self, node: int, gossip: str) -> None:
+        flags = self._node_flags(f"n{node}", gossip, self._seeds if self._is_mesh else [])
+        flags += ["--transports=zmq", f"--memory={self._pool_bytes}", f"--socket={self._scratch}/agent{node}.sock"]
+        self._start_on(node, "agent", [*self._program(), "agent", *flags, "--engine", self.url_of(node)])
+
+    def _node_flags(self, name: str, gossip: str, seeds: list[str]) -> list[str]:
+        host, _, port = gossip.partition(":")
+        flags = [f"--name={name}", f"--bind={host}", "--mesh-port=0", f"--gossip-port={port}", "--http-port=off"]
+        flags += [f"--key-file={self._scratch}/key", f"--state-dir={self._scratch}/{name}-{self._seeds[0]}"]
+        return flags + [f"--join={seed}" for seed in seeds if seed != gossip]
+
+    def _wait_until_offloading(self, url: str) -> None:
+        """Warm up until an engine has loaded from its agent what its own cache has lost."""
+
+        def loads() -> bool:
+            complete(url, prompt := self._new_prompt())
+            fetch(f"{url}/reset_prefix_cache", {})
+            return complete(url, prompt)[0] > 0
+
+        self.processes.wait_until(loads, "an engine loads from its agent", WARM_UP_TIMEOUT_S)
+
+    def _wait_for_agents(self) -> None:
+        def have_met() -> bool:
+            try:
+                return len((self.top() or {})["nodes"]) >= len(self.engines)
+            except kvmesh.AgentUnavailableError:
+                return False
+
+        self.processes.wait_until(have_met, "the agents have met", WARM_UP_TIMEOUT_S)
+
+
+class DisaggregatedDeployment(KVMeshDeployment):
+    """Every other engine prefills and the others decode, behind ``kvmesh router``."""
+
+    def prepare(self, system: str) -> list[str]:
+        super().prepare(system)
+        router = self._start_router()
+
+        def disaggregates() -> bool:
+            _, headers = fetch(
+                f"{router}/v1/completions", {"model": "m", "prompt": self._new_prompt(), "max_tokens": 8}
+            )
+            return "x-kvmesh-prefill-node" in headers
+
+        self.processes.wait_until(disaggregates, "it disaggregates", WARM_UP_TIMEOUT_S)
+        return [router]
+
+    def drain_and_restart(self, node: int) -> None:
+        """Drain an agent, and start it again, as an upgrade does. Its engine runs on."""
+        with kvmesh.connect(self._scratch / f"agent{node}.sock") as mesh:
+            mesh.drain()
+        self.processes.running[f"agent{node}"].wait(WARM_UP_TIMEOUT_S)
+        self._start_agent(node, self._seeds[node])
+        self._wait_for_agents()
+
+    def _start_cache(self, node: int) -> Connector:
+        connector, environment = super()._start_cache(node)
+        connector["kv_connector_extra_config"]["role"] = ("prefill", "decode")[node % 2]
+        return connector, environment

@@ -1,0 +1,221 @@
+"""Measures one run on a deployment that has been started: warm-up, load, incidents, and the counters around them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import psutil  # type: ignore[import-untyped]
+
+from benchmarks.serving.agents import ID_TOKENS, WINDOW_S, AgentReplay
+from benchmarks.serving.balancer import Balancer
+from benchmarks.serving.kvmesh_systems import DisaggregatedDeployment
+from benchmarks.serving.processes import RunError, child_environment
+from benchmarks.serving.proxy import Proxy, parse_exchanges
+from benchmarks.serving.results import Run, top_tokens
+from benchmarks.serving.systems import LEAVING_NODE, Deployment, Installation
+from benchmarks.serving.ttft_parts import Timeline
+from benchmarks.serving.workloads import DRAIN, WORKLOADS, ClientPlan
+
+TOP_TIMEOUT_S = 3.0
+"""How long the agents' counts may lag behind the last response."""
+TOP_QUIET_S = 0.6
+EXPLAIN_ROWS = 1000
+QUIET_S = 0.2
+QUIET_SHARE = 0.1
+"""The links are quiet if all together carry less than this share of one link's bandwidth."""
+LEAVE_AFTER_S = WINDOW_S / 3
+JOIN_AFTER_S = 30.0
+"""When a host is replaced: from the start until it is shut down, and from then until the spare one joins."""
+
+
+class Client:
+    """The process of `client.py`. It starts at once, so that its imports overlap the engines' start."""
+
+    def __init__(self, installation: Installation, log: Path) -> None:
+        self._model, self._log = installation.model, log
+        command = [str(installation.python), "-P", str(Path(__file__).with_name("client.py"))]
+        with log.open("a") as file:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file, env=child_environment(), text=True
+            )
+
+    async def run(self, proxy: Proxy, plan: ClientPlan) -> dict[str, Any]:
+        """Send the plan's requests through the proxy. Returns the client's summary."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        flags = ["--model=m", f"--tokenizer={self._model}", "--ignore-eos", "--temperature=0", "--disable-tqdm"]
+        flags += ["--request-id-prefix=request-", "--extra-body", '{"return_token_ids": true}', *plan.flags]
+        async with proxy.serving() as url:
+            print(json.dumps([*flags, f"--base-url={url}"]), file=self._process.stdin, flush=True)
+            try:
+                line = await asyncio.to_thread(self._process.stdout.readline)
+            except asyncio.CancelledError:
+                self._process.kill()  # or the thread would read on
+                raise
+        if not line:
+            raise RunError(f"the client has exited: see {self._log}")
+        return dict(json.loads(line))
+
+    def close(self) -> None:
+        """End the process."""
+        with contextlib.suppress(BrokenPipeError), self._process:
+            self._process.kill()
+
+
+class Measurement:
+    """Fills in `run`."""
+
+    def __init__(self, run: Run, deployment: Deployment, client: Client, load: ClientPlan | AgentReplay) -> None:
+        self._run = run
+        self._deployment = deployment
+        self._client = client
+        self._load = load
+        self._workload = WORKLOADS[run.workload]
+
+        self._plan = ClientPlan([], sum(map(len, load.sessions)), {}) if isinstance(load, AgentReplay) else load
+        self._warm_up_requests = len(load.earlier) if isinstance(load, AgentReplay) else 0
+        self._cpu_before_s: dict[str, float] = {}
+        self._later_counters_before: dict[str, float] = {}
+        self._timelines: dict[str, Timeline] = {}
+        self._beside = ThreadPoolExecutor(1)
+        self._incidents: list[Future[None]] = []
+
+    def take(self) -> None:
+        """Raises `RunError`."""
+        run, deployment = self._run, self._deployment
+        proxy = self._prepare()
+
+        # Agents that have not joined know only themselves, and those of a replay have counted its warm-up late.
+        has_top = not (run.system.startswith("local") or self._warm_up_requests)
+        run.top_before = _settled_top(deployment) if has_top else None
+        link_bytes_before = self._settled_link_bytes()
+        copy_bytes_before = deployment.second_copy_bytes()
+        counters_before = deployment.counters()
+
+        self._send(proxy)
+
+        run.busy_share = psutil.cpu_percent() / 100
+        run.cpu_s = _growth(self._cpu_before_s, deployment.processes.cpu_s())
+        run.link_bytes = self._settled_link_bytes() - link_bytes_before
+        run.second_copy_bytes = deployment.second_copy_bytes() - copy_bytes_before
+        run.top = _settled_top(deployment) if has_top else None
+        run.explain = deployment.explain(EXPLAIN_ROWS)
+        run.counters = _growth(counters_before, deployment.counters())
+        if run.first_turns:
+            run.later_counters = _growth(self._later_counters_before, deployment.counters())
+
+        self._timelines |= deployment.take_timelines()
+        id_tokens = ID_TOKENS if isinstance(self._load, AgentReplay) else 1
+        run.requests = parse_exchanges(
+            proxy.exchanges, self._warm_up_requests, id_tokens=id_tokens, timelines=self._timelines
+        )
+        if len(run.requests) != self._plan.requests:
+            raise RunError(f"the client sent {len(run.requests)} of {self._plan.requests} requests")
+
+    def _prepare(self) -> Proxy:
+        """Empty the caches, and warm up."""
+        run, deployment, plan = self._run, self._deployment, self._plan
+        deployment.pace("set-up", self._workload.link_times)
+        targets = deployment.prepare(run.system)
+
+        run.first_turns = plan.first_turns
+        run.block_tokens = deployment.block_tokens()
+        run.killed_after = plan.requests // 2 if run.workload == "kill" else None
+
+        self._balancer = Balancer(run.system.partition("-")[2], len(targets))
+        self._has_router = targets != deployment.engines
+        if self._workload.replaces_host:
+            deployment.warm_up_spare()
+            targets = [*targets, deployment.url_of(deployment.spare_node)]
+
+        engine = deployment.engines[0]
+        proxy = Proxy(targets, engine, plan.previous_turns, self._on_request, plan.first_turns, balancer=self._balancer)
+        if isinstance(self._load, AgentReplay):
+            deployment.pace("warm-up", self._workload.link_times)
+            asyncio.run(self._load.warm_up(proxy))
+
+        deployment.pace("run", self._workload.link_times)
+        return proxy
+
+    def _send(self, proxy: Proxy) -> None:
+        with self._beside:
+            if isinstance(self._load, AgentReplay):
+                asyncio.run(self._load.run(proxy, self._on_replay_start))
+            else:
+                self._run.client = asyncio.run(self._client.run(proxy, self._plan))
+
+        for incident in self._incidents:
+            incident.result()
+
+    def _on_replay_start(self) -> None:
+        if self._workload.replaces_host:
+            self._incidents.append(self._beside.submit(self._replace_host))
+
+    def _on_request(self, sent: int) -> None:
+        deployment, first_turns = self._deployment, self._plan.first_turns
+        if sent == self._warm_up_requests:  # not before: the client takes seconds to make its prompts
+            self._cpu_before_s = deployment.processes.cpu_s()
+            psutil.cpu_percent()
+        if sent == first_turns > 0:
+            self._later_counters_before = deployment.counters()
+
+        if sent == self._run.killed_after:
+            deployment.processes.kill("agent0")
+        if self._run.workload == DRAIN and sent == first_turns // 3:
+            assert isinstance(deployment, DisaggregatedDeployment)
+            self._incidents.append(self._beside.submit(deployment.drain_and_restart, 0))
+
+    def _replace_host(self) -> None:
+        """Runs in a thread of its own. A router has to learn of the hosts itself; a plain balancer is told at once."""
+        time.sleep(LEAVE_AFTER_S)
+        join_at = time.monotonic() + JOIN_AFTER_S
+
+        if not self._has_router:
+            self._balancer.remove(LEAVING_NODE)
+        self._timelines |= self._deployment.take_timelines([LEAVING_NODE])
+        self._deployment.shut_down_host()
+
+        time.sleep(max(0.0, join_at - time.monotonic()))
+        self._deployment.add_spare_host()
+        if not self._has_router:
+            self._balancer.add(self._deployment.spare_node)
+
+    def _settled_link_bytes(self) -> int:
+        """The bytes that all hosts have received, once the links are quiet."""
+        testbed = self._run.testbed
+        if testbed.pace is None:
+            return 0
+
+        quiet_bytes = QUIET_SHARE * QUIET_S * testbed.link_bits_per_s(self._workload.profile) / 8
+        while True:
+            before = _link_bytes()
+            time.sleep(QUIET_S)
+            if _link_bytes() - before < quiet_bytes:
+                return before
+
+
+def _link_bytes() -> int:
+    links = psutil.net_io_counters(pernic=True)
+    return sum(counters.bytes_sent for name, counters in links.items() if name.startswith("host"))
+
+
+def _growth(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+    return {name: count - before.get(name, 0.0) for name, count in after.items()}
+
+
+def _settled_top(deployment: Deployment) -> dict[str, Any] | None:
+    """``top``, once its token counts stand still: engines report them a little late."""
+    top, deadline_s = deployment.top(), time.monotonic() + TOP_TIMEOUT_S
+    while top_tokens(top, top) is not None and time.monotonic() < deadline_s:
+        time.sleep(TOP_QUIET_S)
+        earlier, top = top, deployment.top()
+        if top_tokens(earlier, top) == (0, 0):
+            break
+    return top
