@@ -69,9 +69,9 @@ class NodeSelector:
         self, prompt: ChunkedPrompt, candidates: Sequence[Candidate], cached_chunks: int, *, is_memory_short: bool
     ) -> Situation:
         """The cluster index shows a chunk only when it is computed, but prompts with a new prefix come in bursts."""
-        expected = min(max((one.assumed_chunks for one in candidates), default=0), len(prompt.keys))
+        expected = min(max((engine.assumed_chunks for engine in candidates), default=0), len(prompt.keys))
         is_burst = expected - cached_chunks > self._parameters.burst_share * len(prompt.keys)
-        fewest_requests = min((one.open_requests for one in candidates), default=0)
+        fewest_requests = min((engine.open_requests for engine in candidates), default=0)
         return Situation(cached_chunks, expected if is_burst else 0, fewest_requests, is_memory_short)
 
     def choose(self, costs: Sequence[Cost]) -> Cost:
@@ -96,7 +96,9 @@ class NodeSelector:
         longest = max((run.run_chunks for run in runs), default=0)
         found = {in_memory: [(run.node, inf) for run in runs if run.run_chunks - run.disk_chunks == in_memory]}
         if longest > in_memory:
-            rates = {one.node: one.paths.get(OWN_DISK, self._parameters.disk_bytes_per_s) for one in candidates}
+            rates = {
+                engine.node: engine.paths.get(OWN_DISK, self._parameters.disk_bytes_per_s) for engine in candidates
+            }
             names = [run.node for run in runs if run.run_chunks == longest]
             found[longest] = [(name, rates.get(name, self._parameters.disk_bytes_per_s)) for name in names]
         return {
@@ -104,14 +106,14 @@ class NodeSelector:
             for end, some in found.items()
         }
 
-    def plan(self, prompt: ChunkedPrompt, one: Candidate, have: int, disk_end: int, sources: Sources) -> LoadPlan:
+    def plan(self, prompt: ChunkedPrompt, engine: Candidate, have: int, disk_end: int, sources: Sources) -> LoadPlan:
         """What saves most time for a node that has `have` chunks in memory, and those up to `disk_end` on disk."""
         if disk_end <= have and len(sources) == 1:
-            return _fetch_plan(prompt, one, have, sources, self._parameters)
-        best, best_saved_s, paths = _NO_LOAD, 0.0, one.paths
+            return _fetch_plan(prompt, engine, have, sources, self._parameters)
+        best, best_saved_s, paths = _NO_LOAD, 0.0, engine.paths
         read, reading_s, fetched, fetching_s, measured = best
         disk_rate = paths.get(OWN_DISK, self._parameters.disk_bytes_per_s)
-        link_rate = one.assumed_bytes_per_s(self._parameters)
+        link_rate = engine.assumed_bytes_per_s(self._parameters)
         for end in sorted((disk_end, *sources)):
             if (chunks := end - have - read - fetched) <= 0:
                 continue
@@ -124,26 +126,26 @@ class NodeSelector:
             else:
                 fetching_s += fetch_s(size_bytes, rate, 0.0 if fetched else self._parameters.rtt_s)
                 fetched, measured = fetched + chunks, measured and bool(rates)
-            computing_s = one.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens)
+            computing_s = engine.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens)
             if (saved_s := PRICE_SHARE * computing_s - reading_s - fetching_s) > best_saved_s:
                 best, best_saved_s = LoadPlan(read, reading_s, fetched, fetching_s, measured), saved_s
         return best
 
 
 def _fetch_plan(
-    prompt: ChunkedPrompt, one: Candidate, have: int, sources: Sources, assumed: RoutingParameters
+    prompt: ChunkedPrompt, engine: Candidate, have: int, sources: Sources, assumed: RoutingParameters
 ) -> LoadPlan:
     """`NodeSelector.plan` where no disk has anything to add. A router does this for each node and request."""
     ((end, holders),) = sources.items()
     rate, chunks = 0.0, end - have
     for name, _ in holders:
-        if (measured := one.paths.get(name, 0.0)) > rate:
+        if (measured := engine.paths.get(name, 0.0)) > rate:
             rate = measured
     if chunks <= 0 or not holders:
         return _NO_LOAD
 
-    expected_rate = rate or one.assumed_bytes_per_s(assumed)
+    expected_rate = rate or engine.assumed_bytes_per_s(assumed)
     fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, expected_rate, assumed.rtt_s)
-    if PRICE_SHARE * one.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens) <= fetching_s:
+    if PRICE_SHARE * engine.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens) <= fetching_s:
         return _NO_LOAD
     return LoadPlan(0, 0.0, chunks, fetching_s, rate > 0)
