@@ -20,9 +20,10 @@ An engine that is known not to answer also loses the requests that it has (`Engi
 Output shows that it does answer. A server that shuts down refuses connections while it finishes its requests. A pause,
 one late health check or a stall that is only inferred ends nothing.
 
-A probe is a client's request, after a rest that doubles. An HTTP server responds even if its engine is frozen or
-broken, so only generated output or a complete 2xx response to an inference request counts as an answer. An engine may
-fail for one LoRA adapter alone, so failures are counted by model. No I/O, no clock.
+A probe is a client's request, after a rest that doubles, or at once if the last probe's client did not wait. An HTTP
+server responds even if its engine is frozen or broken, so only generated output or a complete 2xx response to an
+inference request counts as an answer. An engine may fail for one LoRA adapter alone, so failures are counted by model.
+No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -58,6 +59,8 @@ class _Suspicion:
     why: str
     probe_at: float
     rest_s: float = REST_S
+    probed_at: float = -inf
+    """When the last probe was sent."""
     ends_with_output_after: float = inf
     """The first output of a request that was sent after this ends it. Infinite if streams have failed midway."""
 
@@ -174,6 +177,7 @@ class EngineState:
             if now >= suspicion.probe_at:
                 suspicion.rest_s = min(2 * suspicion.rest_s, REST_MAX_S)
                 suspicion.probe_at = now + suspicion.rest_s
+                suspicion.probed_at = now
 
     def generated(self, now: float) -> None:
         """Output of any request has arrived."""
@@ -210,15 +214,28 @@ class EngineState:
     def ended(self, sent_at: float, now: float, *, is_stream: bool, is_abandoned: bool) -> None:
         """The end of a request. `is_abandoned`: its client has left before any output or error."""
         self._streams -= is_stream
-        if is_abandoned and now - (since := max(sent_at, self._progress_at)) >= GIVE_UP_S:
+        if not is_abandoned:
+            return
+
+        if now - sent_at < GIVE_UP_S:
+            self._repeat_probe(sent_at, now)
+
+        silent_since = max(sent_at, self._progress_at)
+        if now - silent_since >= GIVE_UP_S:
             self._abandoned += 1
-            self._silent_since = min(self._silent_since, since)
+            self._silent_since = min(self._silent_since, silent_since)
 
     # --- inside ------------------------------------------------------------------------------------------------------
     def _progress(self, at: float) -> None:
         self._progress_at = self._silent_since = at
         self._abandoned = 0
         self._suspicions.pop(None, None)
+
+    def _repeat_probe(self, sent_at: float, now: float) -> None:
+        """If the request of `sent_at` was a probe, it has shown nothing: the next request is a probe again."""
+        for suspicion in self._suspicions.values():
+            if suspicion.probed_at == sent_at:
+                suspicion.probe_at = now
 
     def _suspicions_of(self, model: str) -> list[_Suspicion]:
         return [one for name, one in self._suspicions.items() if name in (None, model)]

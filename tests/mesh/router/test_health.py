@@ -44,6 +44,21 @@ def nodes(pool, model, excluded=()):
     return [engine.node for engine in pool.eligible(model, excluded)]
 
 
+@pytest.mark.parametrize(("waited_s", "is_repeated"), [(0.5, True), (3, False)])
+def test_a_probe_is_repeated_at_once_if_its_client_has_not_waited(waited_s, is_repeated) -> None:
+    state = EngineState()
+    for _ in range(3):
+        state.failed("m", "status 500", 0)
+
+    state.sent("m", 4.9, is_stream=False)  # before the rest is over, so no probe
+    state.sent("m", 5, is_stream=False)
+    state.ended(4.9, 5.1, is_stream=False, is_abandoned=True)
+    assert not state.admits("m", 5.1)
+
+    state.ended(5, 5 + waited_s, is_stream=False, is_abandoned=True)
+    assert state.admits("m", 5 + waited_s) == is_repeated
+
+
 def test_a_suspect_engine_gets_one_probe_after_each_rest() -> None:
     state, probes = EngineState(), []
     for has_failed in (True, True, False, True, True, True):
