@@ -118,10 +118,7 @@ class KVMeshDeployment(Deployment):
     def _start_agent(self, node: int, gossip: str) -> None:
         flags = self._node_flags(f"n{node}", gossip, self._seeds if self._is_mesh else [])
         flags += ["--transports=zmq", f"--memory={self._pool_bytes}", f"--socket={self._scratch}/agent{node}.sock"]
-
-        # With its assumed bandwidth converted, an agent gives up short loads from peers that it has not measured.
-        program = self._program() if self._profile.has_long_prompts else [*KVMESH]
-        self._start_on(node, "agent", [*program, "agent", *flags, "--engine", self.url_of(node)])
+        self._start_on(node, "agent", [*self._program(), "agent", *flags, "--engine", self.url_of(node)])
 
     def _node_flags(self, name: str, gossip: str, seeds: list[str]) -> list[str]:
         host, _, port = gossip.partition(":")

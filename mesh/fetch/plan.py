@@ -482,9 +482,11 @@ class ReadPlan:
     def _too_late(self, front: int, read: OpenRead | None, now: float) -> bool:
         """Whether no holder can deliver the front by the deadline, even if it is faster than measured."""
         left_s = (self._deadline - now) * DEADLINE_OPTIMISM
-        if read is not None and read.holder.chunk_s(now) <= left_s:
+        if left_s <= 0:
+            return True
+        if read is not None and read.holder.least_chunk_s(now) <= left_s:
             return False
-        return all(other.rtt_s + other.chunk_s(now) > left_s for other in self._others(front))
+        return all(other.rtt_s + other.least_chunk_s(now) > left_s for other in self._others(front))
 
     def _give_up(self, now: float, actions: list[Action]) -> None:
         """All open chunks are lost: it is too late, or will be."""

@@ -114,6 +114,11 @@ class HolderState:
         """The time of one chunk."""
         return self.chunk_bytes / (self.rate(now) or PLAN_RATE_ASSUMED_BYTES_PER_S)
 
+    def least_chunk_s(self, now: float) -> float:
+        """The time of one chunk, to compare with a deadline. An assumed rate is no reason to give up: a holder that is
+        never asked is never measured."""
+        return 0.0 if self.rate(now) is None else self.chunk_s(now)
+
     def late_chunk_s(self, now: float) -> float:
         """The time of one chunk of a late holder: by its rate in this plan alone, or the time since its last chunk if
         that is longer. A holder that has been silent for so long may well be silent for as long again."""
@@ -252,8 +257,9 @@ class _Assignment:
             mask = masks[chunk]
             index, soonest_s = self._soonest(mask, self._known)
             if index < 0:
-                index, soonest_s = self._soonest(mask, self._unknown)
-            if soonest_s > left_s * DEADLINE_OPTIMISM:
+                index, _ = self._soonest(mask, self._unknown)
+                soonest_s = math.inf if index < 0 else holders[index].rtt_s  # see `HolderState.least_chunk_s`
+            if soonest_s >= left_s * DEADLINE_OPTIMISM:
                 break
             ready_s[index] += pace_s[index]
             if len(shares[index]) < quota[index]:

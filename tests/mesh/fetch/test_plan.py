@@ -49,6 +49,13 @@ def test_single_holder_gets_few_pipelined_reads() -> None:
         assert world.cancels == []
 
 
+@pytest.mark.parametrize("holders", [1, 3])
+def test_unmeasured_holders_are_tried_though_the_assumed_rate_would_miss_the_deadline(holders: int) -> None:
+    """At 1 Gbit/s one chunk takes 0.27 s. At their real rate all four take 13 ms."""
+    world = World(4, [SimHolder(10 * G, told=None) for _ in range(holders)], size=32 * MIB, deadline=0.1).run()
+    assert sorted(world.commits) == [0, 1, 2, 3]
+
+
 def test_a_lone_survivor_is_asked_for_the_front_at_once() -> None:
     """Also while it still owes most of its own share."""
     plan = ReadPlan(600, MIB, [Holder((range(600),), 1e9, 0.0)] * 2, 60.0)
