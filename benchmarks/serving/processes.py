@@ -12,6 +12,7 @@ import socket
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -116,6 +117,18 @@ class Processes:
         """SIGTERM, without waiting. `wait_until` accepts that the process ends, and `stop` collects it."""
         self.running[name].terminate()
         self.ending.add(name)
+
+    def terminate_after(self, name: str, first: str) -> None:
+        """As `terminate`, once the process `first` has exited."""
+        process, first_pid = self.running[name], self.running[first].pid
+        self.ending.add(name)
+
+        def wait_and_terminate() -> None:
+            with contextlib.suppress(ChildProcessError):  # `stop` has collected it
+                os.waitid(os.P_PID, first_pid, os.WEXITED | os.WNOWAIT)
+            process.terminate()
+
+        threading.Thread(target=wait_and_terminate, daemon=True).start()
 
     def stop(self, *names: str) -> None:
         """SIGTERM to those of these processes that run, then SIGKILL to what is left of them."""

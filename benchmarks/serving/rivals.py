@@ -127,6 +127,11 @@ def check_routes_by_cache(send: Callable[[str], object], served: Callable[[], Co
 class LMCacheDeployment(RivalDeployment):
     """An LMCache server for each engine. They find each other through a coordinator, and transfer peer-to-peer."""
 
+    def shut_down_host(self) -> None:
+        """The server outlasts its engine's open requests. At SIGTERM it deregisters, and moves nothing to its peers."""
+        super().shut_down_host()
+        self.processes.terminate_after(f"lmcache{LEAVING_NODE}", f"engine{LEAVING_NODE}")
+
     def close(self) -> None:
         super().close()
         for path in Path("/dev/shm").glob(f"*{self._scratch.name}*"):  # a server that was killed leaves its pool

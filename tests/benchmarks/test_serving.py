@@ -7,6 +7,7 @@ import contextlib
 import gzip
 import itertools
 import json
+import signal
 import sys
 from collections import Counter
 from dataclasses import replace
@@ -32,7 +33,7 @@ from benchmarks.serving.engine.timelines import Timelines
 from benchmarks.serving.processes import RunError
 from benchmarks.serving.proxy import Exchange, Proxy, parse_exchanges
 from benchmarks.serving.results import Request, Run, known_prefixes, load_runs, top_tokens
-from benchmarks.serving.rivals import check_routes_by_cache
+from benchmarks.serving.rivals import LMCacheDeployment, check_routes_by_cache
 from benchmarks.serving.runner import plan_runs, run_all
 from benchmarks.serving.systems import Installation
 from benchmarks.serving.traces import Trace, chat_trace
@@ -384,3 +385,15 @@ def test_a_bar_is_the_mean_of_the_seeds() -> None:
     root = ElementTree.fromstring(chart(report.document(runs)))
     widths = [float(bar.attrib["width"]) / BAR_WIDTH for bar in root.findall("{*}rect")]
     assert widths == pytest.approx([3 / 8, 1] * 3, abs=0.001)
+
+
+def test_the_lmcache_server_of_a_host_that_is_shut_down_ends_with_its_engine(tmp_path):
+    deployment = LMCacheDeployment(Installation(Path(), Path(), Path()), AMPLE_MEMORY, tmp_path, tmp_path)
+    deployment._router = ""
+    with contextlib.closing(deployment):
+        for name in ("engine0", "lmcache0", "lmcache1"):
+            deployment.processes.start(name, ["sleep", 600])
+        deployment.shut_down_host()
+
+        assert deployment.processes.running["lmcache0"].wait(60) == -signal.SIGTERM
+        assert deployment.processes.running["lmcache1"].poll() is None
