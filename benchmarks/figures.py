@@ -194,7 +194,7 @@ def goal_text(row: Mapping[str, Any]) -> str:
     """The goal of a row's document, and whether it was met: ``≥ 0.9 x met``."""
     parts = []
     if row.get("goal") is not None:
-        parts.append(f"{'≤' if row['unit'] in LESS_IS_BETTER else '≥'} {row['goal']:g} {row['unit']}")
+        parts.append(f"{'≤' if row['unit'] in LESS_IS_BETTER else '≥'} {_number(row['goal'], 6)} {row['unit']}")
     if row.get("goal_ratio") is not None:
         parts.append(f"≥ {row['goal_ratio']:g} x")
     return ", ".join(parts) + {None: "", True: " met", False: " missed"}[row["met"]]
@@ -202,7 +202,12 @@ def goal_text(row: Mapping[str, Any]) -> str:
 
 def value_text(row: Mapping[str, Any], name: str = "value") -> str:
     """A row's value, or its baseline's, with the unit; nothing where there is none."""
-    return "" if row[name] is None else f"{row[name]:.4g} {row['unit']}"
+    return "" if row[name] is None else f"{_number(row[name], 4)} {row['unit']}"
+
+
+def _number(value: float, digits: int) -> str:
+    """Large numbers in full, without an exponent."""
+    return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.{digits}g}"
 
 
 def ratio_text(row: Mapping[str, Any]) -> str:
