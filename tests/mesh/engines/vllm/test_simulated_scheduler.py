@@ -305,6 +305,7 @@ def test_the_prefix_cache_can_be_emptied_at_any_time(start: Start, shelf: Shelf)
             a.step()
         assert a.planner.has_active_saves
         assert a.pool.reset()
+        a.step()  # the workers learn of the cancelled saves with this step
     finally:
         shelf.takes.set()
     a.run()
