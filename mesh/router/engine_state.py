@@ -59,8 +59,7 @@ class _Suspicion:
     why: str
     probe_at: float
     rest_s: float = REST_S
-    probed_at: float = -inf
-    """When the last probe was sent."""
+    last_probe_sent_at: float = -inf
     ends_with_output_after: float = inf
     """The first output of a request that was sent after this ends it. Infinite if streams have failed midway."""
 
@@ -177,7 +176,7 @@ class EngineState:
             if now >= suspicion.probe_at:
                 suspicion.rest_s = min(2 * suspicion.rest_s, REST_MAX_S)
                 suspicion.probe_at = now + suspicion.rest_s
-                suspicion.probed_at = now
+                suspicion.last_probe_sent_at = now
 
     def generated(self, now: float) -> None:
         """Output of any request has arrived."""
@@ -234,7 +233,7 @@ class EngineState:
     def _repeat_probe(self, sent_at: float, now: float) -> None:
         """If the request of `sent_at` was a probe, it has shown nothing: the next request is a probe again."""
         for suspicion in self._suspicions.values():
-            if suspicion.probed_at == sent_at:
+            if suspicion.last_probe_sent_at == sent_at:
                 suspicion.probe_at = now
 
     def _suspicions_of(self, model: str) -> list[_Suspicion]:
