@@ -133,7 +133,7 @@ def wait_until_known(at: kvmesh.Mesh, chain: Sequence[bytes], *, holders: int = 
 def _wait_for_each_other(started: Sequence[Agent], names: set[str]) -> None:
     ends = time.monotonic() + JOIN_TIMEOUT_S
     for agent in started:
-        while {node["name"] for node in agent.mesh.nodes()["nodes"]} != names:
+        while not names <= {node["name"] for node in agent.mesh.nodes()["nodes"]}:
             if time.monotonic() > ends:
                 raise TimeoutError("the agents did not find each other")
             time.sleep(0.05)

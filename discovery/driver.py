@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from random import Random, SystemRandom
@@ -55,6 +55,7 @@ from kvmesh.discovery.messages import Identity, decode_answer, decode_request
 from kvmesh.discovery.reports import DiscoveryStats, GossipStats, log_event
 from kvmesh.discovery.static.membership import StaticMembership
 from kvmesh.discovery.tasks import spawn
+from kvmesh.discovery.view import ClusterView, ViewGap
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import PeerError, ProtocolError
 from kvmesh.transport.limits import KIB
@@ -69,6 +70,7 @@ JOIN_CALLS_UNTIL_WARNED: Final = 3
 CALL_PREFIX = b"D"
 """The first byte of a call that belongs to discovery."""
 _TIMER_S_MIN = 0.001
+_REFUSAL_ADVICE: Final = "compare --key-file and --label"
 LARGE_ANSWER_BYTES: Final = 32 * KIB
 """A thousand entries. Larger answers are applied one in each turn of the loop, so clients and gossip get in between."""
 
@@ -101,7 +103,8 @@ class Discovery:
     `transport_call` is the `call` of this process's transport. The transport's handler must pass calls that begin with
     `CALL_PREFIX` to `handle`, without that byte. `journal` is None for a process that holds nothing. `peers` are
     addresses; one of a running process is enough. With `gossip` they are gossip addresses, or names that stand for
-    several. Without it the membership is static, and they are addresses of the transport.
+    several. Without it the membership is static, and they are addresses of the transport. `former_peers`:
+    `peers_to_expect` of the previous run.
     """
 
     def __init__(
@@ -115,6 +118,7 @@ class Discovery:
         map_entries: int = MAP_ENTRIES_MAX,
         clock: Callable[[], float] = time.monotonic,
         random: Random | None = None,
+        former_peers: Collection[str] = (),
     ) -> None:
         assert journal is None or (journal.name, journal.epoch) == (identity.name, identity.epoch)
         random = random or SystemRandom()
@@ -147,6 +151,7 @@ class Discovery:
                 save_keys=gossip.save_keys,
             )
         self._core = Core(identity.name, self._membership, self.map, journal, random)
+        self._view = ClusterView(former_peers, clock(), has_seeds=bool(peers))
         self._failed_joins = dict.fromkeys(peers, 0)
         """By address of `peers` that has not answered yet: failed calls."""
         self._static_refusals: dict[str, str] = {}
@@ -285,12 +290,38 @@ class Discovery:
 
     @property
     def join_refusal(self) -> str:
-        """Why the cluster at its `peers` refuses this process, and what to do; empty if it does not."""
-        if self._gossip and self._gossip.swim.has_namesake:
+        """Why the cluster at its `peers` refuses this process, and what to do; empty if it does not. One refusing seed
+        does not outweigh the members that it has found."""
+        if self._gossip is None:
+            return self._seed_refusal if self.is_joining else ""
+        if self._gossip.swim.has_namesake:
             return f"another node already has the name {self.identity.name}: change --name"
-        static = max(self._static_refusals.values(), default="") if self.is_joining else ""
-        reason = self._gossip.swim.join_refusal if self._gossip else static
-        return reason and f"the cluster at --join refuses this node ({reason}): compare --key-file and --label"
+
+        reason = self._gossip.swim.join_refusal
+        return reason and f"the cluster at --join refuses this node ({reason}): {_REFUSAL_ADVICE}"
+
+    @property
+    def view_gap(self) -> ViewGap | None:
+        """Why this process may not see the whole cluster; None if it does."""
+        refusal = self.join_refusal or self._seed_refusal
+        return self._view.gap(self._membership.members(), self._clock(), is_joining=self.is_joining, refusal=refusal)
+
+    def peers_to_expect(self) -> list[str]:
+        """The sorted names of the peers that this process should see again after a restart."""
+        peers = self._membership.members()
+        names = {peer.name for peer in peers if peer.state is not MemberState.LEFT}
+        return sorted(names.union(self._view.awaited(peers, self._clock())))
+
+    @property
+    def _seed_refusal(self) -> str:
+        """Why one of its `peers` refuses this process; empty if none does."""
+        if self._gossip is None:
+            reasons = [self._static_refusals.get(address, "") for address in self._failed_joins]
+        else:
+            reasons = self._gossip.swim.seed_refusals
+
+        reason = max(reasons, default="")
+        return reason and f"the cluster at --join refuses this node ({reason}): {_REFUSAL_ADVICE}"
 
     def agents(self) -> dict[str, str]:
         """The addresses of the agents that are alive, by name."""
@@ -332,6 +363,7 @@ class Discovery:
             protocol_errors=self._protocol_errors,
             unexpected_errors=self._unexpected_errors,
             join_refusal=self.join_refusal,
+            map_entries_missing=self.missing(),
         )
 
     def _gossip_stats(self) -> GossipStats | None:

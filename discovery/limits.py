@@ -43,6 +43,8 @@ LABEL_BYTES_MAX: Final = 255
 INCARNATION_MAX: Final = (1 << 32) - 1
 MEMBERS_REMEMBERED_MAX: Final = 64
 """Addresses of members in the file for the next start."""
+SEED_RETRY_S: Final = 60.0
+"""How often a node that has peers retries a seed that is not a member. So two clusters that started apart merge."""
 STREAM_BACKLOG: Final = 128
 WIRE_WARNING_INTERVAL_S: Final = 60.0
 """The shortest time between two warnings of the same cause."""

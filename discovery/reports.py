@@ -60,6 +60,8 @@ class DiscoveryStats:
     """Undocumented exceptions, of a transport or of discovery itself."""
     join_refusal: str = ""
     """See `Discovery.join_refusal`."""
+    map_entries_missing: int = 0
+    """See `Discovery.missing`."""
 
 
 def log_event(event: object) -> None:

@@ -150,6 +150,11 @@ class NodeSettings:
         return self.state_dir / f"{self.name}.members"
 
     @property
+    def peers_file(self) -> Path:
+        """The file of the peers' names, so that a restarted node does not take itself for the whole cluster."""
+        return self.state_dir / f"{self.name}.peers"
+
+    @property
     def labels_file(self) -> Path:
         """The file of an agent's labels, so that a purge finds the copies of peers after a restart, too."""
         return self.state_dir / f"{self.name}.provenance"
@@ -229,6 +234,8 @@ class AgentSettings(NodeSettings):
     quotas: tuple[str, ...] = field(default=(), repr=False)
     """Checked by `kvmesh.keys.quotas.parse_quotas`. They may contain salts."""
     quota_by: str = QUOTA_GROUPS[0]
+    has_ephemeral_disks: bool = False
+    """Its disks go away with its host, so it drains to its peers when it stops."""
 
     def __post_init__(self) -> None:
         # Not super(): a slotted dataclass is a second class, with which the zero-argument form does not work.

@@ -116,3 +116,9 @@ def _call(name: str, *arguments: int | bytes) -> int:
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result
+
+
+def trim_heap() -> None:
+    """Return the free pages of the C heap to the kernel. Only glibc keeps them, and has this call."""
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(0)

@@ -67,12 +67,24 @@ class Holdings:
         copies = self._index.buckets[key[0]].get(key)
         return None if copies is None else self._record(copies)
 
+    def on_tier(self, keys: Iterable[bytes], tier_bit: int) -> list[bytes]:
+        """Those of `keys` that have a copy on this tier."""
+        buckets = self._index.buckets
+        found = []
+        for key in keys:
+            copies = buckets[key[0]].get(key)
+            if copies is not None and copies.tiers(self._node) & tier_bit:
+                found.append(key)
+        return found
+
     def bucket(self, number: int) -> dict[bytes, Record]:
         """The chunks whose key starts with the byte `number`."""
         if not self._fingerprints[number]:
             return {}
-        pairs = ((key, self._record(copies)) for key, copies in self._index.buckets[number].items())
-        return {key: record for key, record in pairs if record is not None}
+
+        bucket = self._index.buckets[number]
+        records = {copies: self._record(copies) for copies in set(bucket.values())}  # most chunks share their entry
+        return {key: record for key, copies in bucket.items() if (record := records[copies]) is not None}
 
     def keys_in(self, number: int) -> list[bytes]:
         """The keys of `bucket`."""

@@ -90,11 +90,18 @@ class Journal:
 
     def evict(self, key: bytes, tier: str) -> bool:
         """The copy of `key` on `tier` is gone; copies on other tiers stay. False when there was none."""
+        return self.evict_all((key,), tier) > 0
+
+    def evict_all(self, keys: Sequence[bytes], tier: str) -> int:
+        """The same for many different keys, which takes less time than one by one. Returns how many had a copy."""
         bit = TIER_BITS[tier]
-        if not self.holdings.evict((key,), bit):
-            return False
-        self._append(Entry(EntryHeader(EVICT, bit, NO_NAMESPACE, 0), key))
-        return True
+        held = self.holdings.on_tier(keys, bit)
+        self.holdings.evict(held, bit)
+
+        header = EntryHeader(EVICT, bit, NO_NAMESPACE, 0)
+        for key in held:
+            self._append(Entry(header, key))
+        return len(held)
 
     def describe(self, namespace_id: bytes, description: bytes) -> bool:
         """Describe a namespace in at most 2 KiB of JSON; an empty description removes it.

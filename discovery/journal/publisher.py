@@ -1,17 +1,21 @@
 """Answers the followers of one journal. A follower sends one request at a time, so a slow one costs the node nothing.
 
 The node keeps no state for a follower, except while it reads a snapshot. A snapshot is fuzzy: each page is what the
-node holds when the page is requested, and contains the seq of that moment. Nothing is copied or frozen for it. Pages go
+node holds when the page is requested, and contains the seq of that moment. Nothing is frozen for it. Pages go
 through the requested buckets in the order of the keys. So a page ends at one key, and a bucket may take several pages.
+
+A large snapshot costs seconds of CPU time, so followers that join together share one (`_SharedSnapshot`).
 
 Sans-IO. `kvmesh.discovery.core` keeps the long polls.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Final
 
 from kvmesh.discovery.journal.journal import Journal
+from kvmesh.discovery.journal.tally import Record
 from kvmesh.discovery.limits import SNAPSHOT_PAGE_ENTRIES_MAX, SPACES_MAX
 from kvmesh.discovery.messages import (
     Answer,
@@ -30,7 +34,7 @@ from kvmesh.discovery.messages import (
 )
 from kvmesh.discovery.packing import DESCRIBE, HELD, NO_ENTRIES, Entry, EntryHeader, namespace_ids, pack
 from kvmesh.transport.errors import ProtocolError
-from kvmesh.transport.limits import MIB
+from kvmesh.transport.limits import KEY_BYTES, MIB
 
 SNAPSHOTS_AT_ONCE_MAX: Final = 8
 """Followers that read a snapshot of one node at once."""
@@ -39,6 +43,28 @@ SNAPSHOT_IDLE_S: Final = 5.0
 SNAPSHOT_RETRY_S: Final = 0.5
 """When a follower that found no room for its snapshot is to try again."""
 DESCRIPTIONS_PAGE_BYTES_MAX: Final = 1 * MIB
+SHARED_LAG_ENTRIES_MAX: Final = 16_384
+"""No follower joins a shared snapshot that is further behind the journal: the ring must still reach it at its end."""
+
+
+@dataclass(slots=True)
+class _SharedSnapshot:
+    """A comparison, and the pages that followed it.
+
+    A follower accepts no page that is older than its comparison. So one that joins later gets the same comparison as
+    the first, then the same pages, and reads from the journal what has changed since.
+    """
+
+    fingerprints: Fingerprints
+    seq: int
+    """Of the comparison."""
+    until: float
+    """It is dropped if no page is requested by then."""
+    followers: set[str] = field(default_factory=set)
+    pages: dict[tuple[bytes, bytes], SnapshotPage] = field(default_factory=dict)
+    """By the buckets and the last key in their request."""
+    key_bytes: int = 0
+    """In all pages."""
 
 
 class Publisher:
@@ -51,6 +77,7 @@ class Publisher:
         """Followers that read a snapshot, and when each is removed from here."""
         self._last: tuple[tuple[int, int, int], Entries] | None = None
         """The newest answer with entries, and the seqs and the limit that it belongs to."""
+        self._shared: _SharedSnapshot | None = None
         self.snapshots_served = 0
         self.snapshots_refused = 0
 
@@ -61,11 +88,14 @@ class Publisher:
         journal = self._journal
         if request.epoch != journal.epoch:
             return Stale(journal.head.to_bytes())
+        if self._shared is not None and self._shared.until <= now:
+            self._shared = None
+
         match request:
             case EntriesRequest():
                 return self._entries(request)
             case FingerprintsRequest():
-                return Fingerprints(journal.head.to_bytes(), journal.fingerprints(), journal.descriptions.fingerprint)
+                return self._fingerprints(request.follower, now)
             case DescriptionsRequest():
                 return self._descriptions(request)
             case SnapshotRequest():
@@ -102,6 +132,26 @@ class Publisher:
         self._last = asked, answer
         return answer
 
+    def _fingerprints(self, follower: str, now: float) -> Fingerprints:
+        journal = self._journal
+        current = Fingerprints(journal.head.to_bytes(), journal.fingerprints(), journal.descriptions.fingerprint)
+        if len(journal.holdings) <= self._page_entries:
+            self._shared = None
+            return current
+
+        # A follower that compares again has fallen behind the shared snapshot, or has found a mismatch.
+        shared = self._shared
+        if shared is not None and shared.pages and follower in shared.followers:
+            shared.followers.remove(follower)
+            return current
+
+        if shared is None or not shared.pages or journal.seq - shared.seq > SHARED_LAG_ENTRIES_MAX:
+            waiting = set() if shared is None or shared.pages else shared.followers
+            shared = self._shared = _SharedSnapshot(current, journal.seq, now + SNAPSHOT_IDLE_S, waiting)
+
+        shared.followers.add(follower)
+        return shared.fingerprints
+
     def _descriptions(self, request: DescriptionsRequest) -> Descriptions:
         table = self._journal.descriptions
         ids: list[bytes] = []
@@ -124,29 +174,60 @@ class Publisher:
         if not self._admit_reader(request.follower, now):
             self.snapshots_refused += 1
             return Busy(self._journal.head.to_bytes(), int(SNAPSHOT_RETRY_S * 1000))
+
+        page = self._shared_page(request, now) or self._build_page(request)
+        if not page.resume_after:
+            del self._readers[request.follower]
+            self.snapshots_served += 1
+        return page
+
+    def _shared_page(self, request: SnapshotRequest, now: float) -> SnapshotPage | None:
+        """None if the follower has no part in the shared snapshot."""
+        shared = self._shared
+        if shared is None or request.follower not in shared.followers:
+            return None
+
+        shared.until = now + SNAPSHOT_IDLE_S
+        page = shared.pages.get((request.buckets, request.after))
+        if page is not None:
+            return page
+
+        if shared.key_bytes > 2 * KEY_BYTES * len(self._journal.holdings):  # repairs of other buckets have filled it
+            shared.followers.remove(request.follower)
+            return None
+
+        page = shared.pages[request.buckets, request.after] = self._build_page(request)
+        shared.key_bytes += len(page.packed.keys)
+        return page
+
+    def _build_page(self, request: SnapshotRequest) -> SnapshotPage:
         pairs: list[tuple[EntryHeader, bytes]] = []
+        headers: dict[Record, EntryHeader] = {}
+        spaces: set[bytes] = set()
         resume_after = b""
         room = self._page_entries
-        spaces: set[bytes] = set()
+
         for number in request.buckets:
             if request.after and number < request.after[0]:
                 continue
+
             bucket = self._journal.bucket(number)
             keys = sorted(key for key in bucket if key > request.after)
             if len(keys) > room:
                 resume_after = keys[room - 1] if room else pairs[-1][1]
                 keys = keys[:room]
+
             for key in keys:
-                namespace_id, size_bytes, tiers = bucket[key]
-                pairs.append((EntryHeader(HELD, tiers, namespace_id, size_bytes), key))
-                spaces.add(namespace_id)
+                record = bucket[key]
+                if record not in headers:
+                    headers[record] = EntryHeader(HELD, record.tiers, record.namespace_id, record.size_bytes)
+                    spaces.add(record.namespace_id)
+                pairs.append((headers[record], key))
+
             # A namespace costs the follower's loop several times as much as a chunk.
             room = room - len(keys) if len(spaces) < SPACES_MAX else 0
             if resume_after:
                 break
-        if not resume_after:
-            del self._readers[request.follower]
-            self.snapshots_served += 1
         return SnapshotPage(self._journal.head.to_bytes(), resume_after, pack(pairs))
 
     def _admit_reader(self, follower: str, now: float) -> bool:

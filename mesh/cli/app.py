@@ -30,7 +30,7 @@ COMMAND_GROUPS = {
 
 AGENT_FLAG_GROUPS = {
     "Essential": "memory engine bind join key_file name config",
-    "Cache": "disk disk_write cache_node quota quota_by keep_share huge_pages shutdown_s",
+    "Cache": "disk disk_write ephemeral_disks cache_node quota quota_by keep_share huge_pages shutdown_s",
     "Engines": "socket socket_group engine_events engine_space",
     "Network": "mesh_port gossip_port http_port http_loopback advertise advertise_mesh_port insecure",
     "Transfers": "transports bulk nixl_plugin nixl_devices nixl_rails",

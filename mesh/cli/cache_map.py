@@ -54,7 +54,7 @@ def map_(
 
     with cluster.open() as client:
         document = client.map()
-        is_isolated = not cluster.as_json and warn_if_isolated(client)
+        is_isolated = warn_if_isolated(client)
         served = client.cluster_models() if document.get("models") and not cluster.as_json else []
     if cluster.as_json:
         print_json(document)

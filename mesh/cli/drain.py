@@ -25,7 +25,7 @@ def drain(
     *,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Leave after this time, even if not done.")] = 600,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only compare the node's cache with its peers' free memory.")
+        bool, typer.Option("--dry-run", help="Only compare the node's cache with its peers' free space.")
     ] = False,
     agent: AgentSocket = None,
     as_json: AsJson = False,
@@ -70,14 +70,28 @@ def drain(
 
 def _preview(agent: Path | None, *, as_json: bool) -> int:
     with open_mesh(agent) as mesh:
-        own, nodes = mesh.nodes()["nodes"][0], mesh.top()["nodes"]
+        own = mesh.nodes()["nodes"][0]
+        own_store = mesh.stats()["store"]
+        nodes = mesh.top()["nodes"]
+
+    # Second copies are not moved, and give way on the peers. Earlier releases do not report their bytes.
+    chunks = own["chunks"] - own_store.get("second_copies", 0)
+    size_bytes = own["bytes"] - own_store.get("second_copies_held_bytes", 0)
     peers = [node for node in nodes if node["answers"] and node["name"] != own["name"]]
-    free_bytes = sum(node["memory_bytes"] - node["held_bytes"] for node in peers)
+    free_bytes = sum(node["memory_bytes"] - node["held_bytes"] + node.get("second_copy_bytes", 0) for node in peers)
+
+    disks = [node["disk"] for node in peers if node.get("cache_node") and node.get("disk")]
+    free_disk_bytes = sum(disk["size_bytes"] - disk["chunk_bytes"] for disk in disks)
+
     if as_json:
-        print_json({"node": own["name"], "bytes": own["bytes"], "peers": len(peers), "free_bytes": free_bytes})
-    else:
-        print_line(f"{own['name']} would move up to {counted(own['chunks'], 'chunk')} ({human_bytes(own['bytes'])})")
-        print_line(f"free memory on {counted(len(peers), 'peer')}: {human_bytes(free_bytes)}")
-        if peers and free_bytes < own["bytes"]:
-            print_line("beyond that, a chunk moves only if it replaces a colder one")
+        room = {"peers": len(peers), "free_bytes": free_bytes, "free_disk_bytes": free_disk_bytes}
+        print_json({"node": own["name"], "bytes": size_bytes} | room)
+        return 0 if peers else 1
+
+    print_line(f"{own['name']} would move up to {counted(chunks, 'chunk')} ({human_bytes(size_bytes)})")
+    print_line(f"free memory on {counted(len(peers), 'peer')}: {human_bytes(free_bytes)}")
+    if disks:
+        print_line(f"free disk space on {counted(len(disks), 'cache node')}: {human_bytes(free_disk_bytes)}")
+    if peers and free_bytes + free_disk_bytes < size_bytes:
+        print_line("beyond that, a chunk moves only if it replaces a colder one")
     return 0 if peers else 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvmesh.cli.output import Document, print_note
+from kvmesh.cli.output import Document, print_note, printable
 
 if TYPE_CHECKING:
     from kvmesh.client.cluster import ClusterClient
@@ -12,6 +12,10 @@ if TYPE_CHECKING:
 
 def isolation(view: Document) -> str:
     """Why the node is cut off; empty if it is not. `view`: its document of *nodes*."""
+    if "view_gap" in view:
+        return str(view["view_gap"])
+
+    # A node of release 0.3 or before does not judge its own view.
     if refusal := view.get("join_refusal"):
         return str(refusal)
     if view.get("joining"):
@@ -24,5 +28,5 @@ def isolation(view: Document) -> str:
 def warn_if_isolated(client: ClusterClient) -> bool:
     """Whether the node is cut off. If so, say why on stderr."""
     if reason := isolation(client.nodes()):
-        print_note(reason)
+        print_note(printable(reason))
     return bool(reason)

@@ -144,12 +144,20 @@ class AgentFlags:
             help="Which chunks to write to --disk: asked (requested twice), or all (more hits, more drive wear).",
         ),
     ] = "asked"
+    ephemeral_disks: Annotated[
+        bool,
+        flag(
+            "--ephemeral-disks",
+            help="The disks go away with this host, as on a spot instance: at shutdown, drain memory and disks to "
+            "peers.",
+        ),
+    ] = False
     shutdown_s: Annotated[
         float,
         flag(
             "--shutdown-s",
             metavar="SECONDS",
-            help="Time limit at shutdown for flushing the cache to --disk, or without one to peers.",
+            help="Time limit at shutdown for flushing the cache to --disk, or draining it to peers.",
         ),
     ] = 20.0
     cache_node: Annotated[
@@ -200,6 +208,7 @@ class AgentFlags:
             keep_share=self.keep_share,
             disks=tuple(self.disk or ()),
             disk_write=self.disk_write,
+            has_ephemeral_disks=self.ephemeral_disks,
             shutdown_s=self.shutdown_s,
             is_cache_node=self.cache_node,
             quotas=tuple(self.quota or ()),

@@ -97,7 +97,7 @@ def top(
 
     if not cluster.as_json and not once and console().is_terminal:
         return _follow(by, read)
-    document = read(warns=not cluster.as_json)
+    document = read(warns=True)
     columns, rows = _table(by, document)
     if cluster.as_json:
         print_json(document)

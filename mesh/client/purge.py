@@ -7,8 +7,9 @@
     forget    the label's keys, unless some node may still have chunks of it. Also after each round: a prefix that
               others store anew is theirs
 
-A purge is complete only on evidence: the node that was asked has joined and knows agents, and each has given its roster
-and confirmed the last step. A node that fails, restarts or misses a disk at any step may still have matches.
+A purge is complete only on evidence: the node that was asked knows agents, it and they see the whole cluster, and each
+has given its roster and confirmed the last step. A node that fails, restarts or misses a disk at any step may still
+have matches.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from kvmesh.discovery.limits import FEATURES
+from kvmesh.discovery.view import ViewGap
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import (
     LABELS_FEATURE,
@@ -38,6 +40,7 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 ROUNDS_MAX: Final = 10
 """If chunks still match after these, an engine keeps storing them."""
 NAMES_SHOWN_MAX: Final = 20
+SIMILAR_SHOWN_MAX: Final = 3
 POLL_S: Final = 0.05
 TOO_OLD: Final = "its kvmesh is too old to purge: upgrade it"
 NO_LABELS: Final = "its kvmesh is too old to know the labels of chunks that it has fetched: upgrade it"
@@ -75,129 +78,188 @@ class Purge:
 
     def run(self, view: dict[str, Any], *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
         """The document of `ClusterClient.purge`. `view`: that of *nodes*."""
-        members = view["nodes"]
-        self.nodes = sorted(self._roster(members, gone, dry_run=dry_run), key=lambda node: node.name)
-        if members[0]["role"] != "agent" and (view.get("joining") or not self.nodes):
-            self.nodes.append(
-                NodePurge(members[0]["name"], problem=NOT_JOINED if view.get("joining") else "it knows no agent")
-            )
-        self.given_up = {node.name for node in self.nodes if node.problem}
-        for node in self.nodes:
-            node.problem = node.problem or self.doubts.get(node.name)
+        self._find_nodes(view, gone, dry_run=dry_run)
         ends_s = time.monotonic() + timeout_s
-        for _ in range(ROUNDS_MAX):
-            if not (busy := self._round("count" if dry_run else "delete")) or dry_run:
-                break
-            if self.query.by == "label" and not self._forget():
-                break
+
+        if dry_run:
+            self._round("count")
         else:
-            for node in busy:
-                node.problem = node.problem or "new chunks keep arriving: stop the requests that store them"
-        if not dry_run:
+            self._delete_until_clean()
             self._erase(ends_s)
-            late = _live_agents(self.ask(NodesQuery())["nodes"]).keys() - {node.name for node in self.nodes}
-            self.nodes += [NodePurge(name, problem="it has joined meanwhile: repeat the purge") for name in late]
+            self._note_late_joiners()
             if self.query.by in ("label", "all"):
                 self._forget()
-        similar = self._count_again() if dry_run or all(node.chunks == node.shared for node in self.nodes) else []
-        clean = [node for node in self.nodes if node.name in self.confirmed and not (node.problem or node.unattributed)]
+
+        has_own_matches = any(node.chunks > node.shared for node in self.nodes)
+        similar = self._count_again() if dry_run or not has_own_matches else []
         return {
-            "complete": 0 < len(clean) == len(self.nodes),
+            "complete": bool(self.nodes) and all(map(self._is_clean, self.nodes)),
             "similar": similar,
             "chunks": sum(node.chunks for node in self.nodes),
             "bytes": sum(node.bytes for node in self.nodes),
             "nodes": msgspec.to_builtins(self.nodes),
         }
 
-    def _count_again(self) -> list[str]:
-        """Similar names, in case the selection is misspelt."""
-        answers = {node.name: self._step(node, "count") for node in self.nodes}
-        self.confirmed.update(name for name, answer in answers.items() if answer.epoch)
-        return [*dict.fromkeys(name for answer in answers.values() for name in answer.similar)][:3]
+    # --- who takes part --------------------------------------------------------------------------------------------
+    def _find_nodes(self, view: dict[str, Any], gone: Collection[str], *, dry_run: bool) -> None:
+        """List the live agents, and those that are away and may have chunks."""
+        members = view["nodes"]
+        live = _live_agents(members)
+        asked = [name for name, member in live.items() if _has_roster(member) and _has_roster(members[0])]
+        known, gaps = self._read_rosters(members, asked)
 
-    def _roster(self, members: list[dict[str, Any]], gone: Collection[str], *, dry_run: bool) -> list[NodePurge]:
-        """The live agents, and those that are away and may have chunks."""
-        live, states = _live_agents(members), {one["name"]: one["state"] for one in members}
-        asked = [name for name, one in live.items() if _has_roster(one) and _has_roster(members[0])]
-        agents = [one for one in members if one["role"] == "agent"]
-        heard = [KnownAgent.of_member(one["name"], one["epoch"], one["state"], one["meta"]) for one in agents]
+        _declare_gone(gone, known, live, gaps.values())
+        if gone and not dry_run:
+            for name in asked:
+                self.ask(RosterQuery(name, [known[gone_name] for gone_name in gone]))
+
+        all_gone = {name for name, agent in known.items() if agent.is_gone}
+        self.doubts |= {name: _gap_problem(gap) for name, gap in gaps.items() if not gap.is_closed_by(all_gone)}
+        if self.query.by == "label" and any(_has_roster(member) for member in members if member["role"] == "agent"):
+            self.doubts |= {name: NO_LABELS for name, member in live.items() if not _has_roster(member)}
+
+        states = {member["name"]: member["state"] for member in members}
+        for name in sorted(live.keys() | known.keys() - all_gone):
+            if name in live:
+                problem = None if PURGE_FEATURE in live[name]["meta"] else TOO_OLD
+            else:
+                problem = _absence(known[name], states.get(name))
+            self.nodes.append(NodePurge(name, problem=problem))
+
+        if members[0]["role"] != "agent" and (problem := _entry_problem(view, knows_agents=bool(self.nodes))):
+            self.nodes.append(NodePurge(members[0]["name"], problem=problem))
+
+        self.given_up = {node.name for node in self.nodes if node.problem}
+        for node in self.nodes:
+            node.problem = node.problem or self.doubts.get(node.name)
+
+    def _read_rosters(
+        self, members: list[dict[str, Any]], asked: Collection[str]
+    ) -> tuple[dict[str, KnownAgent], dict[str, ViewGap]]:
+        """The newest record of each agent that any node knows, and the gaps in the views of those that were asked."""
+        heard = [
+            KnownAgent.of_member(member["name"], member["epoch"], member["state"], member["meta"])
+            for member in members
+            if member["role"] == "agent"
+        ]
+
+        gaps: dict[str, ViewGap] = {}
         for name in asked:
-            answer = msgspec.convert(document := self.ask(RosterQuery(name)), RosterAnswer)
+            document = self.ask(RosterQuery(name))
+            answer = msgspec.convert(document, RosterAnswer)
             heard += answer.agents + answer.members
-            if answer.is_joining or not document:
-                self.doubts[name] = NOT_JOINED if document else SILENT
-        if self.query.by == "label" and any(map(_has_roster, agents)):
-            self.doubts |= {name: NO_LABELS for name, one in live.items() if not _has_roster(one)}
+            if not document:
+                self.doubts[name] = SILENT
+            elif answer.view_gap is not None:
+                gaps[name] = answer.view_gap
+            elif answer.is_joining:
+                self.doubts[name] = NOT_JOINED
+
         known: dict[str, KnownAgent] = {}
         for agent in heard:
             if agent.supersedes(known.get(agent.name)):
                 known[agent.name] = agent
-        for name in gone:
-            if name in live or name not in known:
-                raise CallerError(f"{name!r} cannot be gone: {'it is alive' if name in live else 'no node knows it'}")
-            known[name] = msgspec.structs.replace(known[name], is_gone=True)
-        for name in asked if gone and not dry_run else ():
-            self.ask(RosterQuery(name, [known[one] for one in gone]))
-        away = [one for one in known.values() if not one.is_gone and one.name not in live]
-        return [
-            *(NodePurge(name, problem=None if PURGE_FEATURE in one["meta"] else TOO_OLD) for name, one in live.items()),
-            *(NodePurge(one.name, problem=_absence(one, states.get(one.name))) for one in away),
-        ]
+        return known, gaps
+
+    def _note_late_joiners(self) -> None:
+        live = _live_agents(self.ask(NodesQuery())["nodes"])
+        for name in live.keys() - {node.name for node in self.nodes}:
+            self.nodes.append(NodePurge(name, problem="it has joined meanwhile: repeat the purge"))
+
+    def _is_clean(self, node: NodePurge) -> bool:
+        return node.name in self.confirmed and not (node.problem or node.unattributed)
+
+    # --- the steps -------------------------------------------------------------------------------------------------
+    def _delete_until_clean(self) -> None:
+        for _ in range(ROUNDS_MAX):
+            busy = self._round("delete")
+            if not busy or (self.query.by == "label" and not self._forget()):
+                return
+
+        for node in busy:
+            node.problem = node.problem or "new chunks keep arriving: stop the requests that store them"
+
+    def _count_again(self) -> list[str]:
+        """Similar names, in case the selection is misspelt."""
+        answers = {node.name: self._step(node, "count") for node in self.nodes}
+        self.confirmed.update(name for name, answer in answers.items() if answer.epoch)
+
+        similar = dict.fromkeys(name for answer in answers.values() for name in answer.similar)
+        return list(similar)[:SIMILAR_SHOWN_MAX]
 
     def _forget(self) -> bool:
-        """Returns whether it could."""
+        """Make all nodes drop the keys of the label, unless a node has a problem. Returns whether they have."""
         for node in self.nodes:
-            if not any(one.problem for one in self.nodes):
+            if not self._has_problem():
                 self._step(node, "forget")
-        return not any(node.problem for node in self.nodes)
+        return not self._has_problem()
+
+    def _has_problem(self) -> bool:
+        return any(node.problem for node in self.nodes)
 
     def _round(self, step: str) -> list[NodePurge]:
-        """Returns the nodes that had matches."""
-        selections, busy = list(self._selections()), []
+        """Count or delete on each node. Returns the nodes that had matches."""
+        selections = list(self._selections())
+        busy = []
         for node in self.nodes:
-            before, node.unattributed = node.chunks, 0
+            chunks_before = node.chunks
+            node.unattributed = 0
             for fields in selections:
-                while True:
-                    answer = self._step(node, step, **fields)
-                    node.chunks, node.bytes = node.chunks + answer.chunks, node.bytes + answer.size_bytes
-                    node.shared += answer.shared
-                    if not answer.is_busy:
-                        break
-                node.unattributed += answer.unattributed
-            busy += [node] * (node.chunks > before)
+                self._repeat_while_busy(node, step, fields)
+
+            if node.chunks > chunks_before:
+                busy.append(node)
         return busy
+
+    def _repeat_while_busy(self, node: NodePurge, step: str, fields: dict[str, Any]) -> None:
+        while True:
+            answer = self._step(node, step, **fields)
+            node.chunks += answer.chunks
+            node.bytes += answer.size_bytes
+            node.shared += answer.shared
+            if not answer.is_busy:
+                node.unattributed += answer.unattributed
+                return
 
     def _selections(self) -> Iterator[dict[str, Any]]:
         """The fields of the queries that together select all that is meant."""
         if self.query.by == "model":
-            found = [self._step(node, "find") for node in self.nodes]
-            served = sorted({each for one in found for each in one.served})
-            names = sorted({name for name, _, _ in served}.union(*(one.models for one in found)))
-            if self.query.value not in names and not any(node.problem for node in self.nodes):
-                known = ", ".join(map(repr, names[:NAMES_SHOWN_MAX])) or "none"
-                raise CallerError(f"no node knows the model {self.query.value!r}; they know {known}")
-            yield {"served": served}
+            yield {"served": self._served_models()}
         elif self.query.by == "label":
-            keys = self._keys(self.query.value)
-            for value, listed in ((self.query.value, list(keys)), ("", list(self._keys("") - keys))):
-                for start in range(0, len(listed), CHAIN_CHUNKS_MAX):
-                    yield {"value": value, "keys": pack_keys(listed[start : start + CHAIN_CHUNKS_MAX])}
+            labelled = self._keys(self.query.value)
+            unknown = [key for key in self._keys("") if key not in labelled]
+            for value, keys in ((self.query.value, list(labelled)), ("", unknown)):
+                for start in range(0, len(keys), CHAIN_CHUNKS_MAX):
+                    yield {"value": value, "keys": pack_keys(keys[start : start + CHAIN_CHUNKS_MAX])}
         else:
             yield {}
 
-    def _keys(self, label: str) -> set[bytes]:
-        """Each node is asked twice: a chunk may move to one that was asked before, and be evicted from its source."""
-        keys: set[bytes] = set()
+    def _served_models(self) -> list[tuple[str, str, str]]:
+        """The served name, model and revision of all models. Raises `CallerError` if no node knows the purged one."""
+        answers = [self._step(node, "find") for node in self.nodes]
+        served = sorted({model for answer in answers for model in answer.served})
+        names = sorted({name for name, _, _ in served}.union(*(answer.models for answer in answers)))
+
+        if self.query.value not in names and not self._has_problem():
+            known = ", ".join(map(repr, names[:NAMES_SHOWN_MAX])) or "none"
+            raise CallerError(f"no node knows the model {self.query.value!r}; they know {known}")
+        return served
+
+    def _keys(self, label: str) -> dict[bytes, None]:
+        """The keys with this label. Each node is asked twice: a chunk may move to one that was asked before, and be
+        evicted from its source. The keys stay in the nodes' order, in which their disks erase adjacent ranges."""
+        keys: dict[bytes, None] = {}
         for node in self.nodes * 2:
             offset = 0
             while page := unpack_keys(self._step(node, "find", value=label, offset=offset).keys):
-                keys.update(page)
+                keys.update(dict.fromkeys(page))
                 offset += len(page)
         return keys
 
     def _erase(self, ends_s: float) -> None:
-        """On all nodes at once."""
-        for node, answer in [(node, self._step(node, "erase")) for node in self.nodes]:
+        """Start the erasure on all nodes, then wait for each."""
+        started = [(node, self._step(node, "erase")) for node in self.nodes]
+        for node, answer in started:
             while answer.is_busy and time.monotonic() < ends_s:
                 time.sleep(POLL_S)
                 answer = self._step(node, "wait")
@@ -207,7 +269,7 @@ class Purge:
                 self.confirmed.add(node.name)
 
     def _step(self, node: NodePurge, step: str, **fields: Any) -> PurgeAnswer:
-        """A node that misses a disk goes on with the others."""
+        """Send one step to a node, and note its problems. A node that misses a disk still takes part."""
         if node.name in self.given_up:
             return PurgeAnswer()
         document = self.ask(msgspec.structs.replace(self.query, node=node.name, step=step, **fields))
@@ -223,7 +285,39 @@ class Purge:
 
 
 def _live_agents(members: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    return {one["name"]: one for one in members if one["role"] == "agent" and one["state"] in ("alive", "suspect")}
+    agents = (member for member in members if member["role"] == "agent")
+    return {agent["name"]: agent for agent in agents if agent["state"] in ("alive", "suspect")}
+
+
+def _declare_gone(
+    gone: Collection[str], known: dict[str, KnownAgent], live: Collection[str], gaps: Collection[ViewGap]
+) -> None:
+    """Mark the nodes of ``--gone`` in `known`. Raises `CallerError` for one that is alive or unknown."""
+    awaited = {name for gap in gaps for name in gap.absent or ()}
+    for name in gone:
+        if name in live:
+            raise CallerError(f"--gone {name}: that node is alive")
+        if name not in known and name not in awaited:
+            raise CallerError(f"--gone {name}: no node knows it")
+
+        agent = known.get(name) or KnownAgent(name, epoch=0, has_disks=False)
+        known[name] = msgspec.structs.replace(agent, is_gone=True)
+
+
+def _gap_problem(gap: ViewGap) -> str:
+    if not gap.absent:
+        return gap.reason
+    flags = " ".join(f"--gone {name}" for name in gap.absent[:NAMES_SHOWN_MAX])
+    return f"{gap.reason}, and repeat the purge; if they are gone for good, add {flags}"
+
+
+def _entry_problem(view: dict[str, Any], *, knows_agents: bool) -> str | None:
+    """Why the view of the controller or router that was asked proves nothing."""
+    if gap := view.get("view_gap"):
+        return str(gap)
+    if view.get("joining"):
+        return NOT_JOINED
+    return None if knows_agents else "it knows no agent"
 
 
 def _has_roster(member: dict[str, Any]) -> bool:

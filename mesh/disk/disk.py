@@ -3,33 +3,29 @@
 The index is a `Store` whose extents lie in the disk's file instead of the arena, so it evicts as memory does. A chunk
 that is being read has a lease there. Its records are the saved copy of the node's `RetentionTable`.
 
-The index belongs to the loop. One thread writes, in call order: a record is cleared before its chunk's extent is
-reused. The record of a deleted chunk is first marked expired, and cleared once the bytes are erased; so after a crash
-the next start erases them. No chunk is written while ranges wait to be erased.
-
-Several threads read. After an I/O error the disk is read-only for a while. While it hangs, it is not used. Repeated
-checksum errors put it out of use.
+The index belongs to the loop. Several threads read. One thread writes, in call order: a record is cleared before its
+chunk's extent is reused (`record_writer`). No chunk is written while ranges wait to be erased (`eraser`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
-import itertools
 import logging
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvmesh.disk import loading
 from kvmesh.disk.batches import Found, read_chunks, write_chunks
 from kvmesh.disk.eraser import Eraser
-from kvmesh.disk.record import Record, pack
+from kvmesh.disk.health import DiskHealth, is_hung
+from kvmesh.disk.record import RECORD_BYTES
+from kvmesh.disk.record_writer import RecordWriter
 from kvmesh.disk.spaces import SpaceDescriptions
-from kvmesh.disk.terms import record_of, restore_terms
+from kvmesh.disk.terms import restore_terms
 from kvmesh.disk.threads import DiskThreads
 from kvmesh.disk.volume import DiskInUseError, Volume
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
@@ -41,30 +37,31 @@ from kvmesh.store.store import KEEP_SHARE_DEFAULT, Store
 from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.interface import Outcome, Want
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+from kvmesh.turns import in_turns
 
 DISK_READ_THREADS: Final = 4
-DISK_REST_S: Final = 60.0
-"""How long a disk takes no chunks after an error."""
-DISK_HANG_S: Final = 30.0
-"""A disk with a call pending for this long counts as hung, and is not used until the call returns."""
-RECORDS_AT_ONCE: Final = 2000
-"""How many records are rewritten per second to save their chunks' last use."""
 DISK_WAIT_S: Final = 0.5
 """The retry interval for opening a disk that another process has locked."""
 DISK_END_S: Final = 5.0
 """How long a stopping agent waits for a disk's pending calls."""
-DISK_CORRUPT_MAX: Final = 3
-"""After so many wrong checksums within `DISK_REST_S` a disk is not used until the next start."""
+LOADED_AT_ONCE: Final = 1000
+"""Chunks that enter the index in one turn of the loop, at startup."""
 CLOCK_STEP_S: Final = 1.0
 """After a larger step of the wall clock, the records that have times are written again."""
-DELETED_S: Final = 1.0
-"""The expiry in the record of a deleted chunk: long ago."""
 
 log = logging.getLogger(__name__)
 
 
+class _Files(NamedTuple):
+    """The parts of a disk that exist once its records are read."""
+
+    volume: Volume
+    records: RecordWriter
+    eraser: Eraser
+
+
 class Disk:
-    """One disk. Until it is loaded, it holds no chunks and takes none."""
+    """One disk. Until it is loaded, it serves no chunks and takes none."""
 
     def __init__(
         self,
@@ -75,105 +72,84 @@ class Disk:
         shares: TenantShares | None = None,
     ) -> None:
         self.path = path
-        self.loaded_bytes = 0
-        self.reason = ""
-        """Why the disk is out of use, and what to do; empty otherwise."""
-        self.writer = DiskThreads(1, "kvmesh-disk-writes")
-        self._retention, self._keep_share, self._shares = retention, keep_share, shares
         self.size_bytes = size_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
-        self._opened: Volume | None = None
-        self.index = self._new_index()
+        self.loaded_bytes = 0
         self.counts: Counter[str] = Counter()
         self.on_change: Callable[[Sequence[Chunk], bool], None] = lambda _chunks, _admitted: None
         """Called with chunks that were added to the disk (True) or removed from it (False)."""
-        self.spaces = SpaceDescriptions(lambda spaces: self.writer.submit(self._try, self.volume.save_spaces, spaces))
-        self._is_loaded = self._is_closed = self._waits = False
+        self.on_out: Callable[[], None] = lambda: None
+        """Called when the disk is put out of use."""
+
+        self._retention = retention
+        self._keep_share = keep_share
+        self._shares = shares
+        self.index = self._new_index()
+        self.health = DiskHealth(path, lambda: self.on_out())
+        self.spaces = SpaceDescriptions(lambda spaces: self.writer.submit(self._save_spaces, spaces))
+
+        self.writer = DiskThreads(1, "kvmesh-disk-writes")
+        self._readers = DiskThreads(DISK_READ_THREADS, "kvmesh-disk-reads")
+        self._volume: Volume | None = None
+        self._opened: _Files | None = None
+        self._is_closed = False
+
         self._deleted: set[bytes] = set()
         self._unpinned: set[bytes] = set()
         """Deletes and unpins that came before the disk was loaded, and are applied then."""
-        self._used: list[bytes] = []
-        """Chunks read or written since the last `touch`."""
-        self._unsaved: dict[bytes, None] = {}
-        """Chunks whose records on disk are out of date."""
-        self._hangs = False
-        self._readers = DiskThreads(DISK_READ_THREADS, "kvmesh-disk-reads")
-        self._records: dict[bytes, int] = {}
-        self._free: list[int] = []
-        """Numbers of free records; those from `_next` on are free as well."""
-        self._next = 0
-        self.eraser = Eraser(self.writer, lambda *where: self.volume.erase(*where), self._clear_record, self._failed)
+        self._written: list[bytes] = []
+        self._read: list[bytes] = []
+        """Chunks that were written or read since the last `touch`."""
+        self._removed: list[Chunk] | None = None
+        """Collects the chunks of a running delete, for one call of `on_change`."""
+
         self._checking: Future[bool] | None = None
-        self._has_failed_delete = self._has_refused = False
+        self._has_refused = False
         self._has_remains = True
         """Free ranges may have bytes of evicted chunks."""
         self._began_s = time.monotonic()
         self._clock_offset_s = time.time() - self._began_s
-        self._rests_until_s = 0.0
-        self._corrupt_s: deque[float] = deque(maxlen=DISK_CORRUPT_MAX)
 
-    async def load(self) -> None:
-        """Open the disk and load its chunks. Waits for the lock, which an exiting agent may still hold."""
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                index, contents, tables, spaces = await loop.run_in_executor(self.writer, self._load)
-                break
-            except DiskInUseError as error:
-                if not self._waits:
-                    log.warning("%s; waiting until it is free", error)
-                self._waits = True
-                await asyncio.sleep(DISK_WAIT_S)
-            except SettingsError as error:
-                self._put_out(str(error))
-                return
-        self._adopt(index, contents, tables)
-        self.spaces.loaded(spaces)
-
-    @property
-    def volume(self) -> Volume:
-        """The disk's files; available once it is loaded."""
-        assert self._opened is not None
-        return self._opened
-
+    # --- state -----------------------------------------------------------------------------------------------------
     @property
     def state(self) -> str:
-        """What `kvmesh top` shows."""
-        if self.is_out:
-            return "out of use"
-        if not self._is_loaded:
-            return "waits" if self._waits else "loading"
-        if self._hangs:
-            return "hangs"
-        return "used" if time.monotonic() >= self._rests_until_s else "read only"
+        """See `DiskHealth.state`."""
+        return self.health.state
 
     @property
     def is_out(self) -> bool:
         """The disk could not be loaded, was removed, or returned corrupt chunks too often."""
-        return bool(self.reason)
+        return bool(self.health.reason)
 
     @property
     def is_loading(self) -> bool:
         """The disk is loading and not hung, so its chunks will soon be known."""
-        return self.state == "loading" and self.writer.busy_s() < DISK_HANG_S
+        return self.state == "loading" and not is_hung(self.writer.busy_s())
 
     @property
     def is_away(self) -> bool:
         """Whether the disk may have chunks that a delete does not reach."""
-        return self.state not in ("used", "read only") or self._has_failed_delete or self.eraser.has_failed
+        if self.state not in ("used", "read only"):
+            return True
+        return self._files.records.has_failed_delete or self._files.eraser.has_failed
 
-    def has(self, key: bytes) -> bool:
-        """Whether a chunk can be read from it."""
-        return key in self.index.order.chunks and not (self.reason or self._hangs)
+    @property
+    def is_erasing(self) -> bool:
+        """Whether the disk still has bytes of deleted chunks."""
+        return self._opened is not None and self._opened.eraser.task is not None
 
     @property
     def takes_chunks(self) -> bool:
         """Whether it may be written to."""
         return self.state == "used"
 
+    def has(self, key: bytes) -> bool:
+        """Whether a chunk can be read from it."""
+        health = self.health
+        return key in self.index.order.chunks and health.is_loaded and not (health.reason or health.hangs)
+
     def stats(self) -> dict[str, Any]:
         """Its state, and its counters since the start."""
         held = self.index.stats()
-        names = ("loaded", "written", "written_bytes", "read", "read_bytes", "corrupt", "errors")
         return {
             "path": str(self.path),
             "size_bytes": self.size_bytes,
@@ -183,22 +159,70 @@ class Disk:
             "pinned_chunks": held.pinned_chunks,
             "pinned_bytes": held.pinned_bytes,
             "kept_bytes": held.kept_bytes,
-            "reason": self.reason,
+            "reason": self.health.reason,
             "writes_a_day": self._writes_a_day(),
             "state": self.state,
-            **{name: self.counts[name] for name in names},
+            **{name: self.counts[name] for name in ("loaded", "written", "written_bytes", "read", "read_bytes")},
+            "corrupt": self.health.corrupt_chunks,
+            "errors": self.health.errors,
         }
 
-    def _writes_a_day(self) -> float:
-        """Drive writes per day (DWPD), the unit of endurance ratings. On the first day, the writes so far."""
-        days = max(1.0, (time.monotonic() - self._began_s) / 86_400)
-        return round(self.counts["written_bytes"] / days / self.size_bytes, 3)
+    # --- start and end ---------------------------------------------------------------------------------------------
+    async def load(self) -> list[Chunk]:
+        """Open the disk and load its chunks. Returns them, the coldest first. Waits for the lock, which an exiting
+        agent may still hold."""
+        index = self._new_index()
+        try:
+            volume, contents, spaces = await self._read_when_unlocked(index)
+        except SettingsError as error:
+            self.health.put_out(str(error))
+            return []
 
+        table_length = len(contents.table) // RECORD_BYTES
+        records = RecordWriter(volume, self.writer, self._retention, contents.free_records, table_length)
+        self._opened = _Files(volume, records, Eraser(volume, self.writer, records, self.health.note_error))
+        self.index = index
+        self._files.eraser.add(contents.to_erase)
+
+        async for chunks in in_turns(contents.chunks, LOADED_AT_ONCE):
+            self._restore(contents, chunks)
+
+        self.health.is_loaded = True
+        self.counts["loaded"] = len(contents.chunks)
+        self.loaded_bytes = sum(index.space_bytes.values())
+        self._deleted = set()
+        self._unpinned = set()
+        self.spaces.loaded(spaces)
+        return contents.chunks
+
+    async def close(self) -> bool:
+        """Wait a limited time for pending reads and writes, and close. False if the disk does not respond."""
+        if self._opened is not None:
+            await self._opened.eraser.close(DISK_END_S)
+            self.touch(())
+
+            # Coldest first, since a record's last use is the time at which it is written.
+            records = self._opened.records
+            records.save([chunk for chunk in reversed(self.index.hottest()) if chunk in records.outdated])
+            self.spaces.flush()
+            records.flush(syncs=True)
+
+        self._is_closed = True
+        if not all(await asyncio.gather(self._readers.end(DISK_END_S), self.writer.end(DISK_END_S))):
+            log.error("--disk %s does not respond; the agent exits without it", self.path)
+            return False
+
+        if self._volume is not None:
+            self._volume.close()
+        return True
+
+    # --- chunks ----------------------------------------------------------------------------------------------------
     async def write(self, writes: Sequence[tuple[Chunk, memoryview]]) -> set[bytes]:
         """Store a batch of chunks, whose bytes are in their views until this returns. Returns the keys of those that
         are on the disk. Do not cancel it: the thread would still use the views."""
-        while self.eraser.task is not None:
-            await asyncio.wait([self.eraser.task])
+        volume, records, eraser = self._files
+        while eraser.task is not None:
+            await asyncio.wait([eraser.task])
 
         places: set[int] = set()
         offsets = [(chunk, view, self._reserve(chunk, places)) for chunk, view in writes if not chunk.doomed]
@@ -207,20 +231,22 @@ class Disk:
         if not reserved:
             return existing
 
-        loop, ranges = asyncio.get_running_loop(), [(offset, view) for _, view, offset in reserved]
-        count, error = await loop.run_in_executor(self.writer, write_chunks, self.volume, ranges)
+        records.flush_pending()
+        ranges = [(offset, view) for _, view, offset in reserved]
+        count, error = await asyncio.get_running_loop().run_in_executor(self.writer, write_chunks, volume, ranges)
         if error is not None:
-            self._failed(error)
+            self.health.note_error(error)
         if self._is_closed:  # the disk was hanging when the agent stopped
             return set()
 
-        committed = [
-            self._commit(chunk, offset, is_written=index < count) for index, (chunk, _, offset) in enumerate(reserved)
-        ]
-        written = [chunk for chunk in committed if chunk is not None]
-        records = [(self._records[one.key], record_of(one, self._retention)) for one in written]
-        if (error := await loop.run_in_executor(self.writer, self._write_records, records)) is not None:
-            self._failed(error)
+        written = []
+        for number, (chunk, _, offset) in enumerate(reserved):
+            if (copy := self._commit(chunk, offset, is_written=number < count)) is not None:
+                written.append(copy)
+
+        records.save(written)
+        if (error := await asyncio.wrap_future(records.flush())) is not None:
+            self.health.note_error(error)
 
         self.counts["written"] += len(written)
         self.counts["written_bytes"] += sum(chunk.size_bytes for chunk in written)
@@ -231,21 +257,21 @@ class Disk:
         each and the checksum of what was read. The result can be cancelled until a thread begins; `done` is not called
         then."""
         loop = asyncio.get_running_loop()
-        leased = [self._lease(want) for want in wants]
-        reads = [(chunk, want) for chunk, want in zip(leased, wants, strict=True) if isinstance(chunk, Chunk)]
+        leases = [self._lease(want) for want in wants]
+        reads = [(lease, want) for lease, want in zip(leases, wants, strict=True) if isinstance(lease, Chunk)]
 
         def read() -> None:
-            loop.call_soon_threadsafe(end, read_chunks(self.volume, reads))
+            loop.call_soon_threadsafe(end, read_chunks(self._files.volume, reads))
 
         def end(found: list[Found]) -> None:
             results = iter(found)
-            done([self._end_read(one, next(results)) if isinstance(one, Chunk) else (one, 0) for one in leased])
+            done([self._end_read(lease, next(results)) if isinstance(lease, Chunk) else (lease, 0) for lease in leases])
 
         def release() -> None:
             for chunk, _ in reads:
                 self.index.release(self, chunk)
 
-        def forget(future: Future[None]) -> None:
+        def release_if_cancelled(future: Future[None]) -> None:
             if future.cancelled():
                 loop.call_soon_threadsafe(release)
 
@@ -256,178 +282,207 @@ class Disk:
             return future
 
         future = self._readers.submit(read)
-        future.add_done_callback(forget)
+        future.add_done_callback(release_if_cancelled)
         return future
 
+    def touch(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
+        """As `Store.touch_piece`. The next sweeps save the new times in the records."""
+        finished = self._retention.finished
+        written = [key for key in reversed(self._written) if key not in finished]
+        read = [key for key in reversed(self._read) if key not in finished]
+        self._written = []
+        self._read = []
+
+        for used, are_hits in ((written, False), (read, True), (keys, is_hit)):
+            if used and self._opened is not None:
+                self.index.touch_piece(used, is_hit=are_hits)
+                self._opened.records.save_later(self._held(reversed(used)))
+
+    # --- as a tier of the retention table ----------------------------------------------------------------------------
     def retain(self, keys: Sequence[bytes]) -> None:
         """See `Tier.retain`. The records are written again."""
         self.index.retain(keys, pins=True)
-        self._save_records(keys)
+        self.save_records(keys)
 
-    def relabel(self, keys: Sequence[bytes]) -> None:
-        """See `Tier.relabel`. The records are written again; a migration's many are spread over the next sweeps."""
-        if len(keys) <= CHAIN_CHUNKS_MAX:
-            self._save_records(keys)
+    def save_records(self, keys: Sequence[bytes]) -> None:
+        """Rewrite the records of these chunks. The next sweeps do it if they are very many, or the disk hangs."""
+        if self._opened is None:
+            return
+
+        if self.health.hangs or len(keys) > CHAIN_CHUNKS_MAX:
+            self._opened.records.save_later(self._held(keys))
         else:
-            self._unsaved.update(dict.fromkeys(keys))
+            self._opened.records.save(self._held(keys))
 
     def unpin_later(self, keys: Collection[bytes]) -> None:
         """If the disk is not loaded yet, remove the pins and retention of these chunks once it is."""
-        if not (self._is_loaded or self.is_out):
+        if not (self.health.is_loaded or self.is_out):
             self._unpinned.update(keys)
-
-    def touch(self, keys: Sequence[bytes]) -> None:
-        """As `Store.touch_piece`. The next sweeps save the new times in the records."""
-        used, self._used = self._used, []
-        keys = [*keys, *(key for key in reversed(used) if key not in self._retention.finished)]
-        self.index.touch_piece(keys)
-        self._unsaved.update(dict.fromkeys(key for key in keys if self.index.get(key) is not None))
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
         """See `Tier.delete`. If the disk is not loaded yet, the chunks are deleted once it is."""
-        if not (self._is_loaded or self.is_out):
+        if not (self.health.is_loaded or self.is_out):
             self._deleted.update(keys)
-        return self.index.delete(keys)
+
+        removed = self._removed = []
+        try:
+            return self.index.delete(keys)
+        finally:
+            self._removed = None
+            self.on_change(removed, False)
 
     def flush(self, *, syncs: bool) -> Future[Any]:
         """A future that is done when all record changes so far are written. `syncs`: and synced to the device."""
-        return self.writer.submit(self._record_delete, self.volume.sync if syncs else int)
+        return self._files.records.flush(syncs=syncs)
 
     def erase_free(self) -> None:
         """Erase all ranges that no chunk has: evicted chunks have left their bytes there."""
         if self._has_remains and not self.is_away:
             self._has_remains = False
-            self.eraser.add_free(self.index.extents.holes())
+            self._files.eraser.add((offset, size_bytes, None) for offset, size_bytes in self.index.extents.holes())
 
     def sweep(self) -> None:
         """Check that the disk responds, still has its files, and has the right times in its records."""
-        if self._is_loaded and not self.is_out and (self._checking is None or self._checking.done()):
-            if self._checking is not None and self._checking.exception() is None and self._checking.result():
-                self._put_out(f"--disk {self.path}: its files were removed; restart the agent to create them again")
-            self._checking = self._readers.submit(self.volume.is_removed)
+        if not self.health.is_loaded:
+            return
+
+        self._check_files()
+        self.health.note_busy(max(self.writer.busy_s(), self._readers.busy_s()))
+
         offset_s = time.time() - time.monotonic()
         if abs(offset_s - self._clock_offset_s) > CLOCK_STEP_S:
             self._clock_offset_s = offset_s
-            self._save_records([*self._retention.expiring, *self._retention.kept])
-        hangs = self._is_loaded and max(self.writer.busy_s(), self._readers.busy_s()) > DISK_HANG_S
-        if hangs and not self._hangs:
-            self.counts["errors"] += 1
-            log.error(
-                "--disk %s has not responded for %d s, and is not used until it does; check the kernel log",
-                self.path,
-                DISK_HANG_S,
-            )
-        elif self._hangs and not hangs:
-            log.warning("--disk %s responds again", self.path)
-        self._hangs = hangs
-        self.touch(())
-        if self._is_loaded and not hangs:
-            self._save_records(list(itertools.islice(self._unsaved, RECORDS_AT_ONCE)))
+            self.save_records([*self._retention.expiring, *self._retention.kept])
 
-    async def close(self) -> bool:
-        """Wait a limited time for pending reads and writes, and close. False if the disk does not respond."""
-        await self.eraser.close(DISK_END_S)
-        if self._is_loaded:
-            self.touch(())
-            unsaved = [chunk.key for chunk in reversed(self.index.hottest()) if chunk.key in self._unsaved]
-            self._save_records(unsaved)  # coldest first, since a record's last use is the time of its creation
-            self.spaces.flush()
-            self.writer.submit(self._try, self.volume.sync)
-        self._is_closed = True
-        if all(await asyncio.gather(self._readers.end(DISK_END_S), self.writer.end(DISK_END_S))):
-            if self._opened is not None:
-                self._opened.close()
-            return True
-        log.error("--disk %s does not respond; the agent exits without it", self.path)
-        return False
+        self.touch(())
+        if not self.health.hangs:
+            self._files.records.save_some()
 
     # --- inside ----------------------------------------------------------------------------------------------------
+    @property
+    def _files(self) -> _Files:
+        assert self._opened is not None
+        return self._opened
+
     def _new_index(self) -> Store:
+        order = Eviction(time.monotonic)
+        order.set_quotas(self._shares, self.size_bytes)
+
         index = Store(
             self.size_bytes,
             on_admit=lambda chunk: self.on_change([chunk], True),
             on_evict=self._evicted,
             keep_share=self._keep_share,
             retention=self._retention,
-            order=Eviction(time.monotonic).limit(self._shares, self.size_bytes),
+            order=order,
         )
         index.add_owner(self)
         return index
 
-    def _load(self) -> tuple[Store, loading.Contents, loading.Tables, dict[str, Any]]:
-        """In the writer's thread: the index, the records, and the namespaces."""
-        self._opened = Volume(self.path, self.size_bytes)
-        contents, index = loading.load(self.volume), self._new_index()
-        loading.restore(index, contents)
-        return index, contents, loading.tables_of(index, contents), self.volume.load_spaces()
+    async def _read_when_unlocked(self, index: Store) -> tuple[Volume, loading.Contents, dict[str, Any]]:
+        """The disk's files, their contents, and the descriptions of their namespaces."""
 
-    def _adopt(self, index: Store, contents: loading.Contents, tables: loading.Tables) -> None:
-        """Use the loaded index. The records' pins, hints and TTLs are merged with those set during loading."""
-        table, numbers = self._retention, tables.numbers
-        changed_meanwhile = (*table.pinned, *table.kept, *table.expiring, *table.labels.sets, *self._unpinned)
-        records = {one.key: one for one in tables.with_terms}
-        records |= {key: contents.live[numbers[key]] for key in changed_meanwhile if key in numbers}
-        changed = restore_terms(
-            (one for key, one in records.items() if key not in self._deleted), table, self._unpinned
-        )
+        def read() -> tuple[Volume, loading.Contents, dict[str, Any]]:
+            self._volume = Volume(self.path, self.size_bytes)
+            contents = loading.load(self._volume, index.extents)
+            index.prepare_restore(contents.chunks)
+            return self._volume, contents, self._volume.load_spaces()
 
-        self.index, self._next, self._is_loaded = index, contents.table_length, True
-        self._records, self._free = numbers, tables.free
-        self.counts["loaded"], self.loaded_bytes = len(numbers), sum(index.space_bytes.values())
-        index.delete(self._deleted)
+        while True:
+            try:
+                return await asyncio.get_running_loop().run_in_executor(self.writer, read)
+            except DiskInUseError as error:
+                if not self.health.waits_for_lock:
+                    log.warning("%s; waiting until it is free", error)
+                self.health.waits_for_lock = True
+                await asyncio.sleep(DISK_WAIT_S)
 
-        index.retain([key for key in records if key in table.pinned or key in table.kept], pins=True)
-        self._save_records(changed)
-        for offset, size_bytes, number in loading.to_erase(contents, index.extents):
-            self.eraser.add(offset, size_bytes, number)
-        self._deleted, self._unpinned = set(), set()
+    def _restore(self, contents: loading.Contents, chunks: Sequence[Chunk]) -> None:
+        """Enter loaded chunks into the index. Their pins, hints and TTLs are merged with those set meanwhile."""
+        table = self._retention
+        deleted = {chunk.key for chunk in chunks if chunk.key in self._deleted}
+        staying = [chunk for chunk in chunks if chunk.key not in deleted]
+        outdated = restore_terms(loading.records_of(contents, staying), table, self._unpinned)
 
-    def _put_out(self, reason: str) -> None:
-        self.reason = reason
-        self.counts["errors"] += 1
-        log.error("%s; the agent runs without this disk", reason)
-        self.on_change(self.index.hottest(), False)
+        self.index.restore(chunks)
+        self.index.delete(deleted)
+
+        hottest_first = (chunk.key for chunk in reversed(staying))
+        self.index.retain([key for key in hottest_first if key in table.pinned or key in table.kept], pins=True)
+        self.save_records(outdated)
+
+    def _check_files(self) -> None:
+        """Act on the last check whether the disk's files were removed, and begin the next."""
+        checking = self._checking
+        if self.is_out or (checking is not None and not checking.done()):
+            return
+
+        if checking is not None and checking.exception() is None and checking.result():
+            self.health.put_out(f"--disk {self.path}: its files were removed; restart the agent to create them again")
+        self._checking = self._readers.submit(self._files.volume.is_removed)
+
+    def _held(self, keys: Iterable[bytes]) -> list[Chunk]:
+        return [chunk for chunk in map(self.index.order.chunks.get, keys) if chunk is not None]
+
+    def _writes_a_day(self) -> float:
+        """Drive writes per day (DWPD), the unit of endurance ratings. On the first day, the writes so far."""
+        days = max(1.0, (time.monotonic() - self._began_s) / 86_400)
+        return round(self.counts["written_bytes"] / days / self.size_bytes, 3)
 
     def _reserve(self, chunk: Chunk, places: set[int]) -> int:
         """An extent for a chunk, or a `ReserveRefusal`. `places`: those of its batch so far."""
-        key, table = chunk.key, self._retention
+        is_retained = chunk.key in self._retention.pinned or chunk.key in self._retention.kept
         places.add(chunk.place)
         offset = self.index.reserve(
             self,
-            key,
+            chunk.key,
             chunk.space_id,
             chunk.size_bytes,
             parent=chunk.parent,
             speculative=True,
-            evicts_kept=key in table.pinned or key in table.kept,  # only such a chunk may displace retained ones
+            evicts_kept=is_retained,
             place=chunk.place,
             places=places,
         )
 
         if offset == ReserveRefusal.FULL and not self._has_refused:
-            self._has_refused, held = True, self.index.stats()
+            self._has_refused = True
+            held = self.index.stats()
             warning = "--disk %s has no room for a chunk of %d bytes; %d of its %d chunks are pinned"
             log.warning(warning, self.path, chunk.size_bytes, held.pinned_chunks, held.chunks)
         return offset
 
     def _commit(self, chunk: Chunk, offset: int, *, is_written: bool) -> Chunk | None:
-        """End the reservation of a chunk in memory. Returns its copy on the disk, which still needs its record."""
+        """End the reservation of a chunk in memory. Returns its copy on the disk, whose record is not written yet."""
         key = chunk.key
         if not is_written or chunk.doomed:  # it was deleted meanwhile, or is corrupt
             self.index.abandon(self, key)
-        if (copy := self.index.commit(self, key, chunk.checksum, chunk.made_s, chunk.maker)) is None:
-            self.eraser.add(offset, chunk.size_bytes)
+
+        copy = self.index.commit(self, key, chunk.checksum, chunk.made_s, chunk.maker)
+        if copy is None:
+            self._files.eraser.add([(offset, chunk.size_bytes, None)])
             return None
 
-        number = self._records[key] = heapq.heappop(self._free) if self._free else self._next
-        self._next = max(self._next, number + 1)
-
+        self._files.records.add(copy)
         self.index.retain([key], pins=True)
         if key in self._retention.finished:
             self.index.order.demote([key])
         else:
-            self._used.append(key)  # a prompt's prefix is written first, but must be evicted last
+            self._written.append(key)  # a prompt's prefix is written first, but must be evicted last
         return copy
+
+    def _evicted(self, chunk: Chunk) -> None:
+        if chunk.doomed:
+            self._files.records.deleted(chunk)
+            self._files.eraser.add([(chunk.offset, chunk.size_bytes, chunk.record)])
+        else:
+            self._has_remains = True
+            self._files.records.evicted(chunk)
+
+        if self._removed is None:
+            self.on_change([chunk], False)
+        else:
+            self._removed.append(chunk)
 
     def _lease(self, want: Want) -> Chunk | Outcome:
         """Lease the chunk that is wanted, or say why it cannot be read."""
@@ -439,77 +494,26 @@ class Disk:
             return Outcome.WRONG_SIZE
         return chunk
 
-    def _evicted(self, chunk: Chunk) -> None:
-        number = self._records.pop(chunk.key)
-        if chunk.doomed:
-            deleted = Record(b"", b"", b"", chunk.offset, chunk.size_bytes, 0, 0.0, DELETED_S, 0)
-            self.writer.submit(self._record_delete, self.volume.write_record, number, pack(deleted))
-            self.eraser.add(chunk.offset, chunk.size_bytes, number)
-        else:
-            self._has_remains = True
-            self._clear_record(number)
-        self.on_change([chunk], False)
-
-    def _record_delete(self, write: Callable[..., None], *arguments: Any) -> None:
-        """In the writer's thread."""
-        if self._try(write, *arguments) is not None:
-            self._has_failed_delete = True
-
-    def _clear_record(self, number: int) -> None:
-        heapq.heappush(self._free, number)
-        self.writer.submit(self._try, self.volume.clear_record, number)
-
-    def _save_records(self, keys: Sequence[bytes]) -> None:
-        """Rewrite the records of these chunks. While the disk hangs, they are only marked as out of date."""
-        chunks = [chunk for chunk in map(self.index.get, keys) if chunk is not None]
-        if self._hangs:
-            self._unsaved.update(dict.fromkeys(chunk.key for chunk in chunks))
-            return
-        for key in keys:
-            self._unsaved.pop(key, None)
-        records = [(self._records[one.key], record_of(one, self._retention)) for one in chunks]
-        if records:
-            self.writer.submit(self._write_records, records)
-
-    def _write_records(self, records: Sequence[tuple[int, Record]]) -> OSError | None:
-        """In the writer's thread. Returns the first error."""
-        errors = [self._try(self.volume.write_record, number, pack(record)) for number, record in records]
-        return next(filter(None, errors), None)
-
-    def _try(self, write: Callable[..., None], *arguments: Any) -> OSError | None:
-        """In the writer's thread: a record that cannot be written costs a chunk at most."""
-        try:
-            write(*arguments)
-        except OSError as error:
-            log.debug("--disk %s: %s", self.path, error.strerror)
-            return error.with_traceback(None)  # the traceback would keep a view of the arena alive
-        return None
-
     def _end_read(self, chunk: Chunk, found: Found) -> tuple[Outcome, int]:
         self.index.release(self, chunk)
         if isinstance(found, int):
             self.counts["read"] += 1
             self.counts["read_bytes"] += chunk.size_bytes
-            self._used.append(chunk.key)
+            self._read.append(chunk.key)
             return Outcome.LANDED, found
 
         if found is not None:
-            self._failed(found)
-        if self.index.quarantine(chunk) and found is None:
-            self.counts["corrupt"] += 1
-            log.warning("--disk %s: dropped a corrupt chunk", self.path)
-            now = time.monotonic()
-            self._corrupt_s.append(now)
-            if len(self._corrupt_s) == DISK_CORRUPT_MAX and now - self._corrupt_s[0] < DISK_REST_S and not self.is_out:
-                self._put_out(
-                    f"--disk {self.path} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
-                    "then restart the agent"
-                )
-        return Outcome.CORRUPT if found is None and chunk.corrupt else Outcome.NOT_HELD, 0
+            self.health.note_error(found)
+            self.index.quarantine(chunk)
+            return Outcome.NOT_HELD, 0
 
-    def _failed(self, error: OSError) -> None:
-        self.counts["errors"] += 1
-        now = time.monotonic()
-        if now >= self._rests_until_s:
-            log.warning("--disk %s: %s; writes are paused for %d s", self.path, error.strerror or error, DISK_REST_S)
-        self._rests_until_s = now + DISK_REST_S
+        if self.index.quarantine(chunk):
+            self.health.note_corrupt_chunk()
+        return Outcome.CORRUPT if chunk.corrupt else Outcome.NOT_HELD, 0
+
+    def _save_spaces(self, spaces: dict[str, Any]) -> None:
+        """In the writer's thread. The descriptions are only for display."""
+        try:
+            self._files.volume.save_spaces(spaces)
+        except OSError as error:
+            log.debug("--disk %s: %s", self.path, error.strerror)

@@ -5,37 +5,41 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor
+from typing import Final
 
+from kvmesh.disk.record_writer import RecordWriter
+from kvmesh.disk.volume import ERASED_AT_ONCE_BYTES, Volume
 from kvmesh.store.extents import page_aligned
+
+RANGES_AT_ONCE: Final = 1024
+
+Range = tuple[int, int, int | None]
+"""An offset, a size, and the number of the record to clear afterwards. A plain tuple, since a purge has a million."""
 
 
 class Eraser:
-    """`erase`: see `Volume.erase`. `on_erased` gets the record of a range that is done."""
+    """The erasures of one disk."""
 
     def __init__(
-        self,
-        writer: Executor,
-        erase: Callable[[int, int], int],
-        on_erased: Callable[[int], None],
-        on_error: Callable[[OSError], None],
+        self, volume: Volume, writer: Executor, records: RecordWriter, on_error: Callable[[OSError], None]
     ) -> None:
         self.task: asyncio.Task[None] | None = None
         """The erasing task; None if there is nothing to erase."""
         self.has_failed = False
-        self._writer, self._erase, self._on_erased, self._on_error = writer, erase, on_erased, on_error
-        self._ranges: deque[tuple[int, int, int | None]] = deque()
 
-    def add(self, offset: int, size_bytes: int, record: int | None = None) -> None:
-        """Erase a range soon."""
-        self._ranges.append((offset, page_aligned(size_bytes), record))
-        self.task = self.task or asyncio.create_task(self._run())
+        self._volume = volume
+        self._writer = writer
+        self._records = records
+        self._on_error = on_error
+        self._ranges: deque[Range] = deque()
 
-    def add_free(self, ranges: Iterable[tuple[int, int]]) -> None:
-        """As `add`, for page-aligned ranges without a record: (offset, size) each."""
-        self._ranges.extend((offset, size_bytes, None) for offset, size_bytes in ranges)
-        self.task = self.task or asyncio.create_task(self._run())
+    def add(self, ranges: Iterable[Range]) -> None:
+        """Erase these ranges soon."""
+        self._ranges.extend(ranges)
+        if self._ranges and self.task is None:
+            self.task = asyncio.create_task(self._run())
 
     async def close(self, within_s: float) -> None:
         """Wait up to `within_s` for the erasing to finish. The next start erases the rest."""
@@ -44,15 +48,9 @@ class Eraser:
             task.cancel()
 
     async def _run(self) -> None:
-        loop = asyncio.get_running_loop()
         try:
             while self._ranges:
-                offset, size_bytes, record = self._ranges.popleft()
-                while size_bytes > 0:
-                    done = await loop.run_in_executor(self._writer, self._erase, offset, size_bytes)
-                    offset, size_bytes = offset + done, size_bytes - done
-                if record is not None:
-                    self._on_erased(record)
+                await self._erase([self._ranges.popleft() for _ in range(min(len(self._ranges), RANGES_AT_ONCE))])
         except OSError as error:
             self._ranges.clear()  # the next start tries again
             self.has_failed = True
@@ -62,3 +60,35 @@ class Eraser:
             raise
         finally:
             self.task = None
+
+    async def _erase(self, ranges: Sequence[Range]) -> None:
+        self._records.flush_pending()  # the chunks are marked as deleted before their bytes change
+
+        extents = _merged(ranges)
+        while extents:
+            await asyncio.get_running_loop().run_in_executor(self._writer, self._erase_some, extents)
+
+        self._records.clear([record for _, _, record in ranges if record is not None])
+        self._records.flush_pending()
+
+    def _erase_some(self, extents: deque[tuple[int, int]]) -> None:
+        """In the writer's thread: erase about `ERASED_AT_ONCE_BYTES` from the front of `extents`."""
+        erased_bytes = 0
+        while extents and erased_bytes < ERASED_AT_ONCE_BYTES:
+            start, end = extents.popleft()
+            done_bytes = self._volume.erase(start, end - start)
+            if start + done_bytes < end:
+                extents.appendleft((start + done_bytes, end))
+            erased_bytes += done_bytes
+
+
+def _merged(ranges: Sequence[Range]) -> deque[tuple[int, int]]:
+    """The start and end of each run of adjacent ranges, ascending."""
+    extents: deque[tuple[int, int]] = deque()
+    for start, end in sorted((offset, offset + page_aligned(size)) for offset, size, _ in ranges if size > 0):
+        if extents and start <= extents[-1][1]:
+            run_start, run_end = extents.pop()
+            extents.append((run_start, max(run_end, end)))
+        else:
+            extents.append((start, end))
+    return extents

@@ -21,11 +21,13 @@ from typing import Final
 from kvmesh.disk.batches import WRITE_BYTES_MAX, WRITE_CHUNKS_MAX, WRITE_SHARE_MAX, batched
 from kvmesh.disk.disk import DISK_END_S, Disk
 from kvmesh.store.arena import Arena
+from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import lineage
 from kvmesh.store.store import Store
 
 COLDEST_LOOKED_AT: Final = 64
+PLACED_AT_ONCE: Final = 2048
+"""Chunks that are assigned to disks in one turn of the loop. All of memory may wait while a disk loads or rests."""
 RETAINED_AT_ONCE: Final = 4096
 """After so many retained chunks at the latest, their prefixes are put in order again."""
 RETRY_S: Final = 0.1
@@ -55,10 +57,11 @@ class Offloader:
     @property
     def unwritten(self) -> int:
         """Chunks that wait or are being written. Once there are none, a crash loses no chunk that was due."""
-        return self._waiting + sum(map(len, self._writing.values()))
+        return self.waiting + sum(map(len, self._writing.values()))
 
     @property
-    def _waiting(self) -> int:
+    def waiting(self) -> int:
+        """Chunks whose write has not begun."""
         return len(self._unplaced) + sum(map(len, self._queues.values()))
 
     def __contains__(self, key: bytes) -> bool:
@@ -90,7 +93,7 @@ class Offloader:
             if not (workers := [task for disk, task in self._workers.items() if disk.takes_chunks]):
                 break
             await asyncio.wait(workers, timeout=RETRY_S)
-        is_late, self._ends_s = time.monotonic() >= self._ends_s and self._waiting > 0, 0.0
+        is_late, self._ends_s = time.monotonic() >= self._ends_s and self.waiting > 0, 0.0
         return not is_late
 
     def _place_all(self) -> None:
@@ -98,21 +101,32 @@ class Offloader:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
+
         usable = [disk for disk in self._disks if disk.takes_chunks]
         for disk in self._queues.keys() - usable:
             self._unplaced |= self._queues[disk]
             self._queues[disk].clear()
+
         # A loading disk may already hold these chunks, so wait for it, except at shutdown.
-        is_loading = self._ends_s is None and any(disk.is_loading for disk in self._disks)
-        for key in list(self._unplaced) if usable and not is_loading else ():
-            for chunk in self._front_first(key, self._unplaced, set()):
-                del self._unplaced[chunk.key]
-                self._place(chunk, [disk for disk in usable if disk not in self._refused_by.get(chunk.key, ())])
+        is_stopping = self._ends_s is not None
+        can_place = bool(usable) and (is_stopping or not any(disk.is_loading for disk in self._disks))
+        if can_place:
+            self._place_some(usable, len(self._unplaced) if is_stopping else PLACED_AT_ONCE)
+
         for disk in usable:
             if self._queues[disk] and disk not in self._workers and self._may_write(disk):
                 self._workers[disk] = asyncio.create_task(self._work(disk))
-        if self._waiting and self._ends_s is None and not all(disk.is_out for disk in self._disks):
-            self._timer = asyncio.get_running_loop().call_later(RETRY_S, self._place_all)
+
+        if self.waiting and not is_stopping and not all(disk.is_out for disk in self._disks):
+            delay_s = 0.0 if can_place and self._unplaced else RETRY_S
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._place_all)
+
+    def _place_some(self, usable: Sequence[Disk], count: int) -> None:
+        for key in list(itertools.islice(self._unplaced, count)):
+            for chunk in self._front_first(key, self._unplaced, set()):
+                del self._unplaced[chunk.key]
+                refusing = self._refused_by.get(chunk.key, ())
+                self._place(chunk, [disk for disk in usable if disk not in refusing])
 
     def _place(self, chunk: Chunk, disks: Sequence[Disk]) -> None:
         if self._is_written(chunk.key) or not disks:
@@ -121,7 +135,7 @@ class Offloader:
             return
         homes = [disk for disk in disks if self._has(chunk.parent, disk)]
         stores = (self._store, *(disk.index for disk in self._disks))
-        is_branch = any(store.order.followers[chunk.parent] > (store is self._store) for store in stores)
+        is_branch = any(store.order.followers(chunk.parent) > (store is self._store) for store in stores)
         choices = homes if homes and not is_branch else disks
         lines = {disk: line for disk in choices if (line := self._line(chunk, disk))} or {disks[0]: [chunk]}
         sizes = {disk: sum(one.size_bytes for one in line) for disk, line in lines.items()}
@@ -161,7 +175,7 @@ class Offloader:
 
     def _most_urgent(self, queue: dict[bytes, None]) -> list[Chunk]:
         """The next chunks to write, each after its prefix: those that memory evicts soon, else the longest waiting."""
-        coldest = itertools.islice(self._store.order.victims(), COLDEST_LOOKED_AT if self._ends_s is None else 0)
+        coldest = self._store.order.victims(looked_at_max=COLDEST_LOOKED_AT if self._ends_s is None else 0)
         keys = [chunk.key for chunk in coldest if chunk.key in queue] or itertools.islice(queue, WRITE_CHUNKS_MAX)
 
         met: set[bytes] = set()

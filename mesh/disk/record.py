@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from kvmesh.store.extents import page_aligned
 from kvmesh.store.label_table import LABEL_SET_BYTES
 from kvmesh.transport.checksum import checksum
 from kvmesh.transport.errors import SettingsError
@@ -41,6 +42,11 @@ class Record(NamedTuple):
     labels: bytes = bytes(LABEL_SET_BYTES)
     """See `pack_labels`."""
 
+    @property
+    def end(self) -> int:
+        """The end of the chunk's extent."""
+        return self.offset + page_aligned(self.size_bytes)
+
 
 def pack(record: Record) -> bytes:
     """The record as its 256 bytes."""
@@ -48,13 +54,18 @@ def pack(record: Record) -> bytes:
     return fields + _SUM.pack(checksum(fields))
 
 
-def unpack_all(table: bytes) -> Iterator[tuple[int, Record]]:
-    """The records of a table, each with its number."""
+def record_at(table: bytes | memoryview, number: int) -> Record:
+    """The record `number` of a table, without a check."""
+    return Record._make(_FIELDS.unpack_from(table, number * RECORD_BYTES))
+
+
+def unpack_all(table: bytes | memoryview) -> Iterator[tuple[int, Record]]:
+    """The valid records of a table, each with its number."""
     for number in range(len(table) // RECORD_BYTES):
-        fields = table[number * RECORD_BYTES : (number + 1) * RECORD_BYTES - _SUM.size]
-        (sum_,) = _SUM.unpack_from(table, (number + 1) * RECORD_BYTES - _SUM.size)
-        if sum_ and sum_ == checksum(fields):
-            yield number, Record(*_FIELDS.unpack(fields))
+        start = number * RECORD_BYTES
+        (stored_sum,) = _SUM.unpack_from(table, start + _FIELDS.size)
+        if stored_sum and stored_sum == checksum(table[start : start + _FIELDS.size]):
+            yield number, record_at(table, number)
 
 
 def check_head(head: bytes) -> None:

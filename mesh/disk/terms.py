@@ -16,8 +16,11 @@ from kvmesh.store.retention import Keep, RetentionTable
 
 def record_of(chunk: Chunk, table: RetentionTable) -> Record:
     """The record of a chunk on disk, as of now."""
-    wall, now, key = time.time(), time.monotonic(), chunk.key
+    wall = time.time()
+    now = time.monotonic()
+    key = chunk.key
     keep = table.kept.get(key)
+
     return Record(
         key,
         chunk.parent,
@@ -35,24 +38,36 @@ def record_of(chunk: Chunk, table: RetentionTable) -> Record:
     )
 
 
-def restore_terms(records: Iterable[Record], table: RetentionTable, unpinned: Collection[bytes]) -> list[bytes]:
-    """Merge a disk's records into `table`, which may have changed while the disk was loading. Call it before the disk
-    counts as holding the chunks. Returns the keys whose records are then out of date."""
-    now, wall, labels, changed = time.monotonic(), time.time(), table.labels.sets, []
-    for one in records:
-        key = one.key
+def restore_terms(
+    records: Iterable[tuple[bytes, Record]], table: RetentionTable, unpinned: Collection[bytes]
+) -> list[bytes]:
+    """Merge a disk's records, each with its key, into `table`, which may have changed while the disk was loading. Call
+    it before the disk counts as holding the chunks. Returns the keys whose records are then out of date."""
+    now = time.monotonic()
+    wall = time.time()
+    labels = table.labels.sets
+
+    outdated = []
+    for key, record in records:
+        has_changed = key in table.pinned or key in table.kept or key in table.expiring or key in labels
+        is_unpinned = key in unpinned
+        is_kept = record.kept_until_s > wall and not is_unpinned
         # Even if the clock was set back, no more time remains than when the record was written.
-        shift_s = now - max(wall, one.used_s)
-        is_kept = one.kept_until_s > wall and key not in unpinned
-        is_stale = key in table.pinned or key in table.kept or key in table.expiring or key in labels or key in unpinned
-        if one.is_pinned or one.expires_s or key in table.expiring:
-            expires_s = shift_s + max(one.expires_s, one.kept_until_s * is_kept) if one.expires_s else None
-            table.begin(key, pinned=bool(one.is_pinned) and key not in unpinned, expires_s=expires_s)
+        shift_s = now - max(wall, record.used_s)
+
+        if record.is_pinned or record.expires_s or key in table.expiring:
+            expires_s = None
+            if record.expires_s:
+                expires_s = shift_s + max(record.expires_s, record.kept_until_s if is_kept else 0.0)
+            table.begin(key, pinned=bool(record.is_pinned) and not is_unpinned, expires_s=expires_s)
+
         if is_kept:
-            keep = Keep(shift_s + one.kept_until_s, bool(one.is_kept_until_used))
-            table.kept[key] = table.kept.get(key, keep).merged(keep)
-        if own := unpack_labels(one.labels):
-            labels[key] = labels.get(key, 0) | own
-        if is_stale or (one.expires_s and key not in table.expiring):
-            changed.append(key)
-    return changed
+            keep = Keep(shift_s + record.kept_until_s, bool(record.is_kept_until_used))
+            table.kept[key] = table.kept[key].merged(keep) if key in table.kept else keep
+
+        if saved_labels := unpack_labels(record.labels):
+            labels[key] = labels[key] | saved_labels if key in labels else saved_labels
+
+        if has_changed or is_unpinned or (record.expires_s and key not in table.expiring):
+            outdated.append(key)
+    return outdated

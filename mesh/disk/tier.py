@@ -27,16 +27,18 @@ from kvmesh.disk.disk import DISK_READ_THREADS, Disk
 from kvmesh.disk.offloader import Offloader
 from kvmesh.keys.namespace import part_key
 from kvmesh.store.arena import Arena
+from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import lineage
 from kvmesh.store.store import Store
+from kvmesh.transport import syscalls
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Transport, Want
+from kvmesh.turns import in_turns
 
 SUMS: Final = ("size_bytes", "chunk_bytes", "written", "read", "corrupt", "errors", "pinned_bytes")
 """The counters of a disk that are also summed up."""
 STATES: Final = ("used", "read only", "loading", "waits", "hangs", "out of use")
 TOLD_AT_ONCE: Final = 2000
-"""Loaded chunks that are published to peers in one turn of the loop, at startup."""
+"""Chunks of a whole disk that are published to peers, or withdrawn, in one turn of the loop."""
 ROOM_WAIT_S: Final = 0.01
 """How long a read for a peer pauses if memory is full of chunks in use. The transport then retries."""
 
@@ -96,6 +98,7 @@ class DiskTier:
         self._on_change = on_change
         for disk in disks:
             disk.on_change = on_change
+            disk.on_out = functools.partial(self._withdraw, disk)
         self._bringing: dict[bytes, asyncio.Task[None]] = {}
         self._arena = arena
         self._store = store
@@ -191,10 +194,10 @@ class DiskTier:
         for key in unwritten:
             self.offloader.add(key)
 
-    def touch(self, chain: Sequence[bytes]) -> None:
+    def touch(self, chain: Sequence[bytes], *, is_hit: bool = False) -> None:
         """Mark chunks as recently used on the disks, even if an engine got them from memory."""
         for disk in self.disks:
-            disk.touch(chain)
+            disk.touch(chain, is_hit=is_hit)
 
     # --- as a tier of the retention table ----------------------------------------------------------------------------
     def holds(self, key: bytes) -> bool:
@@ -211,7 +214,7 @@ class DiskTier:
     def relabel(self, keys: Sequence[bytes]) -> None:
         """See `Tier.relabel`."""
         for disk in self.disks:
-            disk.relabel(keys)
+            disk.save_records(keys)
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
         """See `Tier.delete`."""
@@ -223,27 +226,47 @@ class DiskTier:
 
         async def load(disk: Disk) -> None:
             try:
-                await disk.load()
+                chunks = await disk.load()
                 if not disk.is_out:
                     await on_loaded(disk)
-                    await self._tell(disk)
+                    await self._publish(disk, chunks)
             except Exception:
                 log.exception("internal error: --disk %s was not loaded", disk.path)
 
         await asyncio.gather(*map(load, self.disks))
+        if sum(disk.counts["loaded"] for disk in self.disks) > TOLD_AT_ONCE:
+            await asyncio.to_thread(syscalls.trim_heap)  # the growing tables have left their smaller versions behind
 
-    async def _tell(self, disk: Disk) -> None:
-        """Publish the chunks that were loaded from a disk."""
-        chunks = disk.index.hottest()
-        for start in range(0, len(chunks), TOLD_AT_ONCE):
-            here = [one for one in chunks[start : start + TOLD_AT_ONCE] if disk.index.get(one.key) is one]
-            self._on_change(here, True)
-            await asyncio.sleep(0)
+    async def _publish(self, disk: Disk, loaded: Sequence[Chunk]) -> None:
+        """Assign the chunks that were loaded from a disk to their tenants, and publish them."""
+        async for chunks in in_turns(loaded, TOLD_AT_ONCE):
+            if disk.is_out:
+                return
+
+            held = [chunk for chunk in chunks if disk.index.get(chunk.key) is chunk]
+            disk.index.order.update_tenants(held)
+            self._on_change(held, True)
+
+    def _withdraw(self, disk: Disk) -> None:
+        """Remove the chunks of a disk that is out of use from the peers' indexes."""
+        chunks = list(disk.index.order.chunks.values())
+
+        def withdraw_from(start: int) -> None:
+            self._on_change(chunks[start : start + TOLD_AT_ONCE], False)
+            if start + TOLD_AT_ONCE < len(chunks):
+                asyncio.get_running_loop().call_soon(withdraw_from, start + TOLD_AT_ONCE)
+
+        withdraw_from(0)
 
     async def save_memory(self, within_s: float) -> None:
         """At shutdown, offload the chunks that are only in memory, hottest first, for at most `within_s` seconds."""
-        chunks = self._store.hottest() if self.disks else []
-        keys = [chunk.key for chunk in chunks if not chunk.whole and chunk.key not in self._retention.finished]
+        if not self.disks:
+            return
+
+        order = self._store.order
+        chunks = (chunk for chunk in order.hottest() if not (chunk.whole or order.is_spare_copy(chunk)))
+        keys = [chunk.key for chunk in chunks if chunk.key not in self._retention.finished]
+
         self.touch(keys)  # carry the LRU order of memory over to the disks
         if not await self.offloader.finish(keys, within_s):
             log.warning("some chunks are lost: writing them to disk takes longer than --shutdown-s %g", within_s)
@@ -312,7 +335,7 @@ class DiskTier:
         # The peer needs each chunk only while it is sent, so a long prompt's later chunks may evict its prefix.
         key, size_bytes = chunk.key, chunk.size_bytes
         offset = self._store.reserve(
-            owner, key, chunk.space_id, size_bytes, parent=chunk.parent, speculative=True, spares_prefix=False
+            owner, key, chunk.space_id, size_bytes, parent=chunk.parent, speculative=True, is_transient=True
         )
         return None if offset < 0 else Want(key, self._arena.view(offset, size_bytes))
 

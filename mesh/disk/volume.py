@@ -53,17 +53,18 @@ class Volume:
         with self.explained():
             self._open()
 
-    def load(self) -> tuple[bytes, int]:
+    def load(self) -> tuple[memoryview, int]:
         """Preallocate the space, which takes minutes on some file systems. Returns all records, and the previous size
         of the data file. Raises `SettingsError`."""
         with self.explained():
             old_bytes = os.fstat(self._data).st_size
             self._take_room(old_bytes)
-            size = os.fstat(self._records).st_size
-            found = bytearray()
-            while len(found) < size and (part := os.pread(self._records, size - len(found), len(found))):
-                found += part
-            return bytes(found), old_bytes
+
+            # Unlike a bytearray, a mapping is not zeroed first, which would hold the GIL.
+            size_bytes = os.fstat(self._records).st_size
+            table = memoryview(mmap.mmap(-1, size_bytes + 1, mmap.MAP_PRIVATE))[:size_bytes]
+            _read(self._records, 0, table)
+            return table, old_bytes
 
     def cut(self) -> None:
         """Truncate the data file to the configured size. Raises `OSError`."""
@@ -109,7 +110,7 @@ class Volume:
             return len(view)
 
     def write_record(self, number: int, packed: bytes) -> None:
-        """Replace the record `number`. Raises `OSError`."""
+        """Replace the records from `number` on. Raises `OSError`."""
         _write(self._records, number * record.RECORD_BYTES, memoryview(packed))
 
     def clear_record(self, number: int) -> None:

@@ -267,6 +267,7 @@ class FetchDriver:
             request.size_bytes,
             parent=parent_of(self._keys[index]) if request.part is None else b"",
             speculative=True,
+            is_transient=request.is_transient,
             whole=b"" if request.part is None else self._keys[index],
             now=now,
         )

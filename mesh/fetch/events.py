@@ -33,6 +33,8 @@ class FetchRequest(msgspec.Struct, frozen=True):
     """For an estimate: the caller adds up the times of so many reads, which run together as one load."""
     stall_s: float = math.inf
     """Its caller gives up if the holders send nothing for so long."""
+    is_transient: bool = False
+    """See `Chunk.is_transient`."""
 
     @classmethod
     def of(

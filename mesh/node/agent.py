@@ -19,7 +19,7 @@ import os
 import random
 import resource
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict
@@ -50,6 +50,7 @@ from kvmesh.node.leaving import Leaving
 from kvmesh.node.memory import memory_now
 from kvmesh.node.process import MeshProcess, OpenTransport, epoch_now, open_node
 from kvmesh.node.spill import Spiller
+from kvmesh.node.write_through import WriteThrough
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
 from kvmesh.provenance.display_names import Labels
@@ -117,12 +118,13 @@ class Agent:
         )
         self._shares = None if quotas is None else TenantShares(quotas, self.tenants.of)
         self._order = Eviction(time.monotonic, lambda key: self.node.discovery.map.memory_mask(key))
+        self._order.set_quotas(self._shares, arena.size_bytes)
         self.store = Store(
             arena.size_bytes,
             on_admit=functools.partial(self._add_change, admitted=True),
             on_evict=functools.partial(self._add_change, admitted=False),
             keep_share=settings.keep_share,
-            order=self._order.limit(self._shares, arena.size_bytes),
+            order=self._order,
             copy=arena.copy,
         )
         self.store.before_eviction = self._evicting
@@ -174,6 +176,7 @@ class Agent:
             | {
                 "duplicates_evicted": self._order.duplicates.evicted,
                 "second_copies": len(self._order.second_copies),
+                "second_copies_held_bytes": self._order.second_copy_bytes,
                 "second_copy_bytes": self.adopter.second_copy_bytes,
                 **self.spiller.counts,
             },
@@ -239,19 +242,32 @@ class Agent:
             await asyncio.sleep(EXPIRY_SWEEP_S)
             self.leases.expire(time.monotonic())
             self.held.sweep(time.monotonic())
+            await self.held.sweep_retention()
+
             peers = filter(None, map(self.node.discovery.member, self.node.discovery.agents()))
             has_old_peers = not all(one.has_feature(SETS_FEATURE) for one in peers)
             self.catalog.sweep(self.fetcher.flights.namespaces(), has_old_peers=has_old_peers)
             self._provenance.compact(time.monotonic())
 
     async def leave(self) -> None:
-        """Handle a stop signal: drain to peers, unless a disk is usable, which gets the cache when the agent closes."""
+        """Handle a stop signal: drain to peers, unless a usable disk outlasts this host. That disk gets the cache when
+        the agent closes."""
         self.node.begin_to_stop()
-        within_s, has_disk = self.settings.shutdown_s, bool(self.disk.usable)
-        if within_s and self.store.order.chunks:
-            where = "its disks" if has_disk else "its peers"
-            log.info("moving the cache to %s, for up to %g s (--shutdown-s)", where, within_s)
-        await self.leaving.stop(0.0 if has_disk else within_s)
+        within_s = self.settings.shutdown_s
+        has_disk = bool(self.disk.usable)
+        if has_disk and not self.settings.has_ephemeral_disks:
+            if within_s and self.store.order.chunks:
+                log.info("moving the cache to its disks, for up to %g s (--shutdown-s)", within_s)
+            await self.leaving.stop(0.0)
+            return
+
+        chunks = len(self.journal.holdings) or len(self.store.order.chunks)
+        if within_s and chunks:
+            log.info("moving the cache to its peers, for up to %g s (--shutdown-s)", within_s)
+        await self.leaving.stop(within_s if chunks or self.leaving.has_drained else 0.0)
+
+        if chunks and self.settings.has_ephemeral_disks and not self.leaving.has_drained:
+            log.warning("no peer took the cache: its %d chunks are lost if this host goes away", chunks)
 
     async def load_disks(self) -> None:
         """Load the chunks, provenance and namespaces that earlier runs left on the disks."""
@@ -262,13 +278,13 @@ class Agent:
             await self._provenance.open(file, disk.index.order.chunks)
             for space_id, description in list(disk.spaces.by_id.items()):
                 self.catalog.restore(bytes.fromhex(space_id), description)
-            disk.index.order.limit(self._shares, disk.size_bytes)  # the tenants are known by now
 
         await self.disk.load(on_loaded)
 
     # --- inside ----------------------------------------------------------------------------------------------------
     async def _close_disks(self) -> None:
-        await self.disk.save_memory(self.settings.shutdown_s)
+        if not (self.settings.has_ephemeral_disks and self.store.is_draining):  # else the drain has used the time
+            await self.disk.save_memory(self.settings.shutdown_s)
         await self._provenance.flush(DISK_END_S)
         await self.disk.close()
 
@@ -297,14 +313,16 @@ class Agent:
         self.fetcher.unfenced = purger.unfenced
         labels = self._provenance.shown
         relays = RelayTable(self.held.get, lambda: self.store.lease_count(self._source) > 0)
-        adopter = self.adopter = Adopter(self.store, self.held, self.fetcher, self._directory, self.catalog.adopt)
+        through = WriteThrough(self.store, self.disk, self.held) if self.settings.is_cache_node else None
+        adopter = Adopter(self.store, self.held, self.fetcher, self._directory, self.catalog.adopt, through)
+        self.adopter = adopter
         adopter.takes_second_copies = not self.disk.disks or self.settings.disk_write != "all"  # they would be written
         self.leaving = Leaving(
             self.store,
             self.fetcher,
             adopter,
             lambda: Drain(node.discovery, node.transport.call, self.held, self.catalog.description),
-            lambda: [chunk for disk in self.disk.disks for chunk in disk.index.hottest()],
+            self.held.hottest,
         )
         self.leaving.on_draining = self.held.handovers.drain
         self.spiller = Spiller(self.store, self.held, node.discovery, node.transport.call, self.catalog.description)
@@ -383,8 +401,12 @@ class Agent:
                     self.node.discovery.map.damaged(self.settings.name, chunk.key)
 
     def _journal_admissions(self, chunks: Sequence[Chunk], tier: str) -> None:
-        for (space_id, size_bytes), alike in itertools.groupby(chunks, lambda one: (one.space_id, one.size_bytes)):
-            self.journal.admit_all([chunk.key for chunk in alike], space_id, size_bytes, tier)
+        keys_by_space: defaultdict[tuple[bytes, int], list[bytes]] = defaultdict(list)
+        for chunk in chunks:
+            keys_by_space[chunk.space_id, chunk.size_bytes].append(chunk.key)
+
+        for (space_id, size_bytes), keys in keys_by_space.items():
+            self.journal.admit_all(keys, space_id, size_bytes, tier)
 
     def _on_disk(self, chunks: Sequence[Chunk], admitted: bool) -> None:
         """Journal that chunks were added to a disk or removed from it."""
@@ -393,9 +415,9 @@ class Agent:
         if admitted:
             self._journal_admissions(chunks, "disk")
             return
-        for chunk in chunks:
-            if self.disk.get(chunk.key) is None:  # two disks may have it
-                self.journal.evict(chunk.key, "disk")
+
+        gone = [chunk.key for chunk in chunks if self.disk.get(chunk.key) is None]  # two disks may have a chunk
+        self.journal.evict_all(gone, "disk")
 
     def _in_gpu(self, change: GpuChange) -> None:
         """A chunk was stored in the GPU of an engine, or removed."""
@@ -444,7 +466,7 @@ async def open_agent(settings: AgentSettings, open_transport: OpenTransport | No
             supervised_task("following KV events", agent.engine_events.run),
             supervised_task("the roster", agent.roster.run),
             supervised_task(
-                "releasing pins", lambda: agent.adopter.release_pins(agent.node.discovery, agent.node.transport.call)
+                "releasing pins", lambda: agent.adopter.follow_up(agent.node.discovery, agent.node.transport.call)
             ),
             supervised_task("copying sessions", agent.spiller.copy_sessions),
             *([] if settings.is_cache_node else [supervised_task("spilling", agent.spiller.run)]),

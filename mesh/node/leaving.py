@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class Leaving:
-    """`on_disk()`: the chunks on this node's disks, the last used first."""
+    """`held_chunks()`: all chunks of this node, in memory and on disks, the most valuable first."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Leaving:
         fetcher: Fetcher,
         adopter: Adopter,
         new_drain: Callable[[], Drain],
-        on_disk: Callable[[], list[Chunk]],
+        held_chunks: Callable[[], list[Chunk]],
     ) -> None:
         self.on_drained: Callable[[], None] = lambda: None
         """Called when ``kvmesh drain`` is done: the process is to end."""
@@ -42,7 +42,7 @@ class Leaving:
         self._fetcher = fetcher
         self._adopter = adopter
         self._new_drain = new_drain
-        self._on_disk = on_disk
+        self._held_chunks = held_chunks
         self._beginning = asyncio.Lock()
         self._running: tuple[Drain, asyncio.Task[None]] | None = None
 
@@ -59,13 +59,21 @@ class Leaving:
             asyncio.get_running_loop().call_later(POLL_S, self.on_drained)
         return drain.document()
 
+    @property
+    def has_drained(self) -> bool:
+        """Whether a drain has begun."""
+        return self._running is not None
+
     async def stop(self, within_s: float) -> None:
-        """Handle a stop signal: drain for at most `within_s` seconds."""
+        """Handle a stop signal: drain for at most `within_s` seconds, if a peer takes chunks."""
         self._adopter.is_stopping = True
-        if within_s > 0 and (self._running or self._store.order.chunks):
-            deadline = time.monotonic() + within_s
-            if running := await self._begin(within_s):
-                await asyncio.wait([running[1]], timeout=deadline + POLL_S - time.monotonic())
+        if within_s <= 0:
+            return
+
+        deadline = time.monotonic() + within_s
+        if running := await self._begin(within_s):
+            _, task = running
+            await asyncio.wait([task], timeout=deadline + POLL_S - time.monotonic())
 
     async def close(self) -> None:
         """End a drain that is under way."""
@@ -77,14 +85,19 @@ class Leaving:
     async def _begin(self, within_s: float) -> tuple[Drain, asyncio.Task[None]] | None:
         deadline = time.monotonic() + within_s
         async with self._beginning:
-            if self._running is None:
-                drain, was_stopping = self._new_drain(), self._adopter.is_stopping
-                self._adopter.is_stopping = True  # so two draining nodes do not pick each other
-                if await drain.find_peers(within_s):
-                    self._running = drain, asyncio.create_task(self._run(drain, deadline))
-                    self._running[1].add_done_callback(report_error)
-                else:
-                    self._adopter.is_stopping = was_stopping
+            if self._running is not None:
+                return self._running
+
+            drain = self._new_drain()
+            was_stopping = self._adopter.is_stopping
+            self._adopter.is_stopping = True  # so two draining nodes do not pick each other
+            if not await drain.find_peers(within_s):
+                self._adopter.is_stopping = was_stopping
+                return None
+
+            task = asyncio.create_task(self._run(drain, deadline))
+            task.add_done_callback(report_error)
+            self._running = drain, task
             return self._running
 
     async def _run(self, drain: Drain, deadline: float) -> None:
@@ -93,19 +106,24 @@ class Leaving:
         try:
             await self._adopter.stop()
             self._fetcher.is_closed = True
-            memory = self._store.hottest()
-            await drain.run([*memory, *(one for one in self._on_disk() if not self._store.get(one.key))], deadline)
+            await drain.run(self._held_chunks(), deadline)
         finally:
             asyncio.get_running_loop().call_later(REPORT_S, self.on_drained)
-        document = drain.document()
-        lost, late = document["lost"], " at the time limit" if document["timed_out"] else ""
-        log.log(
-            logging.WARNING if any(lost.values()) or late else logging.INFO,
-            "drained%s: %d chunks are on %d peers; %d were lost, and %d pins and %d retentions",
-            late,
-            sum(node["chunks"] for node in document["nodes"]),
-            len(document["nodes"]),
-            lost["chunks"],
-            lost["pinned"],
-            lost["kept"],
-        )
+            _log_result(drain.document())
+
+
+def _log_result(document: dict[str, Any]) -> None:
+    if not document["done"]:
+        return
+
+    lost = document["lost"]
+    log.log(
+        logging.WARNING if any(lost.values()) or document["timed_out"] else logging.INFO,
+        "drained%s: %d chunks are on %d peers; %d were lost, and %d pins and %d retentions",
+        " at the time limit" if document["timed_out"] else "",
+        sum(node["chunks"] for node in document["nodes"]),
+        len(document["nodes"]),
+        lost["chunks"],
+        lost["pinned"],
+        lost["kept"],
+    )

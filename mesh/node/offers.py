@@ -50,11 +50,21 @@ def facts_of(held: HeldChunks, chunks: Sequence[Chunk], receiver: Member | None)
 
 
 async def pull(
-    fetcher: Fetcher, directory: Directory, owner: Hashable, keys: Sequence[bytes], offer: AdoptQuery, deadline: float
+    fetcher: Fetcher,
+    directory: Directory,
+    owner: Hashable,
+    keys: Sequence[bytes],
+    offer: AdoptQuery,
+    deadline: float,
+    *,
+    is_transient: bool = False,
 ) -> None:
-    """Fetch `keys` from the node that offered them. `owner` must be registered with the store."""
+    """Fetch `keys` from the node that offered them. `owner` must be registered with the store. `is_transient`: see
+    `Chunk`."""
+    request = FetchRequest(offer.space_id, offer.chunk_bytes, 1, deadline, is_transient=is_transient)
     with directory.told(keys, [Run(offer.node, len(keys), "ram", 0)]):
-        flights = fetcher.fetch(owner, keys, FetchRequest(offer.space_id, offer.chunk_bytes, 1, deadline))
+        flights = fetcher.fetch(owner, keys, request)
+
     landed = asyncio.Event()
     try:
         for flight in flights.values():

@@ -34,6 +34,7 @@ from kvmesh.discovery.limits import FEATURES, SETS_FEATURE, SLOW_POLL_FEATURE
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import parse_quotas
 from kvmesh.node.addresses import address_towards, advertised_address, bind_address, join_host_port, watch_address
+from kvmesh.node.former_peers import FormerPeersFile
 from kvmesh.node.host import host_facts
 from kvmesh.protocol.queries import (
     CACHE_META,
@@ -224,6 +225,7 @@ async def open_node(
         if settings.is_cache_node:
             meta[CACHE_META] = str(settings.memory_bytes + sum(parse_disk(disk)[1] for disk in settings.disks))
     identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
+    peers_file = FormerPeersFile(settings.peers_file)
     node.discovery = Discovery(
         identity,
         node.transport.call,
@@ -232,7 +234,11 @@ async def open_node(
         gossip=node.gossip,
         map_entries=settings.map_entries,
         clock=time.monotonic,
+        former_peers=peers_file.names,
     )
+    stack.push_async_callback(peers_file.save, node.discovery)
+    stack.callback(supervised_task("saving the peers' names", lambda: peers_file.keep_saved(node.discovery)).cancel)
+
     local = None if open_local is None else open_local(node)
     node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
     node.is_whole = True

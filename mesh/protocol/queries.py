@@ -14,6 +14,7 @@ import msgspec
 from kvmesh.discovery.gossip.keys import Operation
 from kvmesh.discovery.gossip.wire.keyring import KEY_SIZES
 from kvmesh.discovery.limits import DESCRIPTION_BYTES_MAX, NAMESPACE_ID_BYTES
+from kvmesh.discovery.view import ViewGap
 from kvmesh.keys.namespace_set import RANKS_MAX, AttentionWindow
 from kvmesh.protocol.blobs import pack_keys
 from kvmesh.protocol.handover import HandoverId, PrefillEnd
@@ -281,7 +282,8 @@ class RosterAnswer(msgspec.Struct):
     members: list[KnownAgent] = []
     """The other agents of its membership."""
     is_joining: bool = False
-    """It has not reached the cluster of its seeds yet."""
+    """Its view of the cluster is not whole. Clients of release 0.3 and before read this instead of `view_gap`."""
+    view_gap: ViewGap | None = None
 
 
 class RelayQuery(_Query, frozen=True, tag="relay"):
@@ -303,7 +305,8 @@ class Referral(msgspec.Struct):
     """How many readers the chunks pass on their way."""
 
 
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+SECONDS_MAX: Final = 1e12
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 
 
 class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

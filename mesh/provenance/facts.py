@@ -27,6 +27,8 @@ from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import Labels
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
+from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+from kvmesh.turns import in_turns
 
 LABELLED_MAX: Final = 500_000
 """Pairs of a late label and a chunk, of some 150 bytes each. Beyond it the oldest labels are dropped."""
@@ -192,11 +194,14 @@ class Provenance:
         self.opening.add(str(file.path))
         version, lines = await file.read()
         if version == 1 and chunks is not None:  # version 1 lists all of a disk's labels; its records have none
-            self._table.add(chunks, 0, without=UNKNOWN)
+            async for keys in in_turns(list(chunks), LEARNED_AT_ONCE):
+                self._table.add(keys, 0, without=UNKNOWN)
+
         learned = 0
-        for fact in _facts(lines):
+        for fact in _in_pieces(_facts(lines)):
             self._learn(fact, labels_are_names=version == 1)
-            if (learned := learned + _weight(fact)) >= LEARNED_AT_ONCE:
+            learned += _weight(fact)
+            if learned >= LEARNED_AT_ONCE:
                 learned = 0
                 await asyncio.sleep(0)
         self.opening.discard(str(file.path))
@@ -271,6 +276,16 @@ def _facts(lines: Iterable[bytes]) -> Iterator[Fact]:
     for line in lines:
         with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
             yield _decoder.decode(line)
+
+
+def _in_pieces(facts: Iterable[Fact]) -> Iterator[Fact]:
+    """Split a label that has more chunks than a prompt: an unfinished purge may have left it with millions."""
+    for fact in facts:
+        if type(fact) is Labelled and len(fact.keys) > CHAIN_CHUNKS_MAX:
+            for start in range(0, len(fact.keys), CHAIN_CHUNKS_MAX):
+                yield Labelled(fact.label, fact.keys[start : start + CHAIN_CHUNKS_MAX])
+        else:
+            yield fact
 
 
 def _weight(fact: Fact) -> int:

@@ -9,20 +9,23 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 from difflib import get_close_matches
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import PurgeAnswer, PurgeQuery
 from kvmesh.provenance.facts import Origin, Provenance
+from kvmesh.store.chunk import Chunk
 from kvmesh.store.label_table import PENDING, SATURATED_BITS, label_set
 from kvmesh.tiers.held_chunks import HeldChunks
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
+from kvmesh.turns import in_turns
 
 READ_AT_ONCE: Final = 8192
-DELETED_AT_ONCE: Final = 256
+DELETED_AT_ONCE: Final = 512
 """Chunks in one turn of the loop: some milliseconds of work."""
 DELETE_S: Final = 1.5
 """After this time a delete step responds as busy, and the client repeats it."""
@@ -31,7 +34,6 @@ SAVE_S: Final = 2.0
 FENCE_S: Final = 60.0
 """A fence expires after this time without a step, because the purge's client is presumably gone."""
 
-T = TypeVar("T")
 Verdict = Callable[[bytes, bytes], bool | None]
 """Whether the purge matches a chunk, given its namespace id and key; None if this node cannot know."""
 
@@ -44,37 +46,65 @@ class TaggedPrompts(Protocol):
     def forget_if(self, tag: bytes, is_purged: Callable[[bytes, Sequence[bytes]], bool]) -> None: ...
 
 
+@dataclass(slots=True)
+class _Matches:
+    """The result of one scan of the node's chunks."""
+
+    sizes: dict[bytes, int] = field(default_factory=dict)
+    """By key."""
+    unattributed: int = 0
+
+
+@dataclass(slots=True)
+class _Deletion:
+    """A running delete of one selection, and its fence."""
+
+    query: PurgeQuery
+    verdict: Verdict
+    until_s: float
+    left: dict[bytes, int] = field(default_factory=dict)
+    """The sizes of the matches that its steps have not deleted yet, by key."""
+
+
 class NodePurger:
     """The purges of one node."""
 
     def __init__(self, held: HeldChunks, prompts: TaggedPrompts, tenant_names: Collection[str] = ()) -> None:
         self._prompts = prompts
-        self._held, self._facts, self._tenant_names = held, held.provenance, tenant_names
+        self._held = held
+        self._facts = held.provenance
+        self._tenant_names = tenant_names
         self._found: dict[str, list[bytes]] = {}
         """By label: the matching keys, which a client reads page by page."""
-        self._fences: dict[tuple[str, str, bytes], tuple[Verdict, float]] = {}
+        self._deletions: dict[tuple[str, str, bytes], _Deletion] = {}
 
     def unfenced(self, space_id: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
         """The prefix of `keys` that may be fetched: up to the first chunk that a running purge matches."""
-        for name, (verdict, until_s) in list(self._fences.items()):
-            if time.monotonic() > until_s:
-                del self._fences[name]
-            else:
-                keys = keys[: next((index for index, key in enumerate(keys) if verdict(space_id, key)), len(keys))]
+        for selection, deletion in list(self._deletions.items()):
+            if time.monotonic() > deletion.until_s:
+                del self._deletions[selection]
+                continue
+
+            fenced = (index for index, key in enumerate(keys) if deletion.verdict(space_id, key))
+            keys = keys[: next(fenced, len(keys))]
         return keys
 
     async def answer(self, query: PurgeQuery) -> PurgeAnswer:
         """Take one step, and wait until the disks have recorded it."""
-        held, facts = self._held, self._facts
-        away = [*facts.opening, *held.disks_away()]  # this step misses their chunks, even if they load meanwhile
-        found = await self._step(query)
-        if query.step not in ("find", "count"):
-            away += await held.confirm(syncs=query.step != "delete" and not held.is_erasing)
-            found.is_busy |= query.step != "delete" and held.is_erasing
+        held = self._held
+        away = [*self._facts.opening, *held.disks_away()]  # this step misses their chunks, even if they load meanwhile
+        answer = await self._step(query)
+
+        if query.step == "delete":
+            away += await held.confirm()
+        elif query.step not in ("find", "count"):
+            away += await held.confirm(syncs=not held.is_erasing)
+            answer.is_busy |= held.is_erasing
         if query.step == "forget":
-            away += await facts.flush(SAVE_S)
-        found.away = away
-        return found
+            away += await self._facts.flush(SAVE_S)
+
+        answer.away = away
+        return answer
 
     async def _step(self, query: PurgeQuery) -> PurgeAnswer:
         facts = self._facts
@@ -82,62 +112,119 @@ class NodePurger:
             case "find" if query.by == "label":
                 return PurgeAnswer(keys=pack_keys(await self._page(query.value, query.offset)))
             case "find":
-                served = [(one.name, one.model, one.revision) for one in facts.served]
-                return PurgeAnswer(served=served, models=list({one.model for one in facts.origins.values()}))
-            case "count" | "delete":
+                served = [(fact.name, fact.model, fact.revision) for fact in facts.served]
+                return PurgeAnswer(served=served, models=list({origin.model for origin in facts.origins.values()}))
+            case "count":
+                return await self._count(query)
+            case "delete":
                 return await self._delete(query)
             case "erase":
-                ended = ((query.by, query.value), (query.by, ""))
-                self._fences = {name: fence for name, fence in self._fences.items() if name[:2] not in ended}
+                self._end_fences(query)
                 self._held.erase_free()
             case "forget":
                 facts.forget(None if query.by == "all" else query.value)
         return PurgeAnswer()
 
+    def _end_fences(self, query: PurgeQuery) -> None:
+        for by, value, keys in list(self._deletions):
+            if by == query.by and value in (query.value, ""):
+                del self._deletions[by, value, keys]
+
     async def _page(self, label: str, offset: int) -> list[bytes]:
         """One page of the keys that have `label` on this node, or got it as a late label."""
         if not offset or label not in self._found:
-            sets, wanted, keys = self._held.retention.labels.sets, label_set(label), list[bytes]()
-            async for batch in _batches(list(sets), READ_AT_ONCE):
-                keys += [key for key in batch if (own := sets.get(key, 0)) & wanted == wanted or own & PENDING]
-            await self._held.peers.settle()
-            found = list[bytes]()
-            async for batch in _batches(keys, READ_AT_ONCE):
-                matches = [key for key in batch if sets.get(key, 0) & wanted == wanted]
-                if label:  # if a node is away, the next purge must find its copies after ours are gone
-                    self._facts.add_late(matches, label)
-                found += matches
-            self._found[label] = list(self._facts.late_labels.get(label, found))
-        if not (page := self._found[label][offset : offset + CHAIN_CHUNKS_MAX]):
+            self._found[label] = await self._find(label)
+
+        page = self._found[label][offset : offset + CHAIN_CHUNKS_MAX]
+        if not page:
             del self._found[label]
         return page
 
-    async def _delete(self, query: PurgeQuery) -> PurgeAnswer:
-        verdict = self._verdict(query)
-        if query.step == "delete":
-            self._fences[query.by, query.value, query.keys] = verdict, time.monotonic() + FENCE_S
-            await self._forget_prompts(query, verdict)
-        sizes: dict[bool | None, dict[bytes, int]] = {True: {}, False: {}, None: {}}
-        async for chunks in _batches(self._held.copies(), READ_AT_ONCE):
-            for chunk in chunks:
-                key = chunk.whole or chunk.key
-                if chunk.space_id and (is_meant := verdict(chunk.space_id, key)) is not False:  # scratch has no id
-                    sizes[is_meant][key] = chunk.size_bytes
-        answer, matches, ends_s = PurgeAnswer(unattributed=len(sizes[None])), sizes[True], time.monotonic() + DELETE_S
-        if query.step == "count" and not matches and not query.keys:
+    async def _find(self, label: str) -> list[bytes]:
+        sets = self._held.retention.labels.sets
+        wanted = label_set(label)
+
+        candidates: list[bytes] = []
+        async for keys in in_turns(list(sets), READ_AT_ONCE):
+            candidates += [key for key in keys if (labels := sets.get(key, 0)) & wanted == wanted or labels & PENDING]
+        await self._held.peers.settle()
+
+        found: list[bytes] = []
+        async for keys in in_turns(candidates, READ_AT_ONCE):
+            matches = [key for key in keys if sets.get(key, 0) & wanted == wanted]
+            if label:  # if a node is away, the next purge must find its copies after ours are gone
+                self._facts.add_late(matches, label)
+            found += matches
+        return list(self._facts.late_labels.get(label, found))
+
+    async def _count(self, query: PurgeQuery) -> PurgeAnswer:
+        matches = await self._scan(query, self._verdict(query))
+        answer = PurgeAnswer(unattributed=matches.unattributed)
+        if not matches.sizes and not query.keys:
             answer.similar = self._similar(query)
-        labels = self._held.retention.labels.sets if query.by == "label" else {}
-        async for keys in _batches(list(matches), DELETED_AT_ONCE):
-            shared = sum(labels.get(key, 0).bit_count() > SATURATED_BITS for key in keys)
-            if query.step == "delete":
-                if answer.chunks and time.monotonic() > ends_s:
-                    answer.is_busy = True
-                    break
-                self._held.delete(keys)
-            answer.chunks += len(keys)
-            answer.shared += shared
-            answer.size_bytes += sum(map(matches.__getitem__, keys))
+
+        async for keys in in_turns(list(matches.sizes), READ_AT_ONCE):
+            self._add_up(answer, query, {key: matches.sizes[key] for key in keys})
         return answer
+
+    async def _delete(self, query: PurgeQuery) -> PurgeAnswer:
+        """Delete matches for `DELETE_S`. The next step goes on with the same scan, so that a purge is linear. Only a
+        step that has made its own scan can tell that none is left."""
+        selection = query.by, query.value, query.keys
+        earlier = self._deletions.get(selection)
+        deletion = self._deletions[selection] = _Deletion(query, self._verdict(query), time.monotonic() + FENCE_S)
+
+        answer = PurgeAnswer()
+        if earlier is not None and earlier.left and earlier.query == query:
+            deletion.left = earlier.left
+            answer.is_busy = True
+        else:
+            await self._forget_prompts(query, deletion.verdict)
+            matches = await self._scan(query, deletion.verdict)
+            deletion.left = matches.sizes
+            answer.unattributed = matches.unattributed
+
+        ends_s = time.monotonic() + DELETE_S
+        while deletion.left:
+            if answer.chunks and time.monotonic() > ends_s:
+                answer.is_busy = True
+                break
+
+            sizes = dict(deletion.left.popitem() for _ in range(min(len(deletion.left), DELETED_AT_ONCE)))
+            self._add_up(answer, query, sizes)
+            self._held.delete(sizes)
+            await asyncio.sleep(0)
+        return answer
+
+    async def _scan(self, query: PurgeQuery, verdict: Verdict) -> _Matches:
+        sizes: dict[bytes, int] = {}
+        unattributed: set[bytes] = set()
+        async for chunks in in_turns(self._candidates(query), READ_AT_ONCE):
+            for chunk in chunks:
+                if not chunk.space_id:  # a client's scratch memory
+                    continue
+
+                key = chunk.whole or chunk.key
+                is_match = verdict(chunk.space_id, key)
+                if is_match:
+                    sizes[key] = chunk.size_bytes
+                elif is_match is None:
+                    unattributed.add(key)
+        return _Matches(sizes, len(unattributed))
+
+    def _candidates(self, query: PurgeQuery) -> list[Chunk]:
+        """A purge by label comes as many queries, each with a page of keys."""
+        if query.by == "label":
+            return self._held.copies_of(dict.fromkeys(unpack_keys(query.keys)))
+        return self._held.copies()
+
+    def _add_up(self, answer: PurgeAnswer, query: PurgeQuery, sizes: dict[bytes, int]) -> None:
+        """Count matches in `answer`, before they are deleted."""
+        answer.chunks += len(sizes)
+        answer.size_bytes += sum(sizes.values())
+        if query.by == "label":
+            sets = self._held.retention.labels.sets
+            answer.shared += sum(sets.get(key, 0).bit_count() > SATURATED_BITS for key in sizes)
 
     async def _forget_prompts(self, query: PurgeQuery, verdict: Verdict) -> None:
         """Delete the tags of the prompts that may match, also if their chunks are gone: a tag confirms a guessed
@@ -147,34 +234,36 @@ class NodePurger:
         def is_purged(space_id: bytes, keys: Sequence[bytes]) -> bool:
             return not listed.isdisjoint(keys) if query.by == "label" else verdict(space_id, b"") is not False
 
-        async for tags in _batches(self._prompts.tags(), DELETED_AT_ONCE):
+        async for tags in in_turns(self._prompts.tags(), DELETED_AT_ONCE):
             for tag in tags:
                 self._prompts.forget_if(tag, is_purged)
 
     def _similar(self, query: PurgeQuery) -> list[str]:
         """Tenants are known by name only from ``--quota``, and salts never."""
-        names = (
-            self._facts.shown.recent() if query.by == "label" else self._tenant_names if query.by == "tenant" else ()
-        )
-        folded = {name.casefold(): name for name in names}
-        return (
-            [] if query.value in names else [folded[one] for one in get_close_matches(query.value.casefold(), folded)]
-        )
+        names: Collection[str] = ()
+        if query.by == "label":
+            names = self._facts.shown.recent()
+        elif query.by == "tenant":
+            names = self._tenant_names
+        if query.value in names:
+            return []
+
+        by_folded = {name.casefold(): name for name in names}
+        return [by_folded[folded] for folded in get_close_matches(query.value.casefold(), by_folded)]
 
     def _verdict(self, query: PurgeQuery) -> Verdict:
-        doubt = query.unattributed or None
+        if_unknown = True if query.unattributed else None
         if query.by == "label":
-            listed, if_listed = set(unpack_keys(query.keys)), bool(query.value) or doubt
+            listed = set(unpack_keys(query.keys))
+            if_listed = True if query.value else if_unknown  # the empty label lists chunks with unknown labels
             return lambda _, key: key in listed and if_listed
-        of_space = functools.cache(lambda space_id: _matches(self._facts, space_id, query))
-        return lambda space_id, _: doubt if (is_meant := of_space(space_id)) is None else is_meant
 
+        @functools.cache
+        def of_space(space_id: bytes) -> bool | None:
+            is_match = _matches(self._facts, space_id, query)
+            return if_unknown if is_match is None else is_match
 
-async def _batches(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
-    for start in range(0, len(items), size):
-        if start:
-            await asyncio.sleep(0)
-        yield items[start : start + size]
+        return lambda space_id, _: of_space(space_id)
 
 
 def _matches(facts: Provenance, space_id: bytes, query: PurgeQuery) -> bool | None:

@@ -54,10 +54,14 @@ class Roster:
         """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
         for agent in query.gone:
             self._facts.knows(agent)
+
         members = self._note_members()
         saved = self._facts.agents
-        others = [one for one in members if one.name not in saved]
-        return RosterAnswer(list(saved.values()), others, self._discovery.is_joining)
+        others = [member for member in members if member.name not in saved]
+
+        gap = self._discovery.view_gap
+        is_open = gap is not None and not gap.is_closed_by({name for name, agent in saved.items() if agent.is_gone})
+        return RosterAnswer(list(saved.values()), others, is_open, gap)
 
     async def run(self) -> None:
         """Keep the roster up to date. Never returns."""

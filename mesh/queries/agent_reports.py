@@ -66,6 +66,7 @@ class AgentReports:
             tenants=self.local.tenants.largest(),
             spilled_chunks=store["spilled"],
             unspilled_chunks=store["unspilled"],
+            second_copy_bytes=store["second_copies_held_bytes"],
         )
 
     def inspect(self, chain: Sequence[bytes], label: str) -> dict[str, Any]:

@@ -115,7 +115,17 @@ class ClusterViews:
             "conflicts": conflicts,
             "join_refusal": self._discovery.join_refusal,
             "joining": self._discovery.is_joining,
+            "view_gap": self.view_gap(),
         }
+
+    def view_gap(self) -> str:
+        """Why this node may not see the whole cluster; empty if it does."""
+        gap = self._discovery.view_gap
+        return "" if gap is None else gap.reason
+
+    async def top_document(self) -> dict[str, Any]:
+        """The usage of all agents that this node sees."""
+        return await self.top.document() | {"view_gap": self.view_gap()}
 
     async def nodes_and_engines(self) -> dict[str, Any]:
         """`nodes`, with the engines of each agent that responds."""
@@ -148,8 +158,10 @@ class ClusterViews:
         examples = {_kind(text): example for text, example in cluster.described().values()}
         lacking = [example for kind, example in examples.items() if kind not in listed][:KINDS_LISTED_MAX]
         spaces += cluster.summary(set(lacking) - {space.namespace_id for space in spaces}).namespaces
+        view_gap = self.view_gap()
         return {
-            "complete": summary.complete,
+            "complete": summary.complete and not view_gap,
+            "view_gap": view_gap,
             "entries": summary.entries,
             "missing": self._discovery.missing(),
             "labels": [] if self._local is None else self._local.labels.summary(),

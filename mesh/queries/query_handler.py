@@ -64,7 +64,7 @@ class QueryHandler:
             case queries.RouteQuery():
                 return _later(partial(views.route.answer, query))
             case queries.TopQuery():
-                return _later(views.top.document)
+                return _later(views.top_document)
             case queries.PeersRateQuery():
                 return _later(partial(views.peers_rate, query.space_id))
             case queries.LoadQuery():

@@ -127,6 +127,8 @@ class NodeUsage(msgspec.Struct):
     """Taken by cache nodes."""
     unspilled_chunks: int = 0
     """Last copies that were evicted before a cache node took them."""
+    second_copy_bytes: int = 0
+    """The part of `held_bytes` that is second copies of other nodes' sessions."""
 
 
 class Usage:

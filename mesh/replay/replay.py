@@ -158,7 +158,8 @@ class Node:
         self.is_receiving = False
         """A cache node takes a spill."""
         shares = machine.quotas and TenantShares(machine.quotas, lambda space_id: space_id.rstrip(b"\0").decode())
-        order = Eviction(clock, cluster.memory_mask).limit(shares, capacity_bytes)
+        order = Eviction(clock, cluster.memory_mask)
+        order.set_quotas(shares, capacity_bytes)
         self.store = Store(capacity_bytes, on_admit=admitted, on_evict=evicted, order=order)
         self.table = table
         self.waiting: deque[Job] = deque()

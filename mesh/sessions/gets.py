@@ -51,7 +51,7 @@ def lease_local(store: Store, lease: ClientLease, keys: Sequence[bytes], part: S
         return store.lease_all(lease, keys, now)
     found = (store.lease(lease, key, now) or store.lease(lease, part_key(key, part), now) for key in keys)
     chunks = [chunk for chunk in found if chunk is not None]
-    store.touch_piece([chunk.key for chunk in chunks])
+    store.touch_piece([chunk.key for chunk in chunks], is_hit=True)
     return chunks
 
 
@@ -270,7 +270,7 @@ class PendingGet(msgspec.Struct, eq=False):
             )
         )
         # In the order in which the chunks landed, the front would be evicted first.
-        self.store.touch_piece([chunk.key for chunk in self.chunks])
+        self.store.touch_piece([chunk.key for chunk in self.chunks], is_hit=True)
 
     def _end(self) -> None:
         self._is_over = True

@@ -19,8 +19,8 @@ class ReserveRefusal(enum.IntEnum):
     """There is no room: the rest of the arena is leased, pinned or reserved."""
 
 
-class Chunk(msgspec.Struct, eq=False):
-    """One chunk, reserved or held."""
+class Chunk(msgspec.Struct, eq=False, gc=False):
+    """One chunk, reserved or held. There may be millions, so the garbage collector does not track them."""
 
     key: bytes
     space_id: bytes
@@ -57,6 +57,12 @@ class Chunk(msgspec.Struct, eq=False):
     place: int = 0
     """Equal for the chunks of all shards and kinds of layers at one position of a prompt, which are useful only
     together. 0: unknown."""
+    followers: int = 0
+    """How many held chunks have it as their parent."""
+    is_transient: bool = False
+    """It passes through memory to or from a disk, which has its whole chain. So it may go before its continuation."""
+    record: int = 0
+    """On a disk: the number of its record."""
 
     @property
     def is_evictable(self) -> bool:

@@ -15,13 +15,12 @@ No I/O. Runs on the agent's loop, and in `kvmesh replay`.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.order import EvictionOrder
 
 LOOKED_AT_MAX: Final = 16
 """Candidates for one eviction."""
@@ -29,21 +28,19 @@ READER_SHOWS_S: Final = 60.0
 """If the cluster index shows no new holder this long after a read, the chunk returns to its usual place."""
 
 
-class DuplicatesFirst:
-    """Wraps the order `inner`. `holders(key)`: the live nodes that have a chunk in memory, one bit for each."""
+class Duplicates:
+    """The duplicates among `chunks`. `holders(key)`: the live nodes that have a chunk in memory, one bit for each.
+    Without it there are none."""
 
     def __init__(
-        self,
-        inner: EvictionOrder,
-        chunks: Mapping[bytes, Chunk],
-        followers: Counter[bytes],
-        holders: Callable[[bytes], int],
-        clock: Callable[[], float],
+        self, chunks: Mapping[bytes, Chunk], holders: Callable[[bytes], int] | None, clock: Callable[[], float]
     ) -> None:
-        self.inner, self._chunks, self._followers, self._clock = inner, chunks, followers, clock
         self.evicted = 0
         """Duplicates that were evicted early."""
-        self._holders = holders
+        self._chunks = chunks
+        self._has_peers = holders is not None
+        self._holders = holders or (lambda _key: 0)
+        self._clock = clock
         self._peer_reads: dict[bytes, tuple[int, float]] = {}
         """By key: its holders when a peer last read it, and when that was."""
         self._ends: OrderedDict[bytes, None] = OrderedDict()
@@ -54,12 +51,16 @@ class DuplicatesFirst:
     def read_by_peer(self, key: bytes) -> None:
         """Record a peer's read of a held chunk, which makes it and its unbranched continuation candidates."""
         now = self._clock()
-        while True:
-            self._peer_reads[key] = self._holders(key), now
-            if not self._followers[key]:
-                self._ends[key] = None
-            if self._followers[key] != 1 or (key := self._next.get(key, key)) in self._peer_reads:
+        chunk = self._chunks.get(key)
+        while chunk is not None:
+            self._peer_reads[chunk.key] = self._holders(chunk.key), now
+            if not chunk.followers:
+                self._ends[chunk.key] = None
+
+            next_key = self._next.get(chunk.key, chunk.key)
+            if chunk.followers != 1 or next_key in self._peer_reads:
                 return
+            chunk = self._chunks.get(next_key)
 
     def forget_readers(self) -> None:
         """Drop all candidates, because a node that the cluster index still shows is about to leave."""
@@ -67,48 +68,63 @@ class DuplicatesFirst:
         self._ends.clear()
 
     def add(self, chunk: Chunk) -> None:
-        self.inner.add(chunk)
-        self._next[chunk.parent] = chunk.key
+        """A chunk is admitted."""
+        if self._has_peers:
+            self._next[chunk.parent] = chunk.key
 
     def remove(self, chunk: Chunk) -> None:
-        self.inner.remove(chunk)
+        """A chunk is gone. If it went as a duplicate, its parent is the next candidate."""
         if self._next.get(chunk.parent) == chunk.key:
             del self._next[chunk.parent]
+        if not self._peer_reads:
+            return
+
+        parent = self._chunks.get(chunk.parent)
         if chunk.is_duplicate and chunk.key in self._peer_reads:
             self.evicted += 1
-            (before, read_s), parent = self._peer_reads[chunk.key], self._chunks.get(chunk.parent)
+            holders_before, read_s = self._peer_reads[chunk.key]
             if parent is not None and parent.used_s <= read_s:
-                self._peer_reads.setdefault(parent.key, (before | ~self._holders(chunk.key), read_s))
+                # Only the new holders of this chunk count as new holders of its parent.
+                self._peer_reads.setdefault(parent.key, (holders_before | ~self._holders(chunk.key), read_s))
+
         self._forget([chunk.key])
-        if chunk.parent in self._peer_reads and not self._followers[chunk.parent]:
-            self._ends[chunk.parent] = None
-            self._ends.move_to_end(chunk.parent, last=False)
+        if parent is not None and not parent.followers and parent.key in self._peer_reads:
+            self._ends[parent.key] = None
+            self._ends.move_to_end(parent.key, last=False)
 
     def used(self, chunks: Sequence[Chunk]) -> None:
+        """These chunks were used on this node, so they are not evicted early."""
         if self._peer_reads:
             self._forget(self._peer_reads.keys() & [chunk.key for chunk in chunks])
-        self.inner.used(chunks)
+
+    def has_other_holder(self, key: bytes) -> bool:
+        """Whether another live node has the chunk in memory."""
+        return bool(self._holders(key))
 
     def is_duplicate(self, chunk: Chunk) -> bool:
         """Whether the cluster index shows a new holder since a peer has read the chunk."""
-        return chunk.key in self._peer_reads and bool(self._holders(chunk.key) & ~self._peer_reads[chunk.key][0])
+        if chunk.key not in self._peer_reads:
+            return False
+        holders_before, _ = self._peer_reads[chunk.key]
+        return bool(self._holders(chunk.key) & ~holders_before)
 
     def victims(self) -> Iterator[Chunk]:
-        """The duplicates, and then all chunks."""
-        for key in [*islice(self._ends, LOOKED_AT_MAX)]:
+        """Some of the duplicates, each chain from its end."""
+        for key in list(islice(self._ends, LOOKED_AT_MAX)):
             end = self._chunks[key]
-            if self._followers[key] or end.pinned or end.is_kept:
+            _, read_s = self._peer_reads[key]
+
+            if end.followers or end.pinned or end.is_kept:
                 self._forget([key])
             elif not (end.leases or end.copies) and self.is_duplicate(end):
                 yield from self._unbranched(end)
-            elif self._clock() - self._peer_reads[key][1] > READER_SHOWS_S:
+            elif self._clock() - read_s > READER_SHOWS_S:
                 self._forget([key])
             else:
                 self._ends.move_to_end(key)
-        yield from self.inner.victims()
 
     def _unbranched(self, chunk: Chunk | None) -> Iterator[Chunk]:
-        while chunk is not None and self._followers[chunk.key] <= 1 and self.is_duplicate(chunk):
+        while chunk is not None and chunk.followers <= 1 and self.is_duplicate(chunk):
             yield chunk
             chunk = self._chunks.get(chunk.parent)
 

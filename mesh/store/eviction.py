@@ -1,14 +1,17 @@
 """The one answer to "what is evicted next", for eviction itself, spills, drains and offloading to disks.
 
 1. chunks that were demoted, as by ``keep_s: 0``;
-2. second copies of sessions (`kvmesh.node.spill`), after any chunks that have been idle for `IDLE_S`;
+2. if there are second copies of sessions (`kvmesh.node.spill`): chunks that have been idle for `IDLE_S`, then those
+   copies;
 3. duplicates that a peer has fetched (`duplicates`), in memory;
-4. chunks of tenants over their quota (`quotas`);
+4. under quotas: idle chunks, then those of tenants over their quota (`quotas`);
 5. all others, by the policy (`order`).
 
-A use of a chunk is a use of its prefix, which so is evicted after it. A long prompt is saved and loaded in hundreds of
-pieces, and walking its prefix for each would be quadratic. So `piece_used` defers the walk, at most until a search for
-victims meets a chunk that is colder than its continuation.
+Pinned and retained chunks are in none of these lists, so no search for victims passes over them, however many there
+are. A prefix is evicted only after its continuations (`victim_search`).
+
+A use of a chunk is a use of its prefix. A long prompt is saved and loaded in hundreds of pieces, and walking its prefix
+for each would be quadratic. So `piece_used` defers that walk.
 
 Knows no memory or owners. Runs on the agent's loop, and in `kvmesh replay`.
 """
@@ -17,79 +20,169 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final
 
 from kvmesh.store import order
+from kvmesh.store.chains import Chains
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.duplicates import DuplicatesFirst
-from kvmesh.store.quotas import IDLE_S, QuotaOrder, TenantShares
+from kvmesh.store.duplicates import Duplicates
+from kvmesh.store.quotas import TenantOrders, TenantShares
+from kvmesh.store.victim_search import VictimSearch
 
-WALKED_MAX: Final = 32
-"""How many chunks before a piece are marked as used at once."""
+IDLE_S: Final = 3600.0
+"""A chunk that was not used for this long is unlikely to be used again."""
 DEFERRED_S_MAX: Final = 30.0
-"""How long the rest of its prefix may go on showing an earlier last use."""
+"""How long the prefix of a piece may go on showing an earlier last use."""
 
 
 class Eviction:
-    """The held chunks of one store. `clock` is for `Chunk.used_s`. `holders`: see `DuplicatesFirst`."""
+    """The held chunks of one store. `clock` is for `Chunk.used_s`. `holders`: see `Duplicates`; a disk has none."""
 
-    def __init__(self, clock: Callable[[], float] = float, holders: Callable[[bytes], int] = lambda _key: 0) -> None:
-        self.chunks: dict[bytes, Chunk] = {}
-        self.followers: Counter[bytes] = Counter()
-        """By key: how many held chunks have it as their parent."""
-        self.quotas: QuotaOrder | None = None
+    def __init__(self, clock: Callable[[], float] = lambda: 0.0, holders: Callable[[bytes], int] | None = None) -> None:
+        self._chains = Chains()
+        self.chunks = self._chains.chunks
+        self.followers = self._chains.followers
+        self.quotas: TenantOrders | None = None
+        self.duplicates = Duplicates(self.chunks, holders, clock)
         self.second_copies: OrderedDict[Chunk, None] = OrderedDict()
-        """A use ends this state."""
+        """Copies of sessions that another node serves. A use makes them ordinary chunks."""
+        self.second_copy_bytes = 0
+
+        self._clock = clock
+        self._policy = order.new_order()
+        self._by_age = self._policy if type(self._policy) is order.LruOrder else order.LruOrder()
+        """The rule for idle chunks needs their order by last use, whatever the policy is."""
+        self._orders = list(dict.fromkeys([self._policy, self._by_age]))
+
+        self._protected: dict[Chunk, None] = {}
+        """Pinned and retained chunks, which the orders do not have."""
         self._demoted: OrderedDict[Chunk, None] = OrderedDict()
+        self._held_back: dict[Chunk, None] = {}
+        """Chunks that would have been evicted already, but for their continuations."""
+        self._overdue: OrderedDict[Chunk, None] = OrderedDict()
+        """Chunks whose turn has passed while a continuation, a pin or a retention held them back."""
         self._deferred: dict[bytes, float] = {}
         """The ends of chains whose prefixes have yet to be marked as used, and since when; the last used last."""
-        self._clock, self._policy = clock, order.new_order()
-        self.duplicates = DuplicatesFirst(self._policy, self.chunks, self.followers, holders, clock)
 
-    def limit(self, shares: TenantShares | None, capacity_bytes: int) -> Eviction:
-        """Set the quotas, if there are any, and assign the held chunks to their tenants anew. Returns this object."""
+    def set_quotas(self, shares: TenantShares | None, capacity_bytes: int) -> None:
+        """Give an empty store its quotas, if there are any."""
+        assert not self.chunks
         if shares is not None:
-            self.quotas = self.duplicates.inner = QuotaOrder(self._policy, shares, capacity_bytes, self._clock)
-        return self
+            self.quotas = TenantOrders(shares, capacity_bytes)
 
-    def add(self, chunk: Chunk) -> None:
-        """A chunk is admitted."""
-        self.chunks[chunk.key], chunk.used_s = chunk, self._clock()
-        self.followers[chunk.parent] += 1
+    # --- changes ---------------------------------------------------------------------------------------------------
+    def rank_ahead(self, chunks: Iterable[Chunk]) -> None:
+        """Give the policy chunks that will be added later, the coldest first. Nothing may be evicted until then."""
+        for chunk in chunks:
+            for ranking in self._orders:
+                ranking.add(chunk)
+
+    def add(self, chunk: Chunk, *, is_ranked: bool = False) -> None:
+        """A chunk is admitted. It counts as used now, unless it has a time of its last use. `is_ranked`: by
+        `rank_ahead`."""
+        chunk.used_s = chunk.used_s or self._clock()
+        self._chains.add(chunk)
         self.duplicates.add(chunk)
+
+        if not is_ranked:
+            for ranking in self._orders:
+                ranking.add(chunk)
+        if self.quotas is not None:
+            self.quotas.assign(chunk)
+            self.quotas.owners[chunk].order.add(chunk)
 
     def remove(self, chunk: Chunk) -> None:
         """A chunk is gone."""
-        del self.chunks[chunk.key]
-        if others := self.followers.pop(chunk.parent) - 1:
-            self.followers[chunk.parent] = others
-        self._demoted.pop(chunk, None)
-        self.second_copies.pop(chunk, None)
+        if chunk in self._protected:
+            del self._protected[chunk]
+        else:
+            self._unrank(chunk)
+
+        if self.quotas is not None:
+            self.quotas.release(chunk)
+        self._chains.remove(chunk)
         self.duplicates.remove(chunk)
 
-    def used(self, keys: Iterable[bytes]) -> None:
-        """These chunks were used, and so their prefixes. Some may not be held."""
-        chunks = self._with_prefixes(keys)
-        self._use(chunks)
+        parent = self.chunks.get(chunk.parent) if self._held_back else None
+        if parent is not None and parent in self._held_back and not parent.followers:
+            del self._held_back[parent]
+            self._overdue[parent] = None
+            self._overdue.move_to_end(parent, last=False)
+
+    def update_protection(self, chunk: Chunk) -> None:
+        """The pin or the retention of a held chunk may have begun or ended."""
+        is_protected = chunk.pinned or chunk.is_kept
+        if is_protected == (chunk in self._protected):
+            return
+        if is_protected:
+            self._unrank(chunk)
+            self._protected[chunk] = None
+            return
+
+        del self._protected[chunk]
+        oldest = next(self._by_age.victims(), None)
+        if oldest is not None and chunk.used_s < oldest.used_s:
+            self._overdue[chunk] = None
+        self._rank(chunk)
+
+    def update_tenants(self, chunks: Iterable[Chunk]) -> None:
+        """Assign held chunks, the coldest first, to their tenants anew: those were not known at their admission."""
+        if self.quotas is not None:
+            for chunk in chunks:
+                self.quotas.reassign(chunk, is_ranked=chunk not in self._protected)
+
+    def demote(self, keys: Sequence[bytes]) -> None:
+        """Evict these held chunks before all others, in the given order."""
+        self.settle()
+        for key in reversed(keys):
+            chunk = self.chunks[key]
+            chunk.used_s = -math.inf
+            if chunk not in self._protected:
+                self._demoted[chunk] = None
+                self._demoted.move_to_end(chunk, last=False)
+
+    def mark_second_copies(self, chunks: Iterable[Chunk]) -> None:
+        """Evict these held chunks early, in the given order, unless they are used first."""
+        for chunk in chunks:
+            if chunk not in self.second_copies and chunk not in self._protected:
+                self.second_copies[chunk] = None
+                self.second_copy_bytes += chunk.size_bytes
+
+    def unmark_second_copies(self, chunks: Iterable[Chunk]) -> None:
+        """Make those of these chunks that are second copies ordinary chunks."""
+        for chunk in chunks:
+            if chunk in self.second_copies:
+                del self.second_copies[chunk]
+                self.second_copy_bytes -= chunk.size_bytes
+
+    def sort(self) -> None:
+        """Replay the last use of each chunk to the policy, after `Chunk.used_s` was set from outside."""
+        self.settle()
+        self._report_use(sorted(self._by_age.victims(), key=attrgetter("used_s")), is_hit=False)
+
+    # --- uses ------------------------------------------------------------------------------------------------------
+    def used(self, keys: Iterable[bytes], *, is_hit: bool = False) -> None:
+        """These chunks were used, and so their prefixes. Some may not be held. `is_hit`: see `EvictionOrder.used`."""
+        chunks = self._chains.with_prefixes(keys)
+        self._use(chunks, is_hit=is_hit)
         self._take_deferred(chunks)
 
-    def piece_used(self, keys: Sequence[bytes]) -> None:
+    def piece_used(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
         """As `used`, for a piece of a chain, in a time that does not depend on the length of its prefix."""
-        cut: list[Chunk] = []
-        chunks = self._with_prefixes(keys, set(keys), cut)
-        self._use(chunks)
+        chunks, is_cut = self._chains.with_near_prefixes(keys, set(keys))
+        self._use(chunks, is_hit=is_hit)
 
         since_s = self._take_deferred(chunks)
-        if cut:
+        if is_cut:
             parents = {chunk.parent for chunk in chunks}
             self._deferred.update((chunk.key, since_s) for chunk in chunks if chunk.key not in parents)
 
     def read(self, chain: Sequence[Chunk]) -> None:
         """As `piece_used`, for the chunks of one get in prompt order. This is on the path of every local hit."""
-        self._use([chunk for chunk in reversed(chain) if not chunk.doomed])
+        self._use([chunk for chunk in reversed(chain) if not chunk.doomed], is_hit=True)
         if chain and chain[0].parent in self.chunks:
             self.piece_used([chain[0].parent])
 
@@ -98,132 +191,124 @@ class Eviction:
         if not self._deferred or self._clock() - min(self._deferred.values()) < age_s:
             return
 
-        ends, self._deferred = self._deferred, {}
-        chunks = self._with_prefixes(reversed(ends))
+        chunks = self._chains.with_prefixes(reversed(self._deferred))
+        self._deferred = {}
         self._mark_used(chunks)
-        self.duplicates.inner.used(chunks)  # a peer's read since then still counts
+        self._report_use(chunks, is_hit=False)  # not to `duplicates`: a peer's read since then still counts
 
-    def demote(self, keys: Sequence[bytes]) -> None:
-        """Evict these held chunks before all others, in the given order."""
-        self.settle()
-        for chunk in map(self.chunks.__getitem__, reversed(keys)):
-            self._demoted[chunk], chunk.used_s = None, -math.inf
-            self._demoted.move_to_end(chunk, last=False)
-
-    def sort(self) -> None:
-        """Replay the last use of each chunk to the policy, after `Chunk.used_s` was set from outside."""
-        self.settle()
-        self.duplicates.inner.used(sorted(self._policy.victims(), key=attrgetter("used_s")))
-
+    # --- the order -------------------------------------------------------------------------------------------------
     def hottest(self) -> list[Chunk]:
         """All chunks, the most valuable first, regardless of duplicates and quotas."""
         self.settle()
-        return [*dict.fromkeys((*self._demoted, *self.second_copies, *self._policy.victims()))][::-1]
+        protected = sorted(self._protected, key=attrgetter("used_s"))
+        ranking = itertools.chain(self._demoted, self.second_copies, self._overdue, self._policy.victims(), protected)
+        return list(reversed(dict.fromkeys(ranking)))
 
     def is_idle(self, chunk: Chunk) -> bool:
         """Whether a chunk is unlikely to be used again."""
         return self._clock() - chunk.used_s >= IDLE_S
 
-    def victims(
-        self, prefix_end: bytes = b"", places: Container[int] = (), spared: list[bytes] | None = None
-    ) -> Iterator[Chunk]:
-        """The coming victims. Chunks that are leased, pinned or kept stay, as do `prefix_end`, those at `places`
-        (`Chunk.place`), and the prefixes of all these. `spared` gets the keys that were passed over."""
-        spared, needed, listed = [] if spared is None else spared, set[bytes](), set[Chunk]()
+    def is_spare_copy(self, chunk: Chunk) -> bool:
+        """Whether a chunk is a second copy whose original is still in another node's memory."""
+        return chunk in self.second_copies and self.duplicates.has_other_holder(chunk.key)
 
-        def spare(key: bytes) -> None:
-            spared.append(key)
-            list(lineage(self.chunks, key, needed))
-
-        for chunk in self._coldest_first():
-            if chunk.copies or chunk.key in needed or chunk in listed:  # being copied is no use
-                continue
-            if not chunk.is_evictable or (chunk.place and chunk.place in places):
-                spare(chunk.key)
-                continue
-            if prefix_end not in needed and (chunk.key == prefix_end or self.followers[chunk.key]):
-                spare(prefix_end)  # only such a chunk can be in that prefix
-            if chunk.key not in needed:
-                listed.add(chunk)
-                yield chunk
+    def victims(self, prefix_end: bytes = b"", *, looked_at_max: int | None = None) -> Iterator[Chunk]:
+        """The coming victims, without `prefix_end` and its prefix. `looked_at_max` bounds the chunks that are listed
+        or passed over."""
+        ranking = itertools.islice(self._ranking(), looked_at_max)
+        return VictimSearch(self.chunks, self._held_back, prefix_end, ()).victims(ranking)
 
     def victim(self, prefix_end: bytes, places: Container[int] = ()) -> Chunk | None:
-        """The first of `victims`. Those that it passes over count as used, so that later searches are short."""
-        spared: list[bytes] = []
-        if (chunk := next(self.victims(prefix_end, places, spared), None)) is not None:
-            chunk.is_duplicate = self.duplicates.is_duplicate(chunk)
-            if spared:
-                self.used(spared[::-1])
-        return chunk
+        """The next victim, as in `victims`; chunks at `places` (`Chunk.place`) stay too. The chunks that it passes over
+        are ranked anew, so that later searches are short."""
+        search = VictimSearch(self.chunks, self._held_back, prefix_end, places)
+        victim = next(search.victims(self._ranking()), None)
+        if victim is None:
+            return None
 
-    def _coldest_first(self) -> Iterator[Chunk]:
-        """All chunks in the order of their eviction, some more than once."""
-        followers_met: Counter[bytes] = Counter()
-        for chunk in self._in_order():
-            if self._deferred and self.followers[chunk.key] > followers_met[chunk.key]:
-                break
-            followers_met[chunk.parent] += 1
-            yield chunk
-        else:
-            return
+        victim.is_duplicate = self.duplicates.is_duplicate(victim)
+        if search.waiting:
+            self._hold_back(list(search.waiting))
+        if search.spared:
+            self.used(search.spared[::-1])
+        return victim
 
-        self.settle()
-        yield from self._in_order()
+    # --- inside ----------------------------------------------------------------------------------------------------
+    def _ranking(self) -> Iterator[Chunk]:
+        """All chunks that are not protected, in the order at the top of this module; some more than once."""
+        yield from self._demoted
+        if self.second_copies:
+            yield from self._idle()
+            yield from self.second_copies
 
-    def _in_order(self) -> Iterator[Chunk]:
-        idle = itertools.takewhile(self.is_idle, self._policy.victims()) if self.second_copies else ()
-        return itertools.chain(self._demoted, idle, self.second_copies, self.duplicates.victims())
+        yield from self.duplicates.victims()
+        if self.quotas is not None:
+            yield from self._idle()  # otherwise a tenant that has left would keep its share for ever
+            yield from self.quotas.victims()
+
+        yield from self._overdue
+        yield from self._policy.victims()
+
+    def _idle(self) -> Iterator[Chunk]:
+        yield from itertools.takewhile(self.is_idle, self._overdue)
+        yield from itertools.takewhile(self.is_idle, self._by_age.victims())
+
+    def _hold_back(self, chunks: Sequence[Chunk]) -> None:
+        """Move chunks that wait for their continuations out of the way of later searches."""
+        self._report_use(chunks, is_hit=False)
+        self._end_priority(chunks)
+        self._held_back.update(dict.fromkeys(chunks))
+
+    def _rank(self, chunk: Chunk) -> None:
+        for ranking in self._orders:
+            ranking.add(chunk)
+        if self.quotas is not None:
+            self.quotas.owners[chunk].order.add(chunk)
+
+    def _unrank(self, chunk: Chunk) -> None:
+        for ranking in self._orders:
+            ranking.remove(chunk)
+        if self.quotas is not None:
+            self.quotas.owners[chunk].order.remove(chunk)
+
+        self._demoted.pop(chunk, None)
+        self._held_back.pop(chunk, None)
+        self._overdue.pop(chunk, None)
+        if self.second_copies:
+            self.unmark_second_copies([chunk])
 
     def _take_deferred(self, chunks: Sequence[Chunk]) -> float:
         """Forget the deferred uses of these chunks. Returns the time of the oldest, or else the current time."""
         now = self._clock()
-        times = [self._deferred.pop(chunk.key, now) for chunk in chunks] if self._deferred else []
-        return min(times, default=now)
+        if not self._deferred:
+            return now
+        return min((self._deferred.pop(chunk.key, now) for chunk in chunks), default=now)
 
-    def _with_prefixes(
-        self, keys: Iterable[bytes], piece: Container[bytes] = (), cut: list[Chunk] | None = None
-    ) -> list[Chunk]:
-        """The held chunks of `keys` and their prefixes, each before its parent. If `cut` is given, a walk along a
-        prefix ends after `WALKED_MAX` chunks that are not in `piece`, and `cut` gets its last chunk."""
-        met: set[bytes] = set()
-        found: list[Chunk] = []
-        for key in keys:
-            if key in met or (chunk := self.chunks.get(key)) is None:
-                continue
-            if chunk.parent in met:  # the usual case, for keys in prompt order
-                met.add(key)
-                found.append(chunk)
-                continue
-
-            line, walked = [], 0
-            for before in lineage(self.chunks, key, met):
-                line.append(before)
-                walked += before.key not in piece
-                if cut is not None and walked > WALKED_MAX:
-                    cut.append(before)
-                    break
-            found += reversed(line)
-
-        found.reverse()
-        return found
-
-    def _use(self, chunks: Sequence[Chunk]) -> None:
+    def _use(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
         self._mark_used(chunks)
         self.duplicates.used(chunks)
+        self._report_use(chunks, is_hit=is_hit)
 
     def _mark_used(self, chunks: Sequence[Chunk]) -> None:
         now = self._clock()
         for chunk in chunks:
             chunk.used_s = now
-        for early in filter(None, (self._demoted, self.second_copies)):
+
+        self._end_priority(chunks)
+        if self.second_copies:
+            self.unmark_second_copies(chunks)
+
+    def _end_priority(self, chunks: Sequence[Chunk]) -> None:
+        """Take chunks out of the lists that go before the policy's."""
+        for early in filter(None, (self._demoted, self._held_back, self._overdue)):
             for chunk in chunks:
                 early.pop(chunk, None)
 
+    def _report_use(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
+        if self._protected:
+            chunks = [chunk for chunk in chunks if chunk not in self._protected]
 
-def lineage(chunks: Mapping[bytes, Chunk], key: bytes, met: set[bytes]) -> Iterator[Chunk]:
-    """The chunk `key` and its prefix, backwards, up to a chunk that is missing or in `met`. Adds their keys to `met`,
-    since client-chosen keys may form a cycle."""
-    while key not in met and (chunk := chunks.get(key)) is not None:
-        met.add(key)
-        yield chunk
-        key = chunk.parent
+        for ranking in self._orders:
+            ranking.used(chunks, is_hit=is_hit)
+        if self.quotas is not None:
+            self.quotas.used(chunks, is_hit=is_hit)

@@ -1,18 +1,27 @@
-"""The free bytes of the arena: best fit with coalescing, over plain numbers.
+"""The free bytes of the arena or of a disk: best fit with coalescing, over plain numbers.
 
 The chunks of a namespace have one size. So the next put takes exactly the extent that an eviction has freed: best fit
 finds it, and there is hardly any fragmentation. Neighbouring holes are merged at once, so a larger chunk can take the
 place of many small ones.
 
-Knows numbers only: no memory, no keys. Runs on the agent's loop.
+Only the holes are recorded, since the chunks know their own extents. Knows no memory and no keys. Runs on the agent's
+loop.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from kvmesh.limits import EXTENT_ALIGNMENT_BYTES
+
+
+class Extent(NamedTuple):
+    """A range of bytes."""
+
+    offset: int
+    size_bytes: int
 
 
 def page_aligned(size_bytes: int) -> int:
@@ -25,92 +34,96 @@ class ExtentAllocator:
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity_bytes = capacity_bytes // EXTENT_ALIGNMENT_BYTES * EXTENT_ALIGNMENT_BYTES
-        self.free_bytes = self.capacity_bytes
-        self._used: dict[int, int] = {}  # offset -> size
-        self._free: dict[int, int] = {}  # offset -> size
-        self._free_ends: dict[int, int] = {}  # end -> offset, to find the hole on the left
-        self._sizes: list[tuple[int, int]] = []  # (size, offset), sorted
+        self.free_bytes = 0
+        self._size_at: dict[int, int] = {}
+        """The size of each hole, by its offset."""
+        self._offset_before: dict[int, int] = {}
+        """The offset of each hole, by its end."""
+        self._offsets_of_size: dict[int, dict[int, None]] = {}
+        self._sizes: list[int] = []
+        """The different sizes of holes, ascending. A purge may leave a million holes, but few sizes."""
         if self.capacity_bytes:
             self._add_hole(0, self.capacity_bytes)
 
     def allocate(self, size_bytes: int) -> int | None:
         """The offset of a new extent of at least `size_bytes`; None if no hole is large enough."""
         assert size_bytes > 0
-        need = page_aligned(size_bytes)
-        at = bisect_left(self._sizes, (need, 0))
-        if at == len(self._sizes):
+        needed_bytes = page_aligned(size_bytes)
+        best = bisect_left(self._sizes, needed_bytes)
+        if best == len(self._sizes):
             return None
-        size, offset = self._sizes[at]
-        self._remove_hole(offset, size)
-        if size > need:
-            self._add_hole(offset + need, size - need)
-        self._used[offset] = need
-        self.free_bytes -= need
+
+        offset = next(reversed(self._offsets_of_size[self._sizes[best]]))
+        hole_bytes = self.claim(offset)
+        if hole_bytes > needed_bytes:
+            self._add_hole(offset + needed_bytes, hole_bytes - needed_bytes)
         return offset
 
     def restore(self, extents: Iterable[tuple[int, int]]) -> None:
         """Allocate the extents of a previous run, (offset, size) each. The allocator must be empty, and the extents
         sorted and disjoint."""
-        self._remove_hole(0, self.capacity_bytes)
+        self.claim(0)
+
         end = 0
         for offset, size_bytes in extents:
             if offset > end:
                 self._add_hole(end, offset - end)
-            self._used[offset] = page_aligned(size_bytes)
-            end = offset + self._used[offset]
+            end = offset + page_aligned(size_bytes)
+
         if end < self.capacity_bytes:
             self._add_hole(end, self.capacity_bytes - end)
-        self.free_bytes = sum(self._free.values())
 
-    def free(self, offset: int) -> None:
-        """Free the extent at `offset`, and merge it with the holes beside it."""
-        size = self._used.pop(offset)
-        self.free_bytes += size
-        left = self._free_ends.get(offset)
-        if left is not None:
-            left_size = self._free[left]
-            self._remove_hole(left, left_size)
-            offset, size = left, left_size + size
-        right_size = self._free.get(offset + size)
-        if right_size is not None:
-            self._remove_hole(offset + size, right_size)
-            size += right_size
-        self._add_hole(offset, size)
+    def free(self, offset: int, size_bytes: int) -> None:
+        """Free the extent that was allocated for `size_bytes`, and merge it with the holes beside it."""
+        end = offset + page_aligned(size_bytes)
+        assert offset not in self._size_at
+        assert end not in self._offset_before
+
+        if offset in self._offset_before:
+            offset = self._offset_before[offset]
+            self.claim(offset)
+        if end in self._size_at:
+            end += self.claim(end)
+        self._add_hole(offset, end - offset)
 
     def holes(self) -> list[tuple[int, int]]:
         """The free extents, (offset, size) each."""
-        return list(self._free.items())
+        return list(self._size_at.items())
 
-    def window(self, start: int, size_bytes: int) -> list[tuple[int, bool]]:
-        """The extents from `start` on that cover `size_bytes`: the offset of each, and whether it is free. Empty if no
-        extent begins at `start`, or if they would pass the end."""
-        found, at = [], start
-        while at < start + size_bytes and (size := self._free.get(at) or self._used.get(at)):
-            found.append((at, at in self._free))
-            at += size
-        return found if at >= start + size_bytes else []
+    def hole_at(self, offset: int) -> int:
+        """The size of the hole that begins at `offset`; 0 if none does."""
+        return self._size_at.get(offset, 0)
 
     def claim(self, offset: int) -> int:
-        """Allocate the whole hole at `offset`, and return `offset`."""
-        size = self._used[offset] = self._free[offset]
-        self._remove_hole(offset, size)
-        self.free_bytes -= size
-        return offset
+        """Allocate the whole hole at `offset`. Returns its size."""
+        size_bytes = self._size_at.pop(offset)
+        del self._offset_before[offset + size_bytes]
+        self.free_bytes -= size_bytes
 
-    def _add_hole(self, offset: int, size: int) -> None:
-        self._free[offset] = size
-        self._free_ends[offset + size] = offset
-        insort(self._sizes, (size, offset))
+        offsets = self._offsets_of_size[size_bytes]
+        if offset == next(reversed(offsets)):
+            offsets.popitem()  # unlike `del`, it leaves no gap for the next `reversed` to skip
+        else:
+            del offsets[offset]
+        if not offsets:
+            del self._offsets_of_size[size_bytes]
+            del self._sizes[bisect_left(self._sizes, size_bytes)]
+        return size_bytes
 
-    def _remove_hole(self, offset: int, size: int) -> None:
-        del self._free[offset]
-        del self._free_ends[offset + size]
-        del self._sizes[bisect_left(self._sizes, (size, offset))]
+    def _add_hole(self, offset: int, size_bytes: int) -> None:
+        self._size_at[offset] = size_bytes
+        self._offset_before[offset + size_bytes] = offset
+        self.free_bytes += size_bytes
+
+        if size_bytes not in self._offsets_of_size:
+            self._offsets_of_size[size_bytes] = {}
+            insort(self._sizes, size_bytes)
+        self._offsets_of_size[size_bytes][offset] = None
 
 
 def gaps(capacity_bytes: int, taken: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
     """The ranges, (start, end) each, between the extents `taken`, (offset, size) each."""
-    at = 0
-    for offset, size in sorted([*taken, (capacity_bytes, 0)]):
-        yield at, offset
-        at = offset + page_aligned(size)
+    start = 0
+    for offset, size_bytes in sorted([*taken, (capacity_bytes, 0)]):
+        yield start, offset
+        start = offset + page_aligned(size_bytes)

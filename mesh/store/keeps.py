@@ -6,49 +6,63 @@ plain LRU again. The duration of each hint is in `retention`. No I/O.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Callable
 from typing import Final
 
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 
-GIVEN_UP_SHARE: Final = 8
-"""If nothing else can be evicted, this fraction (1/n) of the retained chunks loses its retention at once."""
+GIVEN_UP_SHARE: Final = 1 / 8
+GIVEN_UP_MAX: Final = 1024
+"""If nothing else can be evicted, that fraction of the retained chunks loses its retention at once, up to so many."""
 
 
 class KeptChunks:
     """The chunks of one store whose `is_kept` is set."""
 
-    def __init__(self, room_bytes: int) -> None:
-        """`room_bytes`: the limit on the total size of retained chunks."""
+    def __init__(self, room_bytes: int, on_give_up: Callable[[Chunk], None]) -> None:
+        """`room_bytes`: the limit on their total size. `on_give_up` gets each chunk that loses its retention early."""
         self.room_bytes = room_bytes
-        self.chunks: OrderedDict[bytes, Chunk] = OrderedDict()  # least recently used first
+        self.chunks: OrderedDict[Chunk, str] = OrderedDict()
+        """Each with the label of its hint; the least recently used first."""
         self.kept_bytes = 0
+        self.bytes_by_label: Counter[str] = Counter()
         self.given_up = 0
         """Chunks that lost their retention early, for lack of room."""
+        self._on_give_up = on_give_up
 
-    def add(self, chunk: Chunk) -> None:
+    def add(self, chunk: Chunk, label: str) -> None:
         """Protect a held chunk, as the most recent one."""
         self.end(chunk)
         chunk.is_kept = True
-        self.chunks[chunk.key] = chunk
-        self.kept_bytes += page_aligned(chunk.size_bytes)
+        self.chunks[chunk] = label
+        self._count(label, page_aligned(chunk.size_bytes))
+
         while self.kept_bytes > self.room_bytes:
             self._give_up()
 
     def end(self, chunk: Chunk) -> None:
-        """A chunk is not kept any more, or is gone."""
+        """The retention of a chunk has ended, or the chunk is gone."""
         if chunk.is_kept:
             chunk.is_kept = False
-            del self.chunks[chunk.key]
-            self.kept_bytes -= page_aligned(chunk.size_bytes)
+            self._count(self.chunks.pop(chunk), -page_aligned(chunk.size_bytes))
 
     def give_up_some(self) -> list[Chunk]:
         """End some retention because nothing else can be evicted. Returns those chunks, the coldest first."""
-        return [self._give_up() for _ in range(-(-len(self.chunks) // GIVEN_UP_SHARE))]
+        count = min(math.ceil(GIVEN_UP_SHARE * len(self.chunks)), GIVEN_UP_MAX)
+        return [self._give_up() for _ in range(count)]
 
     def _give_up(self) -> Chunk:
-        chunk = next(iter(self.chunks.values()))
+        chunk = next(iter(self.chunks))
         self.end(chunk)
         self.given_up += 1
+        self._on_give_up(chunk)
         return chunk
+
+    def _count(self, label: str, size_bytes: int) -> None:
+        self.kept_bytes += size_bytes
+        self.bytes_by_label[label] += size_bytes
+        if not self.bytes_by_label[label]:
+            del self.bytes_by_label[label]

@@ -49,8 +49,9 @@ def pack_labels(labels: LabelSet) -> bytes:
     return ((labels & ~PENDING | bool(labels & PENDING)) ^ UNKNOWN).to_bytes(LABEL_SET_BYTES, "little")
 
 
+@functools.lru_cache(1024)
 def unpack_labels(packed: bytes) -> LabelSet:
-    """The inverse of `pack_labels`."""
+    """The inverse of `pack_labels`. The chunks of a prompt get one object."""
     return int.from_bytes(packed[:LABEL_SET_BYTES], "little") & ~PENDING ^ UNKNOWN
 
 

@@ -1,7 +1,8 @@
 """The eviction policy. To try another one, implement `EvictionOrder`, and return it from `new_order`.
 
-Memory, disks, each tenant under ``--quota`` and `kvmesh replay` all get their order there. A policy only ranks chunks:
-`kvmesh.store.eviction` skips those that must stay, and wraps the rules for quotas and duplicates around it.
+Memory, disks, each tenant under ``--quota`` and `kvmesh replay` all get their order there. A policy only ranks chunks,
+in any order that it likes. `kvmesh.store.eviction` skips those that must stay, evicts a prefix only after its
+continuations, and applies the rules for quotas and duplicates.
 """
 
 from __future__ import annotations
@@ -14,16 +15,20 @@ from kvmesh.store.chunk import Chunk
 
 
 class EvictionOrder(Protocol):
-    """Held chunks, in the order of their eviction."""
+    """The chunks of a store that are neither pinned nor retained, in the order of their eviction."""
 
     def add(self, chunk: Chunk) -> None:
-        """A chunk is admitted."""
+        """A chunk is admitted, or its pin or retention has ended."""
 
     def remove(self, chunk: Chunk) -> None:
-        """A chunk is gone."""
+        """A chunk is gone, pinned or retained."""
 
-    def used(self, chunks: Sequence[Chunk]) -> None:
-        """These chunks were used. A chunk is useless without its prefix, so that follows it here."""
+    def used(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
+        """These chunks are in use; a prompt's last chunk comes first.
+
+        `is_hit`: a request has found them in the cache. Otherwise they were just written, or are the prefix of chunks
+        that must stay, which says nothing about their popularity.
+        """
 
     def victims(self) -> Iterator[Chunk]:
         """All chunks, the next victim first. Called for each eviction. Nothing changes while the iterator is used."""
@@ -41,7 +46,7 @@ class LruOrder:
     def remove(self, chunk: Chunk) -> None:
         del self._chunks[chunk]
 
-    def used(self, chunks: Sequence[Chunk]) -> None:
+    def used(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
         for chunk in chunks:
             self._chunks.move_to_end(chunk)
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import lineage
 
 CHAINS_MAX: Final = 128
 """Chains that are being saved at once: 16 prompts at TP 8. A further one has its places collected again."""

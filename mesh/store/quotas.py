@@ -1,17 +1,15 @@
-"""Eviction under soft quotas (``--quota``). They act only when room is needed, and refuse no put. The order:
+"""Soft quotas (``--quota``): which tenants are over theirs, and the eviction order of each tenant's chunks.
 
-1. a chunk that has been idle for `IDLE_S`; otherwise a tenant that has left would keep its share for ever;
-2. the coldest chunk of the tenant that is furthest over its quota;
-3. the coldest chunk of all.
+Quotas act only when room is needed, and refuse no put. Then the coldest chunk of the tenant that is furthest over its
+quota goes first. Pinned and retained chunks count for their tenant, and stay.
 
-Pinned and kept chunks count for their tenant, and stay. No I/O. Runs on the agent's loop, and in `kvmesh replay`.
+No I/O. Runs on the agent's loop, and in `kvmesh replay`.
 """
 
 from __future__ import annotations
 
 import heapq
 import itertools
-import math
 from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -21,11 +19,8 @@ from kvmesh.store import order
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.extents import page_aligned
 
-IDLE_S: Final = 3600.0
 COMPARED_MAX: Final = 64
-"""Tenants over their quota that one eviction compares. With a share of 0, any number may be."""
-REST_PER_CHUNK_S: Final = 2e-5
-"""A tenant with only pinned and kept chunks is passed over for some ten times as long as that search took."""
+"""Tenants over their quota that one eviction compares. With a share of 0, any number may be over it."""
 
 
 class TenantShares(NamedTuple):
@@ -39,73 +34,82 @@ class Tenant:
     """The chunks of one tenant."""
 
     def __init__(self, tag: str, quota_bytes: int) -> None:
-        self.tag, self.order, self.chunks = tag, order.new_order(), 0
+        self.tag = tag
+        self.order = order.new_order()
+        self.chunks = 0
         self.excess_bytes = -quota_bytes
-        self.rests_until = -math.inf
 
 
-class QuotaOrder:
-    """Wraps the order `inner`, and keeps one more for each tenant."""
+class TenantOrders:
+    """The tenants of one store."""
 
-    def __init__(
-        self, inner: order.EvictionOrder, shares: TenantShares, capacity_bytes: int, clock: Callable[[], float]
-    ) -> None:
-        self._inner, self._shares, self._capacity_bytes, self._clock = inner, shares, capacity_bytes, clock
-        self._tenants: dict[str, Tenant] = {}
+    def __init__(self, shares: TenantShares, capacity_bytes: int) -> None:
         self.owners: dict[Chunk, Tenant] = {}
-        """Fixed at a chunk's admission."""
+        self._shares = shares
+        self._capacity_bytes = capacity_bytes
+        self._tenants: dict[str, Tenant] = {}
         self._over_quota: dict[Tenant, None] = {}
-        for chunk in inner.victims():
-            self._assign(chunk)
 
     def tenant_of(self, space_id: bytes) -> Tenant:
         """The tenant of a namespace, with or without chunks."""
-        quotas, tag = self._shares.quotas, self._shares.tenant_of(space_id)
-        quota_bytes = round(quotas.shares.get(tag, quotas.other_share) * self._capacity_bytes)
-        return self._tenants.get(tag) or Tenant(tag, quota_bytes)
+        tag = self._shares.tenant_of(space_id)
+        if tag in self._tenants:
+            return self._tenants[tag]
 
-    def add(self, chunk: Chunk) -> None:
-        self._inner.add(chunk)
-        self._assign(chunk)
+        quotas = self._shares.quotas
+        share = quotas.shares.get(tag, quotas.other_share)
+        return Tenant(tag, round(share * self._capacity_bytes))
 
-    def remove(self, chunk: Chunk) -> None:
-        self._inner.remove(chunk)
-        (tenant := self.owners.pop(chunk)).order.remove(chunk)
+    def assign(self, chunk: Chunk) -> None:
+        """Count a new chunk for its tenant. The caller adds it to the tenant's order."""
+        tenant = self.tenant_of(chunk.space_id)
+        self.owners[chunk] = tenant
+        self._tenants[tenant.tag] = tenant
+
+        tenant.chunks += 1
+        tenant.excess_bytes += page_aligned(chunk.size_bytes)
+        if tenant.excess_bytes > 0:
+            self._over_quota[tenant] = None
+
+    def release(self, chunk: Chunk) -> None:
+        """The inverse of `assign`."""
+        tenant = self.owners.pop(chunk)
         tenant.chunks -= 1
         tenant.excess_bytes -= page_aligned(chunk.size_bytes)
+
         if tenant.excess_bytes <= 0:
             self._over_quota.pop(tenant, None)
         if not tenant.chunks:
             del self._tenants[tenant.tag]
 
-    def used(self, chunks: Sequence[Chunk]) -> None:
-        self._inner.used(chunks)
-        for tenant, own in itertools.groupby(chunks, self.owners.__getitem__):
-            tenant.order.used([*own])
+    def reassign(self, chunk: Chunk, *, is_ranked: bool) -> None:
+        """Move a chunk to the current tenant of its namespace. `is_ranked`: it is in its tenant's order."""
+        former = self.owners[chunk]
+        if former.tag == self._shares.tenant_of(chunk.space_id):
+            return
+
+        self.release(chunk)
+        self.assign(chunk)
+        if is_ranked:
+            former.order.remove(chunk)
+            self.owners[chunk].order.add(chunk)
+
+    def used(self, chunks: Sequence[Chunk], *, is_hit: bool) -> None:
+        """See `EvictionOrder.used`."""
+        for tenant, own_chunks in itertools.groupby(chunks, self.owners.__getitem__):
+            tenant.order.used(list(own_chunks), is_hit=is_hit)
 
     def victims(self) -> Iterator[Chunk]:
-        """A tenant over its quota is expected to go on writing, so all of its chunks come before the others'. A chunk
-        may come twice."""
-        now = self._clock()
-        yield from itertools.takewhile(lambda chunk: now - chunk.used_s >= IDLE_S, self._inner.victims())
-        tenants = [tenant for tenant in itertools.islice(self._over_quota, COMPARED_MAX) if now >= tenant.rests_until]
-        yield from map(itemgetter(1), heapq.merge(*map(self._by_excess, tenants), key=itemgetter(0), reverse=True))
-        yield from self._inner.victims()
+        """The chunks of the tenants over their quota. Those are expected to go on writing, so all are listed."""
+        by_tenant = [_with_excess(tenant) for tenant in itertools.islice(self._over_quota, COMPARED_MAX)]
+        for _, chunk in heapq.merge(*by_tenant, key=itemgetter(0), reverse=True):
+            yield chunk
 
-    def _by_excess(self, tenant: Tenant) -> Iterator[tuple[int, Chunk]]:
-        excess_bytes, is_stuck = tenant.excess_bytes, True
-        for chunk in tenant.order.victims():
-            yield excess_bytes, chunk
-            excess_bytes -= page_aligned(chunk.size_bytes) if chunk.is_evictable else 0
-            is_stuck = is_stuck and (chunk.pinned or chunk.is_kept)
-        if is_stuck:
-            tenant.rests_until = self._clock() + REST_PER_CHUNK_S * tenant.chunks
 
-    def _assign(self, chunk: Chunk) -> None:
-        tenant = self.owners[chunk] = self.tenant_of(chunk.space_id)
-        self._tenants[tenant.tag] = tenant
-        tenant.order.add(chunk)
-        tenant.chunks += 1
-        tenant.excess_bytes += page_aligned(chunk.size_bytes)
-        if tenant.excess_bytes > 0:
-            self._over_quota[tenant] = None
+def _with_excess(tenant: Tenant) -> Iterator[tuple[int, Chunk]]:
+    """A tenant's victims, each with the excess that the tenant has when its turn comes."""
+    excess_bytes = tenant.excess_bytes
+    for chunk in tenant.order.victims():
+        yield excess_bytes, chunk
+        if chunk.is_evictable:
+            excess_bytes -= page_aligned(chunk.size_bytes)

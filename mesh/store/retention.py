@@ -19,9 +19,12 @@ Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loo
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvmesh.store.label_table import LabelTable
+
+SWEPT_AT_ONCE: Final = 2048
+"""Entries that one call of `sweep` checks. Deleting so many chunks takes some tens of milliseconds."""
 
 
 class Keep(NamedTuple):
@@ -67,6 +70,8 @@ class RetentionTable:
         self.expiring: dict[bytes, float] = {}
         self.finished: set[bytes] = set()
         self.labels = LabelTable(self.holds, self._relabel)
+        self.unswept: list[bytes] = []
+        """The keys that the current round of `sweep` has yet to check, the next one last."""
 
     def holds(self, key: bytes) -> bool:
         """Whether some tier has the chunk, or a slice of it."""
@@ -98,7 +103,7 @@ class RetentionTable:
         self._tell(held if pinned else shorter, pins=pinned)
         return len(held)
 
-    def limit(self, key: bytes, expires_s: float) -> None:
+    def set_expiry(self, key: bytes, expires_s: float) -> None:
         """Set the expiry of a copy that arrived without one, as in a drain."""
         self.expiring[key] = expires_s
         self._tell([key])
@@ -117,8 +122,10 @@ class RetentionTable:
         held = [key for key in keys if self.holds(key)]
         self.pinned.difference_update(held)
         self.adopted.difference_update(held)
-        for key in held if ends_keep else ():
-            self.kept.pop(key, None)
+        if ends_keep:
+            for key in held:
+                self.kept.pop(key, None)
+
         self._tell(held)
         return len(held)
 
@@ -142,12 +149,21 @@ class RetentionTable:
         return self.delete(over) if over else 0
 
     def sweep(self, now: float) -> int:
-        """End expired retention hints, and delete chunks whose TTL is over. Returns how many were deleted."""
-        over = [key for key, keep in self.kept.items() if keep.until_s <= now]
-        for key in over:
-            del self.kept[key]
-        self._tell(over)
-        return self.expire(self.expiring, now)
+        """Check the next entries: end expired retention hints, and delete chunks whose TTL is over. Returns how many
+        were deleted."""
+        if not self.unswept:
+            self.unswept = [*reversed(self.expiring), *reversed(self.kept)]
+        keys = self.unswept[: -SWEPT_AT_ONCE - 1 : -1]
+        del self.unswept[-SWEPT_AT_ONCE:]
+
+        ended = []
+        for key in keys:
+            if key in self.kept and self.kept[key].until_s <= now:
+                del self.kept[key]
+                ended.append(key)
+
+        self._tell(ended)
+        return self.expire(keys, now)
 
     def dropped(self, key: bytes) -> None:
         """A tier does not have the chunk any more."""
@@ -171,6 +187,6 @@ class RetentionTable:
                 tier.retain(keys, pins=pins)
 
 
-def later(one: float | None, other: float | None) -> float | None:
+def later(first: float | None, second: float | None) -> float | None:
     """The later of two ends. None means never."""
-    return None if one is None or other is None else max(one, other)
+    return None if first is None or second is None else max(first, second)

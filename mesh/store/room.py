@@ -14,17 +14,60 @@ before anything is evicted for it. No I/O but `move`. Runs on the agent's loop.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Container
-from typing import Final
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
 
+from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import Eviction, lineage
-from kvmesh.store.extents import ExtentAllocator, gaps, page_aligned
+from kvmesh.store.eviction import Eviction
+from kvmesh.store.extents import Extent, ExtentAllocator, gaps, page_aligned
 from kvmesh.store.keeps import KeptChunks
 
 EVICTED_MAX: Final = 4
 WINDOWS_TRIED: Final = 16
 """How many windows that begin at a cold chunk are tried before any other window."""
+
+
+class Occupancy(Protocol):
+    """The parts of a store that cannot be evicted."""
+
+    def room_bytes(self) -> int:
+        """The bytes outside those parts."""
+
+    def fixed_extents(self) -> list[tuple[int, int]]:
+        """Those of the parts that cannot be moved either, (offset, size) each."""
+
+
+@dataclass(slots=True)
+class RoomRequest:
+    """The room that one new chunk needs, and what must stay."""
+
+    size_bytes: int
+    """Page-aligned."""
+    prefix_end: bytes
+    """This chunk and its prefix stay."""
+    places: Container[int]
+    """The chunks at these positions stay: see `Chunk.place`."""
+    evicts_kept: bool
+    """Retained chunks go if no others can."""
+    evicted_bytes: int = 0
+    needed: set[bytes] = field(default_factory=set)
+    """The keys that must stay, as far as a window has been checked for them."""
+
+    def may_evict(self, chunk: Chunk, *, spares_kept: bool) -> bool:
+        """Whether a chunk in a window may be evicted out of its order."""
+        if chunk.leases or chunk.pinned or chunk.key in self.needed:
+            return False
+        return not (spares_kept and chunk.is_kept)
+
+
+class _Window(NamedTuple):
+    """Adjacent extents."""
+
+    holes: list[int]
+    """Their offsets."""
+    chunks: list[Chunk]
 
 
 class RoomMaker:
@@ -45,106 +88,135 @@ class RoomMaker:
         self._kept = kept
         self._evict = evict
         self._move = move
-        self._left_bytes = 0
-        """How much more may be evicted for the current chunk."""
-        self._evicts_kept = True
-        self._places: Container[int] = ()
 
-    def allocate(
-        self,
-        size_bytes: int,
-        prefix_end: bytes,
-        taken: Callable[[], list[tuple[int, int]]],
-        *,
-        places: Container[int] = (),
-        evicts_kept: bool = True,
-    ) -> int | None:
-        """The offset of a new extent. `prefix_end` and the chunks before it stay, and those at `places`. `taken` lists
-        the extents that cannot be evicted, (offset, size) each. `evicts_kept`: kept chunks go if no others can."""
-        self._evicts_kept, self._places = evicts_kept, places
-        need, victim = page_aligned(size_bytes), self._victim(prefix_end)
-        if victim is not None and page_aligned(victim.size_bytes) >= need:
-            self._drop(victim)
-            return self._extents.allocate(need)
-        blocked = taken()
-        fixed = [one for one in blocked if not self._can_move(self.by_offset.get(one[0]))]
-        free = [(start, end) for start, end in gaps(self._extents.capacity_bytes, fixed) if end - start >= need]
-        if not free or self._extents.capacity_bytes - sum(page_aligned(size) for _, size in blocked) < need:
+    def allocate(self, request: RoomRequest, occupancy: Occupancy) -> int | None:
+        """The offset of a new extent; None if no room can be made."""
+        size_bytes = request.size_bytes
+        victim = self._victim(request)
+        if victim is not None and page_aligned(victim.size_bytes) >= size_bytes:
+            self._drop(victim, request)
+            return self._extents.allocate(size_bytes)
+
+        ranges = gaps(self._extents.capacity_bytes, occupancy.fixed_extents())
+        range_starts = [start for start, end in ranges if end - start >= size_bytes]
+        if not range_starts or occupancy.room_bytes() < size_bytes:
             return None
-        self._left_bytes, holes = EVICTED_MAX * need, []
-        while victim is not None and self._left_bytes > (EVICTED_MAX - 1) * need:
-            holes.append(victim.offset)
-            self._drop(victim)
-            if (offset := self._extents.allocate(need)) is not None:
+
+        hole_starts = []
+        while victim is not None and request.evicted_bytes < size_bytes:
+            hole_starts.append(victim.offset)
+            self._drop(victim, request)
+            if (offset := self._extents.allocate(size_bytes)) is not None:
                 return offset
-            victim = self._victim(prefix_end)
-        if self._extents.free_bytes < need:
+            victim = self._victim(request)
+
+        if self._extents.free_bytes < size_bytes:
             return None
-        needed = {chunk.key for chunk in lineage(self._order.chunks, prefix_end, set())}
-        cold = (chunk.offset for chunk in itertools.islice(self._order.victims(), WINDOWS_TRIED))
-        starts = (*holes[:WINDOWS_TRIED], *cold, *(start for start, _ in free))
-        for spares_kept, start in itertools.product((True, False) if evicts_kept else (True,), starts):
-            window = self._extents.window(start, need)
-            chunks = [self.by_offset.get(offset) for offset, is_free in window if not is_free]
-            needed.update(one.key for one in chunks if one is not None and one.place and one.place in places)
-            if window and all(self._can_move(one) or _can_evict(one, needed, spares_kept) for one in chunks):
-                return self._clear(window, prefix_end, needed, need)
+
+        cold_starts = [chunk.offset for chunk in itertools.islice(self._order.victims(), WINDOWS_TRIED)]
+        window = self._find_window([*hole_starts[:WINDOWS_TRIED], *cold_starts, *range_starts], request)
+        if window is None:
+            return None
+
+        self._clear(window, request)
+        return self._extents.allocate(size_bytes)
+
+    def _find_window(self, starts: Sequence[int], request: RoomRequest) -> _Window | None:
+        """The first window that can be cleared, if possible without evicting a retained chunk."""
+        request.needed = self._prefix_keys(request)
+        passes = (True, False) if request.evicts_kept else (True,)
+
+        for spares_kept, start in itertools.product(passes, starts):
+            window = self._window(start, request.size_bytes)
+            if window is None:
+                continue
+
+            request.needed.update(chunk.key for chunk in window.chunks if chunk.place and chunk.place in request.places)
+            if all(
+                self._can_move(chunk) or request.may_evict(chunk, spares_kept=spares_kept) for chunk in window.chunks
+            ):
+                return window
         return None
 
-    def _clear(self, window: list[tuple[int, bool]], prefix_end: bytes, needed: set[bytes], need: int) -> int | None:
+    def _window(self, start: int, size_bytes: int) -> _Window | None:
+        """The extents that cover `size_bytes` from `start` on. None if one is neither a hole nor a held chunk."""
+        window = _Window([], [])
+        offset = start
+        while offset < start + size_bytes:
+            if hole_bytes := self._extents.hole_at(offset):
+                window.holes.append(offset)
+                offset += hole_bytes
+            elif (chunk := self.by_offset.get(offset)) is not None:
+                window.chunks.append(chunk)
+                offset += page_aligned(chunk.size_bytes)
+            else:
+                return None
+        return window
+
+    def _clear(self, window: _Window, request: RoomRequest) -> None:
         """Empty a window, whose extents stay allocated meanwhile: nothing may move into it."""
-        claimed = [self._extents.claim(offset) for offset, is_free in window if is_free]
-        chunks = [self.by_offset[offset] for offset, is_free in window if not is_free]
-        for chunk in chunks:
-            chunk.copies += 1  # so that the search below does not pick it as a victim
-        for chunk in sorted(chunks, key=lambda one: (_can_evict(one, needed, True), -one.size_bytes)):
-            target = self._extents.allocate(chunk.size_bytes) if self._move is not None else None
-            while target is None and self._move is not None and not _can_evict(chunk, needed, True):
-                victim = self._order.victim(prefix_end, self._places)
-                # Save eviction budget for the window itself.
-                if victim is None or self._left_bytes - victim.size_bytes < 2 * need:
-                    break
-                self._drop(victim)
-                target = self._extents.allocate(chunk.size_bytes)
-            if target is not None and self._move is not None:
-                claimed.append(chunk.offset)
-                self._move(chunk, target)
-            elif _can_evict(chunk, needed, False):
-                claimed.append(chunk.offset)
+        claimed = [Extent(offset, self._extents.claim(offset)) for offset in window.holes]
+        for chunk in window.chunks:
+            chunk.copies += 1  # so that the search for victims does not pick it
+
+        def priority(chunk: Chunk) -> tuple[bool, int]:
+            return request.may_evict(chunk, spares_kept=True), -chunk.size_bytes
+
+        for chunk in sorted(window.chunks, key=priority):
+            extent = Extent(chunk.offset, chunk.size_bytes)
+            if self._relocate(chunk, request):
+                claimed.append(extent)
+            elif request.may_evict(chunk, spares_kept=False):
+                claimed.append(extent)
                 self._evict(chunk)
-        for chunk in chunks:
+
+        for chunk in window.chunks:
             chunk.copies -= 1
-        for offset in claimed:
-            self._extents.free(offset)
-        return self._extents.allocate(need)
+        for extent in claimed:
+            self._extents.free(*extent)
 
-    def _can_move(self, chunk: Chunk | None) -> bool:
-        return self._move is not None and chunk is not None and not chunk.leases
+    def _relocate(self, chunk: Chunk, request: RoomRequest) -> bool:
+        """Move a chunk out of its window, if this store can. Others are evicted for one that must stay."""
+        if self._move is None:
+            return False
 
-    def _drop(self, victim: Chunk) -> None:
-        self._left_bytes -= page_aligned(victim.size_bytes)
+        target = self._extents.allocate(chunk.size_bytes)
+        budget_bytes = (EVICTED_MAX - 2) * request.size_bytes  # the rest is for the window's own chunks
+        while target is None and not request.may_evict(chunk, spares_kept=True):
+            victim = self._order.victim(request.prefix_end, request.places)
+            if victim is None or request.evicted_bytes + victim.size_bytes > budget_bytes:
+                break
+            self._drop(victim, request)
+            target = self._extents.allocate(chunk.size_bytes)
+
+        if target is not None:
+            self._move(chunk, target)
+        return target is not None
+
+    def _can_move(self, chunk: Chunk) -> bool:
+        return self._move is not None and not chunk.leases
+
+    def _drop(self, victim: Chunk, request: RoomRequest) -> None:
+        request.evicted_bytes += page_aligned(victim.size_bytes)
         self._evict(victim)
-        self._extents.free(victim.offset)
+        self._extents.free(victim.offset, victim.size_bytes)
 
-    def _victim(self, prefix_end: bytes) -> Chunk | None:
+    def _victim(self, request: RoomRequest) -> Chunk | None:
         """The policy's victim. If there is none, some retained chunks lose their retention."""
-        if (victim := self._order.victim(prefix_end, self._places)) is not None or not (
-            self._kept.chunks and self._evicts_kept
-        ):
+        victim = self._order.victim(request.prefix_end, request.places)
+        if victim is not None or not (self._kept.chunks and request.evicts_kept):
             return victim
-        needed = {chunk.key for chunk in lineage(self._order.chunks, prefix_end, set())}
 
-        def is_free(chunk: Chunk) -> bool:
-            return not (chunk.leases or chunk.pinned or chunk.key in needed)
+        prefix_keys = self._prefix_keys(request)
 
-        while any(map(is_free, self._kept.chunks.values())):
-            if free := list(filter(is_free, self._kept.give_up_some())):
-                self._order.demote([chunk.key for chunk in free])
-                return free[0]
+        def is_only_kept(chunk: Chunk) -> bool:
+            return not (chunk.leases or chunk.pinned or chunk.key in prefix_keys)
+
+        while any(map(is_only_kept, self._kept.chunks)):
+            if released := list(filter(is_only_kept, self._kept.give_up_some())):
+                self._order.demote([chunk.key for chunk in released])
+                return released[0]
         return None
 
-
-def _can_evict(chunk: Chunk | None, needed: set[bytes], spares_kept: bool) -> bool:
-    if chunk is None or chunk.leases or chunk.pinned or chunk.key in needed:
-        return False
-    return not (spares_kept and chunk.is_kept)
+    def _prefix_keys(self, request: RoomRequest) -> set[bytes]:
+        return {chunk.key for chunk in lineage(self._order.chunks, request.prefix_end, set())}

@@ -14,11 +14,11 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from itertools import dropwhile, islice, takewhile
+from itertools import dropwhile, takewhile
 from typing import Final, NamedTuple
 
+from kvmesh.store.chains import lineage
 from kvmesh.store.chunk import Chunk
-from kvmesh.store.eviction import lineage
 from kvmesh.store.extents import page_aligned
 from kvmesh.store.store import Store
 
@@ -63,17 +63,23 @@ class SpillPlanner:
 
     def scan(self, now: float) -> int:
         """Find the last copies in the window, for `next`. Returns how many chunks it has looked at."""
-        store, looked_at = self._store, 0
-        ahead_bytes = max(WINDOW_SHARE * store.capacity_bytes, self._recent_bytes(now))
+        store = self._store
+        quotas = store.order.quotas
+        window_bytes = max(WINDOW_SHARE * store.capacity_bytes, self._recent_bytes(now))
+        left_bytes = window_bytes - store.extents.free_bytes
+
         self._candidates.clear()
-        left_bytes, quotas, has_met_excess = ahead_bytes - store.extents.free_bytes, store.order.quotas, False
-        for chunk in islice(store.order.victims(), SCANNED_MAX):
-            is_excess = quotas is not None and quotas.owners[chunk].excess_bytes > 0
-            has_met_excess |= is_excess
+        looked_at = 0
+        has_met_excess = False
+        for chunk in store.order.victims(looked_at_max=SCANNED_MAX):
             if left_bytes <= 0:
                 break
-            left_bytes, looked_at = left_bytes - page_aligned(chunk.size_bytes), looked_at + 1
+            left_bytes -= page_aligned(chunk.size_bytes)
+            looked_at += 1
+
             # A spilled chunk is evicted first, so a spill would end the protection of a tenant within its quota.
+            is_excess = quotas is not None and quotas.owners[chunk].excess_bytes > 0
+            has_met_excess |= is_excess
             if (is_excess or not has_met_excess or store.order.is_idle(chunk)) and self.is_last_copy(chunk):
                 self._candidates.append(chunk.key)
         return looked_at

@@ -34,9 +34,10 @@ from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 from kvmesh.store.keeps import KeptChunks
 from kvmesh.store.owners import OwnerState, Reservation
+from kvmesh.store.pins import PinnedChunks
 from kvmesh.store.places import PrefixPlaces
 from kvmesh.store.retention import RetentionTable, later
-from kvmesh.store.room import RoomMaker
+from kvmesh.store.room import RoomMaker, RoomRequest
 
 QUARANTINE_SHARE: Final = 16
 """Extents whose chunks were found corrupt are not used, up to this part of the arena: memory that has flipped a bit may
@@ -45,6 +46,8 @@ KEEP_SHARE_DEFAULT: Final = 0.5
 """The default of ``--keep-share``. At 1.0, a few clients that always retain cost others more hits than they gain."""
 REFUSED_REMEMBERED_MAX: Final = 16_384
 """Refused chunks that are remembered, to refuse their continuations too: an engine saves a prompt piece by piece."""
+PINS_CHECKED_MAX: Final = 4096
+"""A disk with more pinned chunks does not check before an eviction that a large chunk fits between them."""
 
 Owner = Hashable
 
@@ -70,7 +73,8 @@ class Store:
         if retention is None:
             self.retention.tiers.append(self)
         self.order = order or Eviction()
-        self.kept = KeptChunks(int(keep_share * capacity_bytes))
+        self.kept = KeptChunks(int(keep_share * capacity_bytes), self.order.update_protection)
+        self.pins = PinnedChunks()
         self.extents = ExtentAllocator(capacity_bytes)
         self._room = RoomMaker(self.extents, self.order, self.kept, self._evict, self._move if copy else None)
         self.by_offset = self._room.by_offset
@@ -86,7 +90,6 @@ class Store:
         self._chunks = self.order.chunks
         self._places = PrefixPlaces(self._chunks)
         self._slices: dict[bytes, set[bytes]] = {}  # by the keys of their chunks
-        self._doomed: set[Chunk] = set()
         self._reserved: dict[tuple[bytes, Owner], Reservation] = {}
         self._writers: dict[bytes, Reservation] = {}  # those that are not speculative: one owner each
         self._refused: OrderedDict[bytes, None] = OrderedDict()
@@ -95,7 +98,9 @@ class Store:
         self._owners: dict[Owner, OwnerState] = {}
         self._on_admit = on_admit
         self._on_evict = on_evict
-        self._unevictable: dict[int, int] = {}  # offset -> size of extents that are leased, pinned or quarantined
+        self._leased: set[Chunk] = set()
+        self._doomed_chunks = 0
+        """Those of `_leased` that were removed."""
         self._counts: Counter[str] = Counter()
 
     # --- owners ----------------------------------------------------------------------------------------------------
@@ -106,20 +111,24 @@ class Store:
 
     def drop_owner(self, owner: Owner) -> None:
         """End all leases and reservations of `owner`. An unknown owner is ignored."""
-        if (belongings := self._owners.get(owner)) is None:
+        belongings = self._owners.get(owner)
+        if belongings is None:
             return
+
         for key in list(belongings.reserved):
             self.abandon(owner, key)
         del self._owners[owner]
+
         self.order.read(belongings.together)
-        unevictable = self._unevictable
+        leased = self._leased
         for chunk in belongings.together:
             if chunk.doomed:
                 self._return_leases(chunk, 1)
                 continue
             chunk.leases -= 1  # as in `_return_leases`, without a call for each of many chunks
-            if not (chunk.leases or chunk.pinned):
-                del unevictable[chunk.offset]
+            if not chunk.leases:
+                leased.remove(chunk)
+
         for chunk, count in belongings.counted.values():
             self._return_leases(chunk, count)
 
@@ -136,7 +145,7 @@ class Store:
         expires_s: float | None = None,
         speculative: bool = False,
         whole: bytes = b"",
-        spares_prefix: bool = True,
+        is_transient: bool = False,
         evicts_kept: bool = True,
         now: float = 0.0,
         place: int = 0,
@@ -147,9 +156,9 @@ class Store:
         `parent`: the key before it in its chain. `pinned`, `expires_s`: how long the chunk is kept. They also apply if
         the chunk is held already, or if another owner is writing it. `speculative`: the write sets no pin or expiry,
         and others may write the same chunk concurrently; the first commit wins. A fetch reserves in this way: it may
-        fail, so it must not block other writers. `whole`: see `Chunk`. Without `spares_prefix` the chunk may evict its
-        own prefix. Without `evicts_kept` it is refused rather than evict a retained chunk. `place`: see `Chunk`.
-        It evicts no chunk at a place of its prefix. `places`: those that held chunks of its own chain may not show.
+        fail, so it must not block other writers. `whole`, `is_transient`, `place`: see `Chunk`. Without
+        `evicts_kept` it is refused rather than evict a retained chunk. It evicts no chunk at a place of its prefix.
+        `places`: those that held chunks of its own chain may not show.
         """
         if place:
             self._places.extend(parent, key, place)
@@ -159,53 +168,57 @@ class Store:
             self.retention.prolong([key], pinned=pinned, expires_s=expires_s)
         if key in self._chunks:
             return ReserveRefusal.EXISTS
-        writing = None if speculative else self._writers.get(key)
-        if writing is not None:
-            writing.pinned, writing.expires_s = writing.pinned or pinned, later(writing.expires_s, expires_s)
-        if writing is not None or (key, owner) in self._reserved:
+
+        if not speculative and (writing := self._writers.get(key)) is not None:
+            writing.pinned |= pinned
+            writing.expires_s = later(writing.expires_s, expires_s)
             return ReserveRefusal.BUSY
-        belongings = self._owners.get(owner) if speculative or not self.is_draining else None
-        before = self._reserved.get((parent, owner))
-        prefix_end = b"" if not spares_prefix else before.prefix_end if before is not None else parent
-        offset = self.extents.allocate(size_bytes) if belongings is not None else None
-        if (
-            offset is None
-            and belongings is not None
-            and prefix_end not in self._refused
-            and self._may_have_room(size_bytes)
-        ):
+        if (key, owner) in self._reserved:
+            return ReserveRefusal.BUSY
+
+        if owner not in self._owners or (self.is_draining and not speculative):
+            return self._refuse(key, is_transient=is_transient)
+
+        prefix_end = b"" if is_transient else self._held_prefix_end(owner, parent)
+        offset = self.extents.allocate(size_bytes)
+        if offset is None and prefix_end not in self._refused and self._may_have_room(size_bytes):
             spared = self._places.up_to(key, prefix_end, places) if place else ()
-            offset = self._room.allocate(size_bytes, prefix_end, self._taken, places=spared, evicts_kept=evicts_kept)
-        if belongings is None or offset is None:
-            self._counts["refused"] += 1
-            if spares_prefix:
-                self._refused[key] = None
-            if len(self._refused) > REFUSED_REMEMBERED_MAX:
-                self._refused.popitem(last=False)
-            return ReserveRefusal.FULL
+            offset = self._room.allocate(RoomRequest(page_aligned(size_bytes), prefix_end, spared, evicts_kept), self)
+        if offset is None:
+            return self._refuse(key, is_transient=is_transient)
+
+        chunk = Chunk(
+            key, space_id, offset, size_bytes, parent=parent, whole=whole, place=place, is_transient=is_transient
+        )
+        reservation = Reservation(chunk, speculative, prefix_end, pinned, expires_s)
+        self._reserved[key, owner] = reservation
+        self._owners[owner].reserved.add(key)
         self._refused.pop(key, None)
-        chunk = Chunk(key, space_id, offset, size_bytes, parent=parent, whole=whole, place=place)
-        reservation = self._reserved[key, owner] = Reservation(chunk, speculative, prefix_end, pinned, expires_s)
         if not speculative:
             self._writers[key] = reservation
-        belongings.reserved.add(key)
         return offset
 
     def commit(self, owner: Owner, key: bytes, checksum: int, made_s: float = 0.0, maker: str = "") -> Chunk | None:
         """The reserved chunk `key` is written, and is held from now on. None if `owner` has no such reservation, if
         another owner was first, or if the chunk was deleted meanwhile: then the extent is freed."""
-        if (reservation := self._take_reservation(owner, key)) is None:
+        reservation = self._take_reservation(owner, key)
+        if reservation is None:
             return None
+
         chunk = reservation.chunk
         if not (reservation.is_speculative or reservation.is_void):
             self.retention.begin(key, pinned=reservation.pinned, expires_s=reservation.expires_s)
         if reservation.is_void or key in self._chunks:
-            self.extents.free(chunk.offset)
+            self.extents.free(chunk.offset, chunk.size_bytes)
             return None
-        chunk.checksum, chunk.made_s, chunk.maker = checksum, made_s, maker
+
+        chunk.checksum = checksum
+        chunk.made_s = made_s
+        chunk.maker = maker
         self._add(chunk)
         if key in self.retention.pinned or key in self.retention.kept:
             self.retain([key], pins=not reservation.is_speculative)
+
         self._counts["admitted"] += 1
         self._on_admit(chunk)
         return chunk
@@ -213,7 +226,7 @@ class Store:
     def abandon(self, owner: Owner, key: bytes) -> None:
         """Return a reservation. Call it only when nothing can write to its extent any more."""
         if (reservation := self._take_reservation(owner, key)) is not None:
-            self.extents.free(reservation.chunk.offset)
+            self.extents.free(reservation.chunk.offset, reservation.chunk.size_bytes)
 
     # --- reading ---------------------------------------------------------------------------------------------------
     def get(self, key: bytes) -> Chunk | None:
@@ -232,11 +245,14 @@ class Store:
         chunk = self._chunks.get(key)
         if chunk is None or owner not in self._owners:
             return None
-        offset, leases = chunk.offset, self._counted(owner)
+
+        leases = self._counted(owner)
+        _, count = leases.get(chunk.offset, (chunk, 0))
+        leases[chunk.offset] = (chunk, count + 1)
+
         chunk.leases += 1
         chunk.reads += 1
-        self._unevictable[offset] = chunk.size_bytes
-        leases[offset] = (chunk, leases.get(offset, (chunk, 0))[1] + 1)
+        self._leased.add(chunk)
         return chunk
 
     def lease_all(self, owner: Owner, chain: Sequence[bytes], now: float) -> list[Chunk]:
@@ -247,22 +263,23 @@ class Store:
             return []
         if self.retention.expiring:
             self.retention.expire(chain, now)
+
         leased = [chunk for chunk in map(self._chunks.get, chain) if chunk is not None]
-        kept = self._unevictable
         for chunk in leased:
             chunk.leases += 1
             chunk.reads += 1
-            kept[chunk.offset] = chunk.size_bytes
+
+        self._leased.update(leased)
         belongings.together += leased
         return leased
 
-    def touch(self, keys: Iterable[bytes]) -> None:
-        """The chunks `keys` were used."""
-        self.order.used(keys)
+    def touch(self, keys: Iterable[bytes], *, is_hit: bool = False) -> None:
+        """The chunks `keys` were used. `is_hit`: a request has found them."""
+        self.order.used(keys, is_hit=is_hit)
 
-    def touch_piece(self, keys: Sequence[bytes]) -> None:
+    def touch_piece(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
         """As `touch`, for one of the many pieces in which a long prompt is saved or loaded."""
-        self.order.piece_used(keys)
+        self.order.piece_used(keys, is_hit=is_hit)
 
     def release(self, owner: Owner, chunk: Chunk) -> bool:
         """Return one lease of `chunk`. False if `owner` has none."""
@@ -284,20 +301,32 @@ class Store:
 
     def room_bytes(self) -> int:
         """How much room reservations could get now: all that is not leased, pinned, reserved or quarantined."""
-        return self.capacity_bytes - sum(page_aligned(size_bytes) for _, size_bytes in self._taken())
+        in_use_bytes = sum(page_aligned(chunk.size_bytes) for chunk in self._in_use() if not chunk.pinned)
+        return self.capacity_bytes - self.pins.extent_bytes - in_use_bytes
+
+    def fixed_extents(self) -> list[tuple[int, int]]:
+        """See `Occupancy.fixed_extents`."""
+        fixed = self._in_use()
+        if self._copy is None and len(self.pins.chunks) <= PINS_CHECKED_MAX:
+            fixed += self.pins.chunks
+        return [(chunk.offset, chunk.size_bytes) for chunk in fixed]
 
     def lease_count(self, owner: Owner) -> int:
         """How many chunks `owner` has leases of."""
         return len(self._counted(owner))
 
     # --- another place for the same chunks ---------------------------------------------------------------------------
-    def restore(self, chunks: Sequence[Chunk], recent: Iterable[bytes]) -> None:
-        """Fill an empty store with the chunks of a previous run, sorted by offset and disjoint. `recent`: their keys,
-        the most recently used first."""
-        self.extents.restore((chunk.offset, chunk.size_bytes) for chunk in chunks)
+    def prepare_restore(self, chunks: Sequence[Chunk]) -> None:
+        """Rank the chunks of a previous run, the coldest first, in a store that nothing uses yet. Any thread may call
+        it. Tables that are filled together also grow together, which would stall the loop in `restore`."""
         for chunk in chunks:
-            self._add(chunk)
-        self.touch(recent)
+            self.by_offset[chunk.offset] = chunk
+        self.order.rank_ahead(chunks)
+
+    def restore(self, chunks: Iterable[Chunk]) -> None:
+        """Hold some chunks of `prepare_restore`, whose extents are allocated. `on_admit` is not called."""
+        for chunk in chunks:
+            self._add(chunk, is_ranked=True)
 
     def hottest(self) -> list[Chunk]:
         """All chunks, the most valuable first."""
@@ -305,7 +334,12 @@ class Store:
 
     def arriving(self) -> Iterator[Chunk]:
         """The chunks that are being written, and will be admitted."""
-        return (one.chunk for one in self._reserved.values() if not one.is_void)
+        return (reservation.chunk for reservation in self._reserved.values() if not reservation.is_void)
+
+    def copies_of(self, key: bytes) -> list[Chunk]:
+        """The held slices of the chunk `key`, and that chunk if it is held."""
+        keys = [*self._slices.get(key, ()), key]
+        return [chunk for chunk in map(self._chunks.get, keys) if chunk is not None]
 
     def is_written(self, key: bytes) -> bool:
         """Whether a client has reserved this chunk."""
@@ -316,9 +350,10 @@ class Store:
         must follow. None if the chunk is not held."""
         if (chunk := self._chunks.get(key)) is None:
             return None
+
         chunk.copies += 1
         chunk.leases += 1
-        self._unevictable[chunk.offset] = chunk.size_bytes
+        self._leased.add(chunk)
         return chunk
 
     def end_copy(self, chunk: Chunk) -> None:
@@ -334,12 +369,13 @@ class Store:
     def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
         """See `Tier.retain`."""
         for chunk in filter(None, map(self._chunks.get, reversed(keys))):  # last chunks lose retention first
-            (self.kept.add if chunk.key in self.retention.kept else self.kept.end)(chunk)
-            chunk.pinned = (pins or chunk.pinned) and chunk.key in self.retention.pinned
-            if chunk.pinned or chunk.leases:
-                self._unevictable[chunk.offset] = chunk.size_bytes
+            if (keep := self.retention.kept.get(chunk.key)) is not None:
+                self.kept.add(chunk, keep.label)
             else:
-                self._unevictable.pop(chunk.offset, None)
+                self.kept.end(chunk)
+
+            self.pins.set(chunk, is_pinned=(pins or chunk.pinned) and chunk.key in self.retention.pinned)
+            self.order.update_protection(chunk)
 
     def relabel(self, keys: Sequence[bytes]) -> None:
         """See `Tier.relabel`. Memory has no copy of the labels."""
@@ -350,9 +386,10 @@ class Store:
             if not reservation.is_void and (reservation.chunk.whole or reservation.chunk.key) in keys:
                 reservation.is_void = True
                 self._writers.pop(reservation.chunk.key, None)
+
         found = set(filter(self.holds, keys))
         for key in found:
-            for chunk in filter(None, map(self._chunks.get, [*self._slices.get(key, ()), key])):
+            for chunk in self.copies_of(key):
                 self._remove(chunk)
         return found
 
@@ -367,24 +404,20 @@ class Store:
 
     def stats(self) -> StoreStats:
         """A copy of the counters."""
-        held = [*filter(None, map(self._room.by_offset.get, self._unevictable)), *self._doomed]
-        kept_for: Counter[str] = Counter()
-        for chunk in self.kept.chunks.values():
-            kept_for[self.retention.kept[chunk.key].label] += page_aligned(chunk.size_bytes)
         return StoreStats(
             capacity_bytes=self.extents.capacity_bytes,
             used_bytes=self.extents.capacity_bytes - self.extents.free_bytes,
             chunks=len(self._chunks),
             chunk_bytes=sum(self.space_bytes.values()),
-            leased_chunks=sum(1 for chunk in held if chunk.leases),
-            leases=sum(chunk.leases for chunk in held),
-            pinned_chunks=sum(1 for chunk in held if chunk.pinned),
-            pinned_bytes=sum(chunk.size_bytes for chunk in held if chunk.pinned),
+            leased_chunks=len(self._leased),
+            leases=sum(chunk.leases for chunk in self._leased),
+            pinned_chunks=len(self.pins.chunks),
+            pinned_bytes=self.pins.chunk_bytes,
             reserved_chunks=len(self._reserved),
-            quarantined_bytes=sum(page_aligned(chunk.size_bytes) for chunk in self._quarantined),
+            quarantined_bytes=self._quarantined_bytes(),
             kept_chunks=len(self.kept.chunks),
             kept_bytes=self.kept.kept_bytes,
-            kept_for=dict(kept_for),
+            kept_for=dict(self.kept.bytes_by_label),
             keeps_given_up=self.kept.given_up,
             **{name: self._counts[name] for name in ("admitted", "evicted", "removed", "refused", "corrupt")},
         )
@@ -394,7 +427,7 @@ class Store:
         """All leases of one owner, each counted. An unknown owner has none."""
         belongings = self._owners.get(owner)
         if belongings is not None and belongings.together:
-            self.touch_piece([chunk.key for chunk in belongings.together])
+            self.touch_piece([chunk.key for chunk in belongings.together], is_hit=True)
             belongings.count()
         return {} if belongings is None else belongings.counted
 
@@ -405,18 +438,34 @@ class Store:
                 del self._writers[key]
         return reservation
 
-    def _taken(self) -> list[tuple[int, int]]:
-        """The extents that cannot be evicted."""
-        reserved = ((one.chunk.offset, one.chunk.size_bytes) for one in self._reserved.values())
-        return [*self._unevictable.items(), *reserved]
+    def _held_prefix_end(self, owner: Owner, parent: bytes) -> bytes:
+        """The last chunk before a new one that `owner` has not merely reserved."""
+        reservation = self._reserved.get((parent, owner))
+        return parent if reservation is None else reservation.prefix_end
+
+    def _refuse(self, key: bytes, *, is_transient: bool) -> ReserveRefusal:
+        self._counts["refused"] += 1
+        if not is_transient:
+            self._refused[key] = None
+        if len(self._refused) > REFUSED_REMEMBERED_MAX:
+            self._refused.popitem(last=False)
+        return ReserveRefusal.FULL
+
+    def _in_use(self) -> list[Chunk]:
+        """The chunks whose extents are leased, reserved or quarantined."""
+        reserved = [reservation.chunk for reservation in self._reserved.values()]
+        return [*self._leased, *reserved, *self._quarantined]
+
+    def _quarantined_bytes(self) -> int:
+        return sum(page_aligned(chunk.size_bytes) for chunk in self._quarantined)
 
     def _may_have_room(self, size_bytes: int) -> bool:
-        """A quick check that avoids the search for a victim when all chunks are in use."""
-        in_use = len(self._unevictable) - len(self._doomed) - len(self._quarantined)
-        return in_use < len(self._chunks) or self.extents.free_bytes >= size_bytes
+        """A quick check that avoids the search for a victim when all chunks are leased."""
+        leased_chunks = len(self._leased) - self._doomed_chunks
+        return leased_chunks < len(self._chunks) or self.extents.free_bytes >= size_bytes
 
-    def _add(self, chunk: Chunk) -> None:
-        self.order.add(chunk)
+    def _add(self, chunk: Chunk, *, is_ranked: bool = False) -> None:
+        self.order.add(chunk, is_ranked=is_ranked)
         self._room.by_offset[chunk.offset] = chunk
         self.space_bytes[chunk.space_id] = self.space_bytes.get(chunk.space_id, 0) + chunk.size_bytes
         if chunk.whole:
@@ -426,8 +475,6 @@ class Store:
         assert self._copy is not None
         self._copy(chunk.offset, offset, chunk.size_bytes)
         self._room.by_offset[offset] = self._room.by_offset.pop(chunk.offset)
-        if chunk.pinned:
-            self._unevictable[offset] = self._unevictable.pop(chunk.offset)
         chunk.offset = offset
 
     def _evict(self, chunk: Chunk) -> None:
@@ -437,46 +484,50 @@ class Store:
 
     def _remove(self, chunk: Chunk) -> None:
         self._counts["removed"] += 1
-        chunk.doomed, chunk.pinned = True, False
+        chunk.doomed = True
+        self.pins.set(chunk, is_pinned=False)
         self._forget(chunk)
+
         if chunk.leases:
-            self._doomed.add(chunk)
+            self._doomed_chunks += 1
         else:
             self._clear(chunk)
 
     def _clear(self, chunk: Chunk) -> None:
         """Free the extent of a removed chunk, or quarantine it if the chunk was corrupt."""
-        self._unevictable.pop(chunk.offset, None)
         if not chunk.corrupt:
-            self.extents.free(chunk.offset)
+            self.extents.free(chunk.offset, chunk.size_bytes)
             return
-        self._unevictable[chunk.offset] = chunk.size_bytes
+
         self._quarantined.append(chunk)
-        while sum(page_aligned(old.size_bytes) for old in self._quarantined) * QUARANTINE_SHARE > self.capacity_bytes:
+        while self._quarantined_bytes() * QUARANTINE_SHARE > self.capacity_bytes:
             oldest = self._quarantined.popleft()
-            del self._unevictable[oldest.offset]
-            self.extents.free(oldest.offset)
+            self.extents.free(oldest.offset, oldest.size_bytes)
 
     def _forget(self, chunk: Chunk) -> None:
         self.order.remove(chunk)
         self.kept.end(chunk)
         del self._room.by_offset[chunk.offset]
-        if left_bytes := self.space_bytes.pop(chunk.space_id, 0) - chunk.size_bytes:
-            self.space_bytes[chunk.space_id] = left_bytes
+
+        self.space_bytes[chunk.space_id] -= chunk.size_bytes
+        if not self.space_bytes[chunk.space_id]:
+            del self.space_bytes[chunk.space_id]
+
         if chunk.whole:
             self._slices[chunk.whole].remove(chunk.key)
             if not self._slices[chunk.whole]:
                 del self._slices[chunk.whole]
+
         self.retention.dropped(chunk.whole or chunk.key)
         self._on_evict(chunk)
 
     def _return_leases(self, chunk: Chunk, count: int) -> None:
         chunk.leases -= count
         assert chunk.leases >= 0
-        if chunk.leases or chunk.pinned:
+        if chunk.leases:
             return
-        if not chunk.doomed:
-            del self._unevictable[chunk.offset]
-        else:
-            self._doomed.remove(chunk)
+
+        self._leased.remove(chunk)
+        if chunk.doomed:
+            self._doomed_chunks -= 1
             self._clear(chunk)

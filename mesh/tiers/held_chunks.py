@@ -9,9 +9,11 @@ Runs on the agent's loop.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Sequence
+from operator import attrgetter
 from typing import Final
 
 from kvmesh.disk.tier import DiskTier
@@ -30,6 +32,8 @@ AWAITED_S: Final = 60.0
 """How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
 AWAITED_MAX: Final = 1 << 18
 """Missing chunks with a pending hint. Beyond this limit the oldest hints are dropped."""
+SWEEP_TURNS_MAX: Final = 16
+"""With so many calls of `RetentionTable.sweep` a second, a round over a million entries takes half a minute."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""
 
@@ -71,12 +75,26 @@ class HeldChunks:
         """The store of the memory, then that of each disk."""
         return [self._store, *(disk.index for disk in self._disk.disks)]
 
+    def hottest(self) -> list[Chunk]:
+        """The chunks in memory, the most valuable first, and then those on the disks, by their last use."""
+        on_disks = [disk.index.hottest() for disk in self._disk.disks]
+        return [*self._store.hottest(), *heapq.merge(*on_disks, key=attrgetter("used_s"), reverse=True)]
+
     def copies(self) -> list[Chunk]:
         """Every copy of a chunk or a slice in every tier, and those that are being written."""
         found: list[Chunk] = []
         for store in self.indexes():
-            found += store.by_offset.values()
+            found += store.order.chunks.values()
             found += store.arriving()
+        return found
+
+    def copies_of(self, keys: Collection[bytes]) -> list[Chunk]:
+        """Those of `copies` that belong to these chunks."""
+        found: list[Chunk] = []
+        for store in self.indexes():
+            for key in keys:
+                found += store.copies_of(key)
+            found += (chunk for chunk in store.arriving() if (chunk.whole or chunk.key) in keys)
         return found
 
     def is_in_memory(self, key: bytes) -> bool:
@@ -85,7 +103,11 @@ class HeldChunks:
 
     def is_kept(self, key: bytes) -> bool:
         """Whether a retention hint really protects a copy: it is within the share of some tier."""
-        return any(key in store.kept.chunks for store in self.indexes())
+        return any(store.get(key) in store.kept.chunks for store in self.indexes())
+
+    def is_second_copy(self, chunk: Chunk) -> bool:
+        """Whether a chunk is here only as the second copy of another node's session."""
+        return chunk in self._store.order.second_copies
 
     def has_own_pin(self, key: bytes) -> bool:
         """Whether a local client has pinned the chunk, and no drain is about to hand the pin to a peer."""
@@ -124,7 +146,7 @@ class HeldChunks:
     def requested(self, chain: Sequence[bytes]) -> None:
         """Count a request as an access to its chunks, even if the engine's own prefix cache supplies them."""
         self.retention.used(chain)
-        self._store.touch(chain)
+        self._store.touch(chain, is_hit=True)
         self._disk.asked(chain)
 
     def read_by_peer(self, key: bytes) -> None:
@@ -137,7 +159,11 @@ class HeldChunks:
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
         """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
         self._disk.asked(asked)
-        self._disk.touch(found)
+        self._disk.touch(found, is_hit=True)
+
+    def touch_on_disks(self, keys: Sequence[bytes]) -> None:
+        """Make these chunks recent on the disks, without counting a hit."""
+        self._disk.touch(keys)
 
     # --- retention -------------------------------------------------------------------------------------------------
     def keep(self, chain: Sequence[bytes], request: KeepRequest) -> int:
@@ -177,6 +203,14 @@ class HeldChunks:
         for disk in self._disk.disks:
             disk.unpin_later(keys)
         return self.retention.unpin(keys)
+
+    async def sweep_retention(self) -> None:
+        """Go on with the round that `sweep` has begun over a large retention table."""
+        for _ in range(SWEEP_TURNS_MAX):
+            await asyncio.sleep(0)
+            if not self.retention.unswept:
+                return
+            self.retention.sweep(time.monotonic())
 
     def sweep(self, now: float) -> None:
         """Expire pending hints, retention, TTLs and pending labels, and run each disk's periodic checks."""
@@ -223,7 +257,7 @@ class HeldChunks:
     @property
     def is_erasing(self) -> bool:
         """Whether a disk still has bytes of deleted chunks."""
-        return any(disk.eraser.task for disk in self._disk.disks)
+        return any(disk.is_erasing for disk in self._disk.disks)
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _finish(self, chain: Sequence[bytes]) -> None:
@@ -233,7 +267,7 @@ class HeldChunks:
         finished: list[bytes] = []
         own_followers = {store: Counter[bytes]() for store in stores}
         for key in filter(self.get, reversed(chain)):
-            is_shared = any(store.order.followers[key] > own[key] for store, own in own_followers.items())
+            is_shared = any(store.order.followers(key) > own[key] for store, own in own_followers.items())
             if not (is_shared or key in table.pinned or key in table.kept):
                 finished.append(key)
                 self._disk.offloader.discard(key)

@@ -49,7 +49,7 @@ _CHUNKS: Final = _list(texts="does", numbers="copies prefill_s", unsure="fetch_s
 ANSWERS: Final = {
     "nodes": (
         "The cluster's members",
-        _object(texts="join_refusal", nodes=_MEMBERS, conflicts=_list(texts="name address other_address")),
+        _object(texts="join_refusal view_gap", nodes=_MEMBERS, conflicts=_list(texts="name address other_address")),
     ),
     "map": ("The cluster index: totals by namespace and node", _MAP),
     "stats": ("The counters of this process", _object(texts="node", numbers="epoch")),

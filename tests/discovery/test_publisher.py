@@ -142,3 +142,42 @@ def test_fingerprints_are_those_of_the_holdings() -> None:
     assert isinstance(answer, Fingerprints)
     assert answer.buckets == made.fingerprints()
     assert not made.holdings.differing(answer.buckets)
+
+
+def test_followers_that_join_together_share_one_snapshot_of_a_busy_journal(monkeypatch) -> None:
+    made = journal(40, ring_entries=4096)
+    publisher = Publisher(made, page_entries=4)
+    built = []
+    build = publisher._build_page
+    monkeypatch.setattr(publisher, "_build_page", lambda request: built.append(request.after) or build(request))
+
+    for number in range(20):
+        follower = f"f{number}"
+        seqs = [Head.from_bytes(publisher.answer(FingerprintsRequest(follower, 5), 0.0).head).seq]
+        after = b""
+        while after or len(seqs) == 1:
+            made.admit(key(1000 + made.seq, first=2), SPACE, SIZE, "ram")
+            page = publisher.answer(SnapshotRequest(follower, 5, b"\0\1", after), 0.0)
+            seqs.append(Head.from_bytes(page.head).seq)
+            after = page.resume_after
+        assert seqs == sorted(seqs), "a follower refuses a page that is older than what it has"
+
+    assert len(built) == len(set(built)) == 10
+
+
+@pytest.mark.parametrize("why", ["it is over", "it is far behind", "the follower compares again"])
+def test_a_comparison_is_current_if_no_shared_snapshot_suits(monkeypatch, why) -> None:
+    made = journal(40)
+    publisher = Publisher(made, page_entries=4)
+    publisher.answer(FingerprintsRequest("first", 5), 0.0)
+    publisher.answer(SnapshotRequest("first", 5, b"\0\1", b""), 0.0)
+    made.admit(key(1000), SPACE, SIZE, "ram")
+
+    if why == "it is far behind":
+        monkeypatch.setattr("kvmesh.discovery.journal.publisher.SHARED_LAG_ENTRIES_MAX", 0)
+    follower = "first" if why == "the follower compares again" else "second"
+    now = SNAPSHOT_IDLE_S if why == "it is over" else 0.0
+
+    assert Head.from_bytes(publisher.answer(FingerprintsRequest(follower, 5), now).head).seq == made.seq
+    page = publisher.answer(SnapshotRequest(follower, 5, b"\0\1", b""), now)
+    assert Head.from_bytes(page.head).seq == made.seq

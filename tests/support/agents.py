@@ -94,7 +94,9 @@ class LocalAgents:
     def start_controller(self, name: str, *, join: tuple[str, ...]) -> MeshProcess:
         """A running controller that knows the agents named in `join`."""
         peers = tuple(f"{peer}:1" for peer in join)
-        settings = ControllerSettings(name=name, mesh_port=0, http_port="off", membership="static", join=peers)
+        settings = ControllerSettings(
+            name=name, mesh_port=0, http_port="off", membership="static", join=peers, state_dir=self.directory
+        )
         return self._enter(name, open_controller(settings, self._opens(name)))
 
     def _opens(self, name: str) -> OpenTransport:

@@ -110,6 +110,11 @@ class Swim:
         return self._prober.namesake is not None
 
     @property
+    def seed_refusals(self) -> list[str]:
+        """See `PushPullSync.seed_refusals`."""
+        return self._push_pull.seed_refusals
+
+    @property
     def join_refusal(self) -> str:
         """See `PushPullSync.join_refusal`."""
         return self._push_pull.join_refusal

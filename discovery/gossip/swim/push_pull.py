@@ -40,16 +40,13 @@ from kvmesh.discovery.gossip.swim.formulas import push_pull_interval_s
 from kvmesh.discovery.gossip.swim.nodes import ALIVE, DEAD, LEFT, SwimNode
 from kvmesh.discovery.gossip.swim.state_merger import StateMerger
 from kvmesh.discovery.gossip.wire.messages import Endpoint, Ping, PushedNode, PushPull
-from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
+from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX, SEED_RETRY_S
 
 JOIN_DIALS_MAX: Final = 8
 """Addresses of seeds that one round of joining tries: one is enough, and a service may name hundreds."""
 JOIN_RETRY_S: Final = 1.0
 """After a round of joining in which nobody answered; it doubles up to the bound below."""
 JOIN_RETRY_S_MAX: Final = 30.0
-SEED_RETRY_S: Final = 60.0
-"""How often a seed that is no member is tried again, by a node that has found others: two meshes that were begun apart
-find each other."""
 REMEMBER_S: Final = 1.0
 """From a change of the members until they are remembered."""
 
@@ -116,14 +113,19 @@ class PushPullSync:
         return not is_first and all(node.endpoint == own for node in self._context.table)
 
     @property
-    def join_refusal(self) -> str:
-        """Why seeds refuse this node, if they are more than the live members that it has found; else empty. So a
-        stranger does not count against a cluster, and a few nodes with the same wrong key are none."""
+    def seed_refusals(self) -> list[str]:
+        """Why each seed that is not a member has refused its last exchange with this node."""
         if not self._refusals:
-            return ""
+            return []
         members = {node.endpoint for node in self._context.table if not node.is_gone}
-        reasons = [reason for endpoint, reason in self._refusals.items() if endpoint not in members]
-        return reasons[-1] if len(reasons) >= len(members) else ""
+        return [reason for endpoint, reason in self._refusals.items() if endpoint not in members]
+
+    @property
+    def join_refusal(self) -> str:
+        """Why seeds refuse this node, if they outnumber its live peers; else empty. So a stranger at one seed's
+        address does not count against a cluster, and a few nodes with the same wrong key do not count as one."""
+        reasons = self.seed_refusals
+        return reasons[-1] if len(reasons) >= max(self._context.table.live_count, 1) else ""
 
     def _is_alone(self) -> bool:
         return self._context.table.live_count <= 1

@@ -12,6 +12,7 @@ come from the packages' metadata.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import resource
@@ -59,6 +60,9 @@ NO_RESERVATION = {
     "nfs4": "NFS before 4.2 cannot reserve space, so a first start writes the whole size",
 }
 """By the type of a file system."""
+INDEX_HEADROOM = 1.25
+INDEX_ENTRY_BYTES = 130
+"""For a chunk that one node holds."""
 DISK_WRITES_A_DAY_MAX = 1.0
 """Many drives are rated for one full write a day over five years."""
 VersionOf = Callable[[str], str | None]
@@ -252,6 +256,7 @@ def check_running(path: Path, connect: Callable[[Path], AgentConnection]) -> lis
     notes = filter(None, (check_file_system(disk["path"]) for disk in disks))
     return [
         *_refusals(stats),
+        *_full_index(stats.get("discovery", {})),
         *_other_quotas(members),
         *(_check_engine(**engine) for own in members[:1] for engine in own.get("engines", ())),
         *map(_check_disk, disks),
@@ -279,6 +284,22 @@ def _check_engine(url: str, model: str, state: str, **_: object) -> Finding:
     if state in ("down", "stalled"):
         return Finding("engine", "problem", f"{name} is {state}", "see the engine's log, and restart it")
     return Finding("engine", "ok", f"{name} is {state}")
+
+
+def _full_index(discovery: dict[str, Any]) -> Iterator[Finding]:
+    """The size that a cluster index needs, if it is full."""
+    missing = discovery.get("map_entries_missing")
+    if not missing:
+        return
+
+    total = discovery["map_entries"] + missing
+    needed = math.ceil(INDEX_HEADROOM * total / 1e6) * 1_000_000
+    what = f"it is full, and lacks {missing:,} of the peers' {total:,} chunks"
+    advice = (
+        f"use --map-entries {needed}, which takes up to {needed * INDEX_ENTRY_BYTES / GIB:.1f} GiB, on controllers and "
+        "routers, or on all agents"
+    )
+    yield Finding("cluster index", "warning", what, advice)
 
 
 def _refusals(stats: dict[str, Any]) -> Iterator[Finding]:

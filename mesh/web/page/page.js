@@ -228,9 +228,8 @@ function describe(cell) {
   put($("cell"), `${node.name} ${said}.`);
 }
 
-function lacks({ join_refusal, joining, map_complete, nodes_total, namespaces_total }) {
-  if (join_refusal) return `; ${join_refusal}`;
-  if (joining) return "; this node has not reached a peer at --join: its log says why";
+function lacks({ view_gap, map_complete, nodes_total, namespaces_total }) {
+  if (view_gap) return `; ${view_gap}`;
   if (!map_complete) return "; its cluster index is still incomplete";
   if (!nodes_total) return "; no agent has joined yet";
   return namespaces_total ? "" : "; no engine has stored a chunk yet";
@@ -247,7 +246,7 @@ async function refresh() {
       const wrong = [...shown.nodes, ...shown.others].filter(problemOf);
       const first = wrong.slice(0, 3).map((node) => `${cut(node.name, NAME_CHARS)}: ${problemOf(node)}; `).join("");
       const problems = `${first}${wrong.length > 3 ? `${count(wrong.length - 3)} more; ` : ""}`;
-      const state = wrong.length || shown.join_refusal || shown.joining ? "dot wrong" : "dot";
+      const state = wrong.length || shown.view_gap ? "dot wrong" : "dot";
       put($("state"), `${problems}as seen by node ${shown.node}${lacks(shown)}`, state);
     } catch (error) {
       put($("state"), `${error.message}${shown ? ` Showing data from ${shown.at}.` : ""}`, "bad");

@@ -24,9 +24,9 @@ from kvmesh.discovery.gossip.swim.events import (
     StreamPingAnswered,
 )
 from kvmesh.discovery.gossip.swim.profile import KVMESH_LAN, LAN
-from kvmesh.discovery.gossip.swim.push_pull import JOIN_DIALS_MAX, JOIN_RETRY_S_MAX, SEED_RETRY_S, JoinFailed
+from kvmesh.discovery.gossip.swim.push_pull import JOIN_DIALS_MAX, JOIN_RETRY_S_MAX, JoinFailed
 from kvmesh.discovery.gossip.wire.messages import NodeState, Ping
-from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
+from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX, SEED_RETRY_S
 from tests.discovery.swim.support import (
     ME,
     WRONG_VERSIONS,

@@ -51,6 +51,7 @@ def test_a_controller_answers_every_question(tmp_path: Path) -> None:
         nothing: dict[str, list[object]] = {"labels": [], "namespaces": [], "nodes": []}
         assert seen.map() == {
             "complete": True,
+            "view_gap": "",
             "entries": 0,
             "models": [],
             "models_total": 0,

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 import kvmesh
-from kvmesh.disk.disk import DISK_HANG_S, Disk
+from kvmesh.disk.disk import Disk
+from kvmesh.disk.health import DISK_HANG_S
 from kvmesh.disk.volume import Volume
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.retention import RetentionTable
@@ -67,7 +68,7 @@ def test_a_disk_that_fails_takes_nothing_for_a_while_and_is_still_read(
 @pytest.fixture
 def hanging(agents, monkeypatch):
     """Call it with a folder and `read` or `write`, and no such call on this disk returns before the test ends."""
-    monkeypatch.setattr("kvmesh.disk.disk.DISK_HANG_S", 0.2)
+    monkeypatch.setattr("kvmesh.disk.health.DISK_HANG_S", 0.2)
     monkeypatch.setattr("kvmesh.disk.disk.DISK_END_S", 0.2)
     answers = threading.Event()
 
@@ -156,7 +157,7 @@ def test_no_flipped_bit_gets_through(folder: Path, rng: Any) -> None:
             disk.read([Want(key, room)], landed.set_result)
             assert await landed == [(Outcome.CORRUPT, 0)]
             assert disk.index.get(key) is None
-        assert disk.counts["corrupt"] == 500
+        assert disk.stats()["corrupt"] == 500
         await disk.close()
 
     asyncio.run(scene())

@@ -228,7 +228,7 @@ def test_the_longer_lifetime_of_two_nodes_counts(agents):
 @pytest.mark.parametrize(("reason", "moved"), [("", 0), ("it is not mounted", 4)])
 def test_a_signal_drains_to_peers_if_no_disk_takes_chunks(agents, reason, moved):
     a, b = nodes(agents, (16,), a=16, b=16)
-    a.agent.disk.disks[0].reason = reason
+    a.agent.disk.disks[0].health.reason = reason
     keys = put(a, chain(1), pin=True)
     agents.run(a.agent.leave())
     assert held(b, keys) == moved

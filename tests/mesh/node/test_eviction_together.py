@@ -10,7 +10,7 @@ import pytest
 import kvmesh
 from kvmesh.cli.doctor.checks import check_running
 from kvmesh.engines.vllm import worker
-from kvmesh.store.quotas import IDLE_S
+from kvmesh.store.eviction import IDLE_S
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import torch
 
+import kvmesh
+from kvmesh.cli.doctor.checks import check_running
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
 
@@ -42,3 +44,14 @@ def test_without_a_controller_a_full_map_says_what_it_lacks(agents: LocalAgents)
     with agents.mesh("b").get(SPACE, chain, deadline_s=5) as hit:
         assert hit.count == 0
     assert agents.mesh("b").locate(chain)["holders"] == []
+
+
+def test_doctor_says_what_a_full_index_needs(agents: LocalAgents) -> None:
+    agents.start("a")
+    put(agents.mesh("a"), SPACE, chain_of(SPACE, 8))
+    b = agents.start("b", join=("a",), map_entries=2)
+    agents.wait_for(lambda: b.node.discovery.missing() == 8)
+
+    (finding,) = check_running(agents.directory / "b.sock", kvmesh.connect)
+    assert (finding.status, finding.what) == ("warning", "it is full, and lacks 8 of the peers' 8 chunks")
+    assert "--map-entries 1000000, which takes up to 0.1 GiB" in finding.advice

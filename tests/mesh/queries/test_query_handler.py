@@ -46,6 +46,7 @@ class FakeDiscovery:
 
     identity = Identity("a", "agent", EPOCH, "127.0.0.1:1")
     join_refusal = ""
+    view_gap = None
     is_joining = False
 
     def __init__(self, *members: Member) -> None:

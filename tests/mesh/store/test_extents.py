@@ -9,15 +9,15 @@ PAGE = 4096
 
 
 def largest_hole(extents: ExtentAllocator) -> int:
-    return max((size for size, _ in extents._sizes), default=0)
+    return max((size for _, size in extents.holes()), default=0)
 
 
 def test_best_fit_takes_the_smallest_hole_that_fits() -> None:
     extents = ExtentAllocator(10 * PAGE)
     offsets = [extents.allocate(size * PAGE) for size in (1, 3, 1, 2, 1)]
     assert offsets == [0, PAGE, 4 * PAGE, 5 * PAGE, 7 * PAGE]
-    extents.free(PAGE)  # a hole of three pages
-    extents.free(5 * PAGE)  # and one of two, beside the two at the end
+    extents.free(PAGE, 3 * PAGE)  # a hole of three pages
+    extents.free(5 * PAGE, 2 * PAGE)  # and one of two, beside the two at the end
     assert extents.allocate(2 * PAGE) == 5 * PAGE
 
 
@@ -35,7 +35,7 @@ def test_neighbours_merge_so_that_a_large_extent_fits_again() -> None:
     for _ in range(4):
         extents.allocate(PAGE)
     for offset in (0, 2 * PAGE, PAGE, 3 * PAGE):
-        extents.free(offset)
+        extents.free(offset, PAGE)
     assert largest_hole(extents) == 4 * PAGE
     assert extents.allocate(4 * PAGE) == 0
     assert largest_hole(extents) == 0
@@ -56,11 +56,10 @@ def test_extents_never_overlap_and_nothing_is_lost(steps: list[tuple[bool, int, 
                 used[offset] = page_aligned(size)
         else:
             offset = sorted(used)[pick % len(used)]
-            extents.free(offset)
-            del used[offset]
+            extents.free(offset, used.pop(offset))
         assert extents.free_bytes == extents.capacity_bytes - sum(used.values())
-    for offset in used:
-        extents.free(offset)
+    for offset, size in used.items():
+        extents.free(offset, size)
     assert largest_hole(extents) == extents.capacity_bytes
 
 

@@ -1,14 +1,17 @@
-"""The contract of `EvictionOrder`: LRU, and an LFU that has nothing but the documented methods."""
+"""The contract of `EvictionOrder`: LRU, and policies that have nothing but the documented methods."""
 
+from collections import OrderedDict
 from random import Random
 
 import pytest
 
+from benchmarks.eviction import SegmentedLruOrder
 from kvmesh.replay.baselines import POLICIES
 from kvmesh.replay.replay import Machine, Replay, TracedRequest
 from kvmesh.store import order
+from kvmesh.store.eviction import IDLE_S
 from kvmesh.web.metrics import exposition_text
-from tests.mesh.store.test_quotas import Memory
+from tests.mesh.store.test_quotas import PAGE, Memory
 from tests.mesh.tiers.support import Node, chain
 
 
@@ -22,15 +25,46 @@ class LfuOrder:
     def remove(self, chunk):
         del self.uses[chunk]
 
-    def used(self, chunks):
+    def used(self, chunks, *, is_hit):
         for chunk in chunks:
-            self.uses[chunk] = self.uses.pop(chunk) + 1
+            self.uses[chunk] = self.uses.pop(chunk) + is_hit
 
     def victims(self):
         return iter(sorted(self.uses, key=self.uses.get))
 
 
-@pytest.fixture(params=[order.LruOrder, LfuOrder], autouse=True)
+class FifoOrder(order.LruOrder):
+    def used(self, chunks, *, is_hit):
+        pass
+
+
+class ClockOrder:
+    """Its hand moves when a chunk is removed, since nothing may change while victims are listed."""
+
+    def __init__(self):
+        self.is_referenced = OrderedDict()
+
+    def add(self, chunk):
+        self.is_referenced[chunk] = False
+
+    def remove(self, chunk):
+        while (first := next(iter(self.is_referenced))) is not chunk and self.is_referenced[first]:
+            self.is_referenced[first] = False
+            self.is_referenced.move_to_end(first)
+        del self.is_referenced[chunk]
+
+    def used(self, chunks, *, is_hit):
+        for chunk in chunks:
+            self.is_referenced[chunk] |= is_hit
+
+    def victims(self):
+        return iter(sorted(self.is_referenced, key=self.is_referenced.get))
+
+
+SCAN_RESISTANT = (LfuOrder, SegmentedLruOrder)
+
+
+@pytest.fixture(params=[order.LruOrder, LfuOrder, SegmentedLruOrder, FifoOrder, ClockOrder], autouse=True)
 def policy(request, monkeypatch):
     monkeypatch.setattr(order, "new_order", request.param)
     return request.param
@@ -54,7 +88,7 @@ def test_an_agent_evicts_by_the_policy_and_drains(agents, policy):
     for _ in range(40):
         a.get(popular)
     a.turn_over(32)
-    assert a.count(popular) == (4 if policy is LfuOrder else 0)
+    assert a.count(popular) == (4 if policy in SCAN_RESISTANT else 0)
     assert a.mesh.top()["nodes"]
     assert b"kvmesh_chunks 16.0" in exposition_text(a.mesh.stats(), {}, "")[0]
     b = Node(agents, "b", (), memory=32, join=("a",))
@@ -64,7 +98,60 @@ def test_an_agent_evicts_by_the_policy_and_drains(agents, policy):
 
 
 def test_replay_evicts_by_the_policy(policy):
-    ids = [0] * 5 + [1, 2, 3, 4, 0]
-    replay = Replay(1, 2, Machine(1000, 0.01, 1e9, 16, 4096), POLICIES["kvmesh"], Random(0))
-    replay.run([TracedRequest(1000 * at, 16, 1, [one]) for at, one in enumerate(ids)])
-    assert replay.document()["hit_rate"] == (0.5 if policy is LfuOrder else 0.4)
+    ids = [0] * 5 + list(range(1, 13)) + [0]
+    replay = Replay(1, 4, Machine(1000, 0.01, 1e9, 16, 4096), POLICIES["kvmesh"], Random(0))
+    replay.run([TracedRequest(1000 * at, 16, 1, [block]) for at, block in enumerate(ids)])
+
+    assert replay.document()["hit_rate"] == (5 if policy in SCAN_RESISTANT else 4) / len(ids)
+
+
+def test_one_eviction_costs_a_prompt_only_its_last_chunk():
+    memory = Memory("100%")
+    prompt = memory.put("a", 20)
+    memory.put("a", 1)
+
+    assert memory.store.prefix_length(prompt) == 19
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_prefix_is_evicted_before_its_continuation(seed):
+    rng = Random(seed)
+    memory = Memory("a=50%", "20%")
+    store = memory.store
+    followers_of_victims = []
+    store.before_eviction = lambda chunk: followers_of_victims.append(chunk.followers)
+
+    for number in range(500):
+        parent = rng.choice([None, *store.order.chunks.values()])
+        if parent is not None and rng.random() < 0.3:
+            store.touch([parent.key], is_hit=True)
+            continue
+
+        key = b"new %d" % number
+        tenant, parent_key = (rng.choice([b"a", b"b"]), b"") if parent is None else (parent.space_id, parent.key)
+        if store.reserve(memory, key, tenant, PAGE, parent=parent_key) >= 0:
+            store.commit(memory, key, 0)
+
+    assert len(followers_of_victims) > 200
+    assert not any(followers_of_victims)
+
+
+def test_a_tenant_that_has_left_loses_its_share_whatever_the_policy_lists_first():
+    memory = Memory("flood=10%", "40%")
+    busy = memory.put("busy", 4)
+    memory.store.touch(memory.put("gone", 8), is_hit=True)
+
+    memory.now += IDLE_S
+    memory.store.touch(busy, is_hit=True)
+    memory.flood()
+    assert memory.held() == {"busy": 4, "flood": 16}
+
+
+def test_keys_that_form_a_cycle_are_evicted():
+    memory = Memory("100%")
+    for key, parent in ((b"x", b"y"), (b"y", b"x"), (b"z", b"z")):
+        memory.store.reserve(memory, key, b"cycle", PAGE, parent=parent)
+        memory.store.commit(memory, key, 0)
+
+    memory.put("a", 20)
+    assert memory.held() == {"a": 20}

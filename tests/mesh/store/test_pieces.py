@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvmesh.store import eviction, places
+from kvmesh.store import chains as store_chains
+from kvmesh.store import places, victim_search
+from kvmesh.store.chains import WALKED_MAX
 from kvmesh.store.chunk import ReserveRefusal
-from kvmesh.store.eviction import DEFERRED_S_MAX, WALKED_MAX, Eviction
+from kvmesh.store.eviction import DEFERRED_S_MAX, Eviction
 from kvmesh.store.store import Store
 from tests.support.long_prompts import PAGE, chains
 
@@ -42,14 +44,14 @@ class Memory:
 @pytest.fixture
 def walked(monkeypatch):
     """The chunks that walks along prefixes have visited."""
-    visited, lineage = [], eviction.lineage
+    visited, lineage = [], store_chains.lineage
 
     def counted(*arguments):
         for chunk in lineage(*arguments):
             visited.append(chunk)
             yield chunk
 
-    for module in (eviction, places):
+    for module in (store_chains, places, victim_search):
         monkeypatch.setattr(module, "lineage", counted)
     return visited
 

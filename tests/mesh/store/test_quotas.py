@@ -7,8 +7,8 @@ import pytest
 from kvmesh.keys.descriptions import tag_of
 from kvmesh.keys.quotas import parse_quotas
 from kvmesh.settings import parse_disk
-from kvmesh.store.eviction import Eviction
-from kvmesh.store.quotas import IDLE_S, TenantShares
+from kvmesh.store.eviction import IDLE_S, Eviction
+from kvmesh.store.quotas import TenantShares
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
 from kvmesh.transport.errors import SettingsError
@@ -56,7 +56,8 @@ class Memory:
     def __init__(self, *quotas):
         self.now, self.numbers = 0.0, iter(range(10**9))
         shares = TenantShares(parse_quotas(quotas), lambda space_id: tag_of(space_id.decode()))
-        self.order = Eviction(lambda: self.now, lambda _: self.holders).limit(shares, 20 * PAGE)
+        self.order = Eviction(lambda: self.now, lambda _: self.holders)
+        self.order.set_quotas(shares, 20 * PAGE)
         self.store = Store(20 * PAGE, on_admit=bool, on_evict=bool, order=self.order)
         self.store.add_owner(self)
         self.holders = 0

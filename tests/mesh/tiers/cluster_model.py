@@ -24,6 +24,8 @@ import kvmesh
 from kvmesh.keys.namespace import salted
 from kvmesh.node.agent import Agent
 from kvmesh.node.spill import Spiller
+from kvmesh.protocol.queries import SecondCopyQuery
+from kvmesh.store.spill import Spill
 from tests.mesh.tiers.support import SPACE, Node, purge_through
 from tests.support import content
 from tests.support.agents import LocalAgents
@@ -66,7 +68,7 @@ class Cluster(RuleBasedStateMachine):
         """By label: the keys of which a purge must find every copy."""
         self.purged = set()
         self.retained, self.pinned = defaultdict(set), defaultdict(set)
-        self.unfair = []
+        self.unfair, self.displaced = [], []
         self.stack.enter_context(
             mock.patch.object(
                 Agent, "_evicting", lambda *call, real=Agent._evicting: self._evicting(*call) or real(*call)
@@ -149,6 +151,35 @@ class Cluster(RuleBasedStateMachine):
             del self.away[node]
             for peer in self.live:
                 peer.mesh.delete(keys)
+
+    @rule(at=number, which=prompt, to=number)
+    def copy_session(self, at, which, to):
+        self._copy_session(self._node(at), self._node(at + 1 + to % (len(self.live) - 1)), PROMPTS[which][1])
+
+    @rule(at=number)
+    def drain_beside_second_copies(self, at):
+        """A new node gets a second copy and fills up. Another one drains a prompt that is older than that copy."""
+        for _ in range(2):
+            self._add(f"d{next(self.numbers)}", disks=())
+        self.settled()
+        holder, leaving, source = *self.live[-2:], self._node(at)
+        old, session, own = (content.chain_of(PROTECTED, next(self.numbers), chunks) for chunks in (2, 2, MEMORY - 2))
+
+        with mock.patch.object(Spiller, "_willing", return_value={}):
+            leaving.put(old, PROTECTED)
+            if source not in (holder, leaving) and not self._is_broken(source):
+                source.put(session, PROTECTED)
+                self._copy_session(source, holder, session)
+            holder.put(own, PROTECTED)
+            has_copies = len(holder.agent.store.order.second_copies) == len(old)
+            lost = leaving.mesh.drain()["lost"]["chunks"]
+        assert not (has_copies and lost), "a drain has lost a last copy beside a second copy"
+
+        for node in self.live:
+            node.mesh.delete([*old, *session, *own])
+        for node in (leaving, holder):
+            self._stop(node, is_killed=False)
+            del self.away[node]
 
     @rule(at=number, which=prompt, label=st.sampled_from(["", "x"]), ttl_s=st.sampled_from([None, TTL_S]))
     def keep(self, at, which, label, ttl_s):
@@ -274,7 +305,7 @@ class Cluster(RuleBasedStateMachine):
     def fail_disk(self, at):
         if (node := self._node(at)).sizes and not self._is_broken(node):
             shutil.rmtree(node.folders[0] / "kvmesh", ignore_errors=True)  # the agent may write a file meanwhile
-            self.agents.do(lambda: node.agent.disk.disks[0]._put_out("its files were removed"))
+            self.agents.do(lambda: node.agent.disk.disks[0].health.put_out("its files were removed"))
             self.retained[node], self.pinned[node] = set(), set()
 
     # --- invariants ------------------------------------------------------------------------------------------------
@@ -301,6 +332,7 @@ class Cluster(RuleBasedStateMachine):
             self._settle(node)
         self.agents.wait_for(agree)
         assert not self.unfair, "a tenant within its quota has lost a chunk to one over it"
+        assert not self.displaced, "a second copy has displaced a last one"
         for node in self.live:
             self.agents.do(lambda node=node: self._check_namespaces(node.agent))
             held = self._held(node)
@@ -319,14 +351,25 @@ class Cluster(RuleBasedStateMachine):
 
     def _evicting(self, agent, chunk):
         order = agent.store.order
+        is_last_copy = chunk not in order.second_copies and not order.duplicates.has_other_holder(chunk.key)
+        if is_last_copy and not order.is_idle(chunk):
+            # One may be the prefix of the new chunk.
+            ends = [copy for copy in order.second_copies if copy.is_evictable and not copy.followers]
+            self.displaced += ends[1:]
+
         if (
             order.quotas
             and order.quotas.owners[chunk].excess_bytes <= 0
-            and not (chunk.is_duplicate or order.is_idle(chunk))
+            and not (chunk.is_duplicate or order.is_idle(chunk) or chunk in order.second_copies)
         ):
-            ends = [one for one in order.chunks.values() if one.is_evictable and not order.followers[one.key]]
+            ends = [one for one in order.chunks.values() if one.is_evictable and not one.followers]
             if sum(order.quotas.owners[one].excess_bytes > 0 for one in ends) > 1:  # one may be the new chunk's prefix
                 self.unfair.append(chunk)
+
+    def _copy_session(self, source, target, keys):
+        held = self.agents.do(lambda: list(itertools.takewhile(bool, map(source.agent.store.get, keys))))
+        if held and not source.agent.store.retention.expiring and not target.agent.settings.is_cache_node:
+            self.agents.run(source.agent.spiller._spill(Spill(target.name, held), SecondCopyQuery))
 
     def _protecting(self):
         """The nodes with the quotas of `PROTECTING`, and nothing else that competes for their memory."""
@@ -385,7 +428,11 @@ class Cluster(RuleBasedStateMachine):
         if not is_killed:
             self.agents.run(node.agent.leave())
         self.away[node] = self._held(node) if node.sizes and not is_broken else set()
+        order, disk = node.agent.store.order, node.agent.disk
+        spare = self.agents.do(lambda: [copy.key for copy in order.second_copies if order.is_spare_copy(copy)])
+        spare = [key for key in spare if not (disk.holds(key) or key in disk.offloader)]
         node.stop()
+        assert not any(map(disk.holds, spare)), "a second copy was written to a disk"
         node.folders = snapshot
         self.live.remove(node)
         self.retained[node], self.pinned[node] = set(), set()

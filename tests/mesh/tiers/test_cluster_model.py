@@ -11,7 +11,8 @@ from hypothesis.errors import Flaky, HypothesisException
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from kvmesh.disk import terms
-from kvmesh.node.adoption import Adopter
+from kvmesh.node import adoption
+from kvmesh.node.adoption_room import fitting_chunks
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.peer_labels import PeerLabels
 from kvmesh.store.label_table import pack_labels
@@ -80,8 +81,8 @@ def keep_without_prolonging(table, chain, keep, real=RetentionTable.keep):
 
 def without_quotas(method):
     def call(owner, *args):
-        order = owner._store.order
-        with mock.patch.object(order, "quotas", None), mock.patch.object(order.duplicates, "inner", order._policy):
+        order = getattr(owner, "_store", owner).order
+        with mock.patch.object(order, "quotas", None):
             return method(owner, *args)
 
     return call
@@ -90,7 +91,7 @@ def without_quotas(method):
 FAULTS = {
     "a spill is a request": ("caused a disk write", PeerReads, "purpose_of", lambda *_: "request"),
     "a spill ignores quotas": ("a flood has displaced", SpillPlanner, "scan", without_quotas(SpillPlanner.scan)),
-    "a drain ignores quotas": ("a drain has lost", Adopter, "_fitting", without_quotas(Adopter._fitting)),
+    "a drain ignores quotas": ("a drain has lost", adoption, "fitting_chunks", without_quotas(fitting_chunks)),
     "a fetch carries no labels": ("purged chunk", PeerLabels, "reading", lambda *_: lambda _key: None),
     "a record has no labels": ("purged chunk", terms, "pack_labels", lambda _: pack_labels(0)),
     "a node without disks is a doubt": ("all disks present", KnownAgent, "of_member", with_disks),

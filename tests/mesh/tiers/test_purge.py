@@ -165,7 +165,7 @@ def test_a_node_that_is_not_reached_is_named(nodes, cli: Cli, fault: str, monkey
         old = lambda: {"nodes": [one | {"meta": {}} if one["name"] == "b" else one for one in real()["nodes"]]}  # noqa: E731
         monkeypatch.setattr(a.agent.node.queries.views, "nodes", old)
     else:
-        b.agent.disk.disks[0].reason = "it is not mounted"
+        b.agent.disk.disks[0].health.reason = "it is not mounted"
     ran = cli("purge", "--label", "x", "--yes", "--agent", a.mesh.socket)
     assert ran.code == 2
     assert "b may still have matches" in ran.err
@@ -181,12 +181,12 @@ def test_purge_is_incomplete_if_node_changes_between_steps(nodes, monkeypatch, e
     erase = purge.Purge._erase
 
     def change_first(self, ends_s):
-        b.agent.disk.disks[0].reason = ""
+        b.agent.disk.disks[0].health.reason = ""
         if event == "it restarts":
             b.restart()
         erase(self, ends_s)
 
-    b.agent.disk.disks[0].reason = "it is not mounted" if event == "its disk is back" else ""
+    b.agent.disk.disks[0].health.reason = "it is not mounted" if event == "its disk is back" else ""
     monkeypatch.setattr(purge.Purge, "_erase", change_first)
     done = a.mesh.purge(all=True)
     assert (done["complete"], [bool(node["problem"]) for node in done["nodes"]]) == (False, [False, True])

@@ -59,7 +59,7 @@ def test_the_cluster_remembers_a_node_that_is_gone_until_it_is_back(agents, cli)
     assert list(doubts(b)) == ["c"]
 
 
-@pytest.mark.parametrize(("name", "why"), [("a", "it is alive"), ("z", "no node knows it")])
+@pytest.mark.parametrize(("name", "why"), [("a", "that node is alive"), ("z", "no node knows it")])
 def test_only_an_absent_node_can_be_gone(agents, name, why):
     with pytest.raises(kvmesh.CallerError, match=why):
         started(agents, "a").mesh.purge(all=True, gone=[name])

@@ -1,0 +1,71 @@
+"""Whether a node's view of the cluster is whole. Purges, `kvmesh map`, `kvmesh top` and the web UI all ask here.
+
+A node cannot tell from its members alone: being alone, or among few, may mean that it has not found the others. No
+clock and no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvmesh.discovery.limits import SEED_RETRY_S
+
+if TYPE_CHECKING:  # clients import this module, and start faster without the protocols
+    from kvmesh.discovery.membership import Member
+
+FORMER_PEERS_WAIT_S: Final = SEED_RETRY_S + 15.0
+"""By then, each node that has this one among its seeds has tried it again."""
+NAMES_SHOWN_MAX: Final = 3
+
+
+class ViewGap(msgspec.Struct, frozen=True):
+    """Why a node may not see the whole cluster."""
+
+    reason: str
+    """A sentence for operators, about "this node"."""
+    absent: list[str] | None = None
+    """If the gap is about known nodes: those that a purge must be told are gone. None: it may hide any node."""
+
+    def is_closed_by(self, gone: Collection[str]) -> bool:
+        """Whether the gap hides no node if these are gone for good."""
+        return self.absent is not None and all(name in gone for name in self.absent)
+
+
+class ClusterView:
+    """The view of a node that started at `now`. `former_peers`: the names of the members of its previous run."""
+
+    def __init__(self, former_peers: Collection[str], now: float, *, has_seeds: bool) -> None:
+        self._awaited = sorted(former_peers)
+        self._awaited_until = now + FORMER_PEERS_WAIT_S
+        self._has_seeds = has_seeds
+
+    def gap(self, peers: Sequence[Member], now: float, *, is_joining: bool, refusal: str) -> ViewGap | None:
+        """None if the view is whole. `refusal`: why a seed refuses this node, if one does."""
+        if refusal:
+            return ViewGap(refusal)
+        if is_joining:
+            return ViewGap("this node has not reached a peer at --join: its log says why")
+
+        if awaited := self.awaited(peers, now):
+            names = ", ".join(awaited[:NAMES_SHOWN_MAX]) + (" and others" if len(awaited) > NAMES_SHOWN_MAX else "")
+            reason = (
+                f"this node has restarted, and its former peers ({names}) have not found it yet: "
+                f"wait up to {self._awaited_until - now:.0f} s"
+            )
+            return ViewGap(reason, awaited)
+
+        if {peer.state.value for peer in peers} - {"left"} == {"failed"}:
+            # A purge names failed members by itself.
+            return ViewGap("this node has lost all of its peers: check them, and its network", absent=[])
+        return None
+
+    def awaited(self, peers: Sequence[Member], now: float) -> list[str]:
+        """The former peers, as long as none is back and they may not have tried this node yet."""
+        # A node with seeds finds the cluster by itself. One without may first be joined by a newcomer.
+        has_found_cluster = any(self._has_seeds or peer.name in self._awaited for peer in peers)
+        if has_found_cluster or now >= self._awaited_until:
+            self._awaited = []
+        return self._awaited

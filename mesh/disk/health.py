@@ -1,0 +1,97 @@
+"""Whether a disk can be used. After an I/O error it is read-only for a while. While it hangs, it is not used. Repeated
+checksum errors put it out of use until the next start. Runs on the agent's loop."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+DISK_REST_S: Final = 60.0
+"""How long a disk takes no chunks after an error."""
+DISK_HANG_S: Final = 30.0
+"""A disk with a call pending for this long counts as hung, and is not used until the call returns."""
+DISK_CORRUPT_MAX: Final = 3
+"""After so many wrong checksums within `DISK_REST_S` a disk is not used until the next start."""
+
+log = logging.getLogger(__name__)
+
+
+class DiskHealth:
+    """The state of the disk at `path`. `on_out` is called when the disk is put out of use."""
+
+    def __init__(self, path: Path, on_out: Callable[[], None]) -> None:
+        self.is_loaded = False
+        self.waits_for_lock = False
+        self.hangs = False
+        self.reason = ""
+        """Why the disk is out of use, and what to do; empty otherwise."""
+        self.errors = 0
+        self.corrupt_chunks = 0
+
+        self._path = path
+        self._on_out = on_out
+        self._rests_until_s = 0.0
+        self._corrupt_at: deque[float] = deque(maxlen=DISK_CORRUPT_MAX)
+
+    @property
+    def state(self) -> str:
+        """What `kvmesh top` shows."""
+        if self.reason:
+            return "out of use"
+        if not self.is_loaded:
+            return "waits" if self.waits_for_lock else "loading"
+        if self.hangs:
+            return "hangs"
+        return "used" if time.monotonic() >= self._rests_until_s else "read only"
+
+    def put_out(self, reason: str) -> None:
+        """Stop using the disk."""
+        self.reason = reason
+        self.errors += 1
+        log.error("%s; the agent runs without this disk", reason)
+        self._on_out()
+
+    def note_error(self, error: OSError) -> None:
+        """A read or a write has failed."""
+        self.errors += 1
+        now = time.monotonic()
+        if now >= self._rests_until_s:
+            log.warning("--disk %s: %s; writes are paused for %d s", self._path, error.strerror or error, DISK_REST_S)
+        self._rests_until_s = now + DISK_REST_S
+
+    def note_corrupt_chunk(self) -> None:
+        """A chunk did not match its checksum."""
+        self.corrupt_chunks += 1
+        log.warning("--disk %s: dropped a corrupt chunk", self._path)
+
+        now = time.monotonic()
+        self._corrupt_at.append(now)
+        is_frequent = len(self._corrupt_at) == DISK_CORRUPT_MAX and now - self._corrupt_at[0] < DISK_REST_S
+        if is_frequent and not self.reason:
+            self.put_out(
+                f"--disk {self._path} returned {DISK_CORRUPT_MAX} corrupt chunks within a minute: check the disk, "
+                "then restart the agent"
+            )
+
+    def note_busy(self, busy_s: float) -> None:
+        """`busy_s`: how long the disk's oldest pending call has taken so far."""
+        hangs = self.is_loaded and is_hung(busy_s)
+        if hangs and not self.hangs:
+            self.errors += 1
+            log.error(
+                "--disk %s has not responded for %d s, and is not used until it does; check the kernel log",
+                self._path,
+                DISK_HANG_S,
+            )
+        elif self.hangs and not hangs:
+            log.warning("--disk %s responds again", self._path)
+        self.hangs = hangs
+
+
+def is_hung(busy_s: float) -> bool:
+    """Whether a call that has taken so long counts as hung."""
+    return busy_s > DISK_HANG_S

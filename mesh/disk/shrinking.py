@@ -1,0 +1,82 @@
+"""Fits the chunks of a disk into a smaller ``--disk`` size. Runs in the disk's writer thread, while it is loaded."""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import time
+
+from kvmesh.disk.record import Record, pack
+from kvmesh.disk.volume import Volume
+from kvmesh.store.extents import ExtentAllocator, page_aligned
+
+log = logging.getLogger(__name__)
+
+
+def shrink(volume: Volume, records: dict[int, Record]) -> dict[int, Record]:
+    """Move pinned, then retained chunks, with their prefixes, from beyond the new size, evicting others as needed.
+    `records` and the result are by number, in the order of their offsets."""
+    wall = time.time()
+    wanted = _most_valuable(records, volume.size_bytes, wall)
+    left = {number: record for number, record in records.items() if record.end <= volume.size_bytes}
+    evictable = sorted(left.keys() - wanted.keys(), key=lambda number: -left[number].used_s)
+
+    extents = ExtentAllocator(volume.size_bytes)
+    extents.restore((record.offset, record.size_bytes) for record in left.values())
+
+    for number in [number for number in wanted if number not in left]:
+        record = records[number]
+        while (offset := extents.allocate(record.size_bytes)) is None and evictable:
+            coldest = evictable.pop()
+            volume.clear_record(coldest)
+            extents.free(left[coldest].offset, left[coldest].size_bytes)
+            del left[coldest]
+
+        if offset is not None:
+            left[number] = _move(volume, number, record, offset)
+
+    dropped = {number: records[number] for number in records.keys() - left.keys()}
+    for number in dropped:
+        volume.clear_record(number)
+
+    log.warning(
+        "--disk %s is smaller than before: %d of %d chunks were dropped, of which %d were pinned and %d retained",
+        volume.path,
+        len(dropped),
+        len(records),
+        sum(record.is_pinned for record in dropped.values()),
+        sum(record.kept_until_s > wall for record in dropped.values()),
+    )
+    return {number: left[number] for number in sorted(left, key=lambda number: left[number].offset)}
+
+
+def _most_valuable(records: dict[int, Record], room_bytes: int, wall: float) -> dict[int, None]:
+    """The numbers of the pinned, then the retained chunks, each after its prefix, as far as they fit."""
+    numbers = {record.key: number for number, record in records.items()}
+    pinned = [number for number, record in records.items() if record.is_pinned]
+    retained = [number for number, record in records.items() if record.kept_until_s > wall]
+
+    wanted: dict[int, None] = {}
+    for last in (*pinned, *retained):
+        line: dict[int, None] = {}
+        ancestor: int | None = last
+        while ancestor is not None and ancestor not in wanted and ancestor not in line:
+            line[ancestor] = None
+            ancestor = numbers.get(records[ancestor].parent)
+
+        for number in reversed(line):
+            extent_bytes = page_aligned(records[number].size_bytes)
+            if extent_bytes <= room_bytes:
+                room_bytes -= extent_bytes
+                wanted[number] = None
+    return wanted
+
+
+def _move(volume: Volume, number: int, record: Record, offset: int) -> Record:
+    with mmap.mmap(-1, record.size_bytes) as buffer, memoryview(buffer) as view:
+        volume.read(record.offset, view)
+        volume.write(offset, view)
+
+    moved = record._replace(offset=offset)
+    volume.write_record(number, pack(moved))
+    return moved

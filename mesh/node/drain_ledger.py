@@ -1,0 +1,105 @@
+"""The state of a drain's chunks: which peer has each, and which pins and retentions were lost. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from kvmesh.protocol.queries import ChunkState
+from kvmesh.store.chunk import Chunk
+from kvmesh.tiers.held_chunks import HeldChunks
+
+LOST = ""
+"""In place of a peer's name."""
+
+
+@dataclass(slots=True)
+class _Totals:
+    chunks: int = 0
+    bytes: int = 0
+    pinned: int = 0
+    kept: int = 0
+
+
+class DrainLedger:
+    """The chunks of `held` that a drain is to move."""
+
+    def __init__(self, held: HeldChunks) -> None:
+        self.chunks: dict[bytes, Chunk] = {}
+        """By key, the most valuable first."""
+        self.placed: dict[bytes, str] = {}
+        """By key: the peer that has the chunk."""
+        self.pinned: dict[bytes, None] = {}
+        self.kept: dict[bytes, None] = {}
+        self.total_bytes = 0
+
+        self._held = held
+        self._lost_pins: set[bytes] = set()
+        self._lost_keeps: set[bytes] = set()
+        """Chunks that a peer has taken, but without their pin or their retention."""
+
+    def add(self, chunks: Iterable[Chunk]) -> None:
+        """Enter chunks, the most valuable first. Slices and chunks that will not be reused are left out."""
+        table = self._held.retention
+        for chunk in chunks:
+            key = chunk.key
+            if chunk.whole or key in table.finished or key in self.chunks:
+                continue
+
+            self.chunks[key] = chunk
+            self.total_bytes += chunk.size_bytes
+            if key in table.pinned:
+                self.pinned[key] = None
+            if key in table.kept:
+                self.kept[key] = None
+
+    @property
+    def has_unplaced_terms(self) -> bool:
+        """Whether a pinned or retained chunk is on no peer."""
+        return any(key not in self.placed for key in (*self.pinned, *self.kept))
+
+    def place(self, chunks: Iterable[Chunk], peer: str, *, with_terms: bool = True) -> None:
+        """`peer` has these chunks. `with_terms`: it was offered their pins and retention."""
+        for chunk in chunks:
+            self.placed[chunk.key] = peer
+            if not with_terms:
+                self._lost_pins.add(chunk.key)
+                self._lost_keeps.add(chunk.key)
+
+    def forget_peers(self, failed: set[str]) -> None:
+        """The chunks on these peers count as not placed."""
+        if failed:
+            self.placed = {key: peer for key, peer in self.placed.items() if peer not in failed}
+
+    def correct(self, states: Mapping[bytes, ChunkState]) -> None:
+        """Apply what a peer reports of the chunks that it has taken."""
+        for key, state in states.items():
+            if state.tier is None:
+                del self.placed[key]
+
+            for lost, is_intact in ((self._lost_pins, state.pinned), (self._lost_keeps, state.kept)):
+                if is_intact:
+                    lost.discard(key)
+                else:
+                    lost.add(key)
+
+    def summary(self) -> dict[str, Any]:
+        """The totals of each peer, and of what was lost."""
+        totals: defaultdict[str, _Totals] = defaultdict(_Totals)
+        for key, chunk in self.chunks.items():
+            peer = self.placed.get(key, LOST)
+            # A chunk that was deleted meanwhile is not lost. One that made room for a read from disk is.
+            if peer == LOST and chunk.doomed and self._held.get(key) is None:
+                continue
+
+            totals[peer].chunks += 1
+            totals[peer].bytes += chunk.size_bytes
+            if key in self.pinned:
+                totals[LOST if key in self._lost_pins else peer].pinned += 1
+            if key in self.kept:
+                totals[LOST if key in self._lost_keeps else peer].kept += 1
+
+        nodes = [{"name": name, **asdict(totals[name])} for name in sorted(totals) if name != LOST]
+        return {"nodes": nodes, "lost": asdict(totals[LOST])}

@@ -1,0 +1,74 @@
+"""The file ``NAME.peers`` in the state directory: the names of a node's peers, for its next start.
+
+A node without ``--join`` never dials the members of its previous run. But it must know that there were some: see
+`kvmesh.discovery.view`. The file is a JSON object with the list ``peers``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvmesh.discovery import Discovery
+from kvmesh.discovery.gossip.private_file import replace_private
+from kvmesh.transport.limits import MIB
+
+SAVE_INTERVAL_S: Final = 1.0
+FILE_BYTES_MAX: Final = 1 * MIB
+
+log = logging.getLogger(__name__)
+
+
+class _Contents(msgspec.Struct):
+    peers: list[str]
+
+
+class FormerPeersFile:
+    """The file at `path`."""
+
+    def __init__(self, path: Path) -> None:
+        self.names = _read(path)
+        """As last read or written."""
+        self._path = path
+        self._has_warned = False
+
+    async def keep_saved(self, discovery: Discovery) -> None:
+        """Save each change, so that it survives a crash. Never returns."""
+        while True:
+            await asyncio.sleep(SAVE_INTERVAL_S)
+            await self.save(discovery)
+
+    async def save(self, discovery: Discovery) -> None:
+        """Write the names of the peers, if they have changed."""
+        names = discovery.peers_to_expect()
+        if names == self.names:
+            return
+
+        try:
+            await asyncio.to_thread(self._write, names)
+        except OSError as error:
+            if not self._has_warned:
+                warning = "cannot write %s (%s): a purge right after a restart may miss peers; check --state-dir"
+                log.warning(warning, self._path, error.strerror)
+            self._has_warned = True
+        else:
+            self.names = names
+
+    def _write(self, names: list[str]) -> None:
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        replace_private(self._path, msgspec.json.encode(_Contents(names)) + b"\n")
+
+
+def _read(path: Path) -> list[str]:
+    """No names if the file is missing or unreadable."""
+    with contextlib.suppress(OSError, ValueError):
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # a pipe in the file's place must not block the start
+        with open(os.open(path, flags), "rb") as file:
+            return msgspec.json.decode(file.read(FILE_BYTES_MAX) or b"", type=_Contents).peers
+    return []

@@ -1,0 +1,85 @@
+"""One search for victims: turns a ranking of chunks into those that may be evicted, in that order. No I/O.
+
+A chunk is useless without its prefix. So whatever the ranking says, a chunk waits until all chunks that follow it are
+listed, and the prefix of a chunk that must stay is never listed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping
+
+from kvmesh.store.chains import lineage
+from kvmesh.store.chunk import Chunk
+
+
+class VictimSearch:
+    """Leased chunks stay, as do the chunk `prefix_end` and those at `places` (`Chunk.place`). `held_back`: the chunks
+    that an earlier search has left waiting."""
+
+    def __init__(
+        self, chunks: Mapping[bytes, Chunk], held_back: Container[Chunk], prefix_end: bytes, places: Container[int]
+    ) -> None:
+        self.spared: list[bytes] = []
+        """The keys that were passed over because they must stay."""
+        self.waiting: dict[Chunk, None] = {}
+        """The chunks that were ranked before a continuation that is not listed yet."""
+        self._held_back = held_back
+        self._chunks = chunks
+        self._prefix_end = prefix_end
+        self._places = places
+        self._needed: set[bytes] = set()
+        self._seen: set[Chunk] = set()
+        self._listed_followers: Counter[bytes] = Counter()
+
+    def victims(self, ranking: Iterable[Chunk]) -> Iterator[Chunk]:
+        """`ranking` may have a chunk more than once."""
+        for chunk in ranking:
+            if chunk in self._seen:
+                continue
+            self._seen.add(chunk)
+
+            if chunk.copies:  # a chunk that is being copied is about to go, so it does not hold back its prefix
+                yield from self._freed_prefix(chunk)
+            elif self._must_stay(chunk):
+                continue
+            elif chunk.followers > self._listed_followers[chunk.key] and not chunk.is_transient:
+                self.waiting[chunk] = None
+            else:
+                yield chunk
+                yield from self._freed_prefix(chunk)
+
+    def _freed_prefix(self, chunk: Chunk) -> Iterator[Chunk]:
+        """Count `chunk` as listed, and list the ancestors that have waited for nothing else."""
+        while True:
+            self._listed_followers[chunk.parent] += 1
+            parent = self._chunks.get(chunk.parent)
+            if parent is None or parent.followers > self._listed_followers[parent.key]:
+                return
+
+            is_due = parent in self.waiting or (parent in self._held_back and parent not in self._seen)
+            if not is_due or parent.copies or self._must_stay(parent):
+                return
+
+            self.waiting.pop(parent, None)
+            self._seen.add(parent)
+            yield parent
+            chunk = parent
+
+    def _must_stay(self, chunk: Chunk) -> bool:
+        if chunk.key in self._needed:
+            return True
+        if not chunk.is_evictable or (chunk.place and chunk.place in self._places):
+            self._spare(chunk.key)
+            return True
+
+        may_be_in_prefix = chunk.followers or chunk.key == self._prefix_end
+        if may_be_in_prefix and self._prefix_end not in self._needed:
+            self._spare(self._prefix_end)
+        return chunk.key in self._needed
+
+    def _spare(self, key: bytes) -> None:
+        self.spared.append(key)
+        for _ in lineage(self._chunks, key, self._needed):
+            pass
+        self._needed.add(key)

@@ -1,0 +1,206 @@
+"""An agent with many chunks does bounded work in each turn of its loop, and linear work in all. These tests count the
+work; `benchmarks.large_disk` measures it with a million chunks."""
+
+import asyncio
+import gc
+import time
+import tracemalloc
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+from benchmarks.large_disk import LABEL, PAGE, write_disk
+from kvmesh.discovery.journal.journal import Journal
+from kvmesh.disk.threads import DiskThreads
+from kvmesh.protocol.queries import PurgeQuery
+from kvmesh.purge import purger
+from kvmesh.store import retention
+from kvmesh.store.eviction import Eviction
+from kvmesh.store.quotas import TenantOrders
+from kvmesh.store.retention import Keep
+from kvmesh.store.store import Store
+from kvmesh.store.victim_search import VictimSearch
+from kvmesh.tiers.held_chunks import HeldChunks
+
+pytestmark = pytest.mark.slow  # thousands of chunks
+CHUNKS = 8000
+
+
+@pytest.fixture
+def start(agents, tmp_path):
+    def start_agent(*, has_terms=True, **settings):
+        (tmp_path / "disk").mkdir()
+        disk = write_disk(tmp_path / "disk", CHUNKS, has_terms=has_terms)
+        agent = agents.start("a", disks=(disk,), **settings)
+        agents.wait_for(lambda: len(agent.journal.holdings) == CHUNKS)
+        return agent
+
+    return start_agent
+
+
+@pytest.fixture
+def calls_by_turn(monkeypatch):
+    """Call it with a class and a method's name. Its result counts that method's calls in each turn of the loop."""
+
+    def watch(owner, name):
+        counts = Counter()
+        turn = SimpleNamespace(number=0)
+        real = getattr(owner, name)
+
+        def next_turn():
+            turn.number += 1
+
+        def counted(*arguments, **named):
+            if not counts[turn.number]:
+                asyncio.get_running_loop().call_soon(next_turn)
+            counts[turn.number] += 1
+            return real(*arguments, **named)
+
+        monkeypatch.setattr(owner, name, counted)
+        return counts
+
+    return watch
+
+
+def test_a_disk_is_loaded_published_and_withdrawn_in_turns(agents, start, calls_by_turn):
+    watched = [(Eviction, "add"), (TenantOrders, "reassign"), (Journal, "_append")]
+    counts = [calls_by_turn(*method) for method in watched]
+
+    agent = start(quotas=("50%",))
+    stats = agents.do(agent.disk.stats)["disks"][0]
+    assert (stats["pinned_chunks"], stats["kept_bytes"]) == (CHUNKS // 10, CHUNKS // 2 * PAGE)
+
+    agents.do(lambda: agent.disk.disks[0].health.put_out("it is broken"))
+    agents.wait_for(lambda: not agent.journal.holdings)
+    for by_turn in counts:
+        assert by_turn.total() >= CHUNKS
+        assert max(by_turn.values()) <= 2000
+
+
+def test_a_chunk_on_disk_takes_at_most_800_bytes(agents, start):
+    tracemalloc.start()
+    try:
+        agent = start(has_terms=False, disk_write="all")
+        agents.do(agent.journal._ring.clear)  # its size is fixed
+        gc.collect()
+        traces = tracemalloc.take_snapshot().statistics("filename")
+    finally:
+        tracemalloc.stop()
+
+    own = [trace for trace in traces if "kvmesh/" in trace.traceback[0].filename]
+    assert 300 < sum(trace.size for trace in own) / CHUNKS <= 800
+
+
+@pytest.mark.parametrize("selection", [{"all": True}, {"label": LABEL}])
+def test_a_purge_in_many_steps_looks_at_each_chunk_once(agents, start, monkeypatch, selection):
+    agent = start()
+    scanned, disk_calls = [], []
+    candidates, submit = purger.NodePurger._candidates, DiskThreads.submit
+
+    def counted(*arguments):
+        scanned.append(len(chunks := candidates(*arguments)))
+        return chunks
+
+    monkeypatch.setattr(purger, "DELETE_S", 0.0)
+    monkeypatch.setattr("kvmesh.client.purge.CHAIN_CHUNKS_MAX", 1000)
+    monkeypatch.setattr(purger.NodePurger, "_candidates", counted)
+    monkeypatch.setattr(DiskThreads, "submit", lambda *arguments: disk_calls.append(1) or submit(*arguments))
+
+    done = agents.mesh("a").purge(**selection)
+    assert (done["complete"], done["chunks"], len(agent.journal.holdings)) == (True, CHUNKS, 0)
+    assert sum(scanned) == CHUNKS
+    assert len(disk_calls) < CHUNKS / 20
+
+
+def test_a_purge_does_not_rely_on_the_scan_of_an_abandoned_one(agents, start, monkeypatch):
+    agent, mesh = start(), agents.mesh("a")
+    monkeypatch.setattr(purger, "DELETE_S", 0.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(HeldChunks, "copies", lambda held, real=HeldChunks.copies: real(held)[:1000])
+        assert mesh._ask(PurgeQuery("all", "", node="a", step="delete"))["is_busy"]
+
+    assert mesh.purge(all=True)["complete"]
+    assert not agent.journal.holdings
+
+
+class Uncounted(dict):
+    """A table that nobody may walk."""
+
+    __iter__ = items = values = keys = None
+
+
+def retaining_store(*, pins):
+    """A full store, whose colder half is retained or pinned."""
+    store = Store(CHUNKS * PAGE, on_admit=bool, on_evict=bool)
+    store.add_owner("writer")
+    keys = [b"%d" % number for number in range(CHUNKS)]
+    for key in keys:
+        store.reserve("writer", key, b"", PAGE)
+        store.commit("writer", key, 0)
+
+    if pins:
+        store.retention.prolong(keys[: CHUNKS // 2], pinned=True)
+    else:
+        store.retention.keep(keys[: CHUNKS // 2], Keep(100.0, label="agent"))
+    return store
+
+
+@pytest.mark.parametrize("pins", [False, True])
+def test_no_search_for_victims_passes_over_retained_chunks(monkeypatch, pins):
+    store, looked_at, must_stay = retaining_store(pins=pins), [], VictimSearch._must_stay
+    monkeypatch.setattr(VictimSearch, "_must_stay", lambda *call: looked_at.append(1) or must_stay(*call))
+
+    assert len(list(store.order.victims(looked_at_max=64))) == 64
+    assert store.reserve("writer", b"new", b"", PAGE) >= 0
+    assert len(looked_at) == 65
+
+
+@pytest.mark.parametrize("pins", [False, True])
+def test_stats_walk_no_retained_chunks(pins):
+    store = retaining_store(pins=pins)
+    store.kept.chunks, store.pins.chunks = Uncounted(store.kept.chunks), Uncounted(store.pins.chunks)
+
+    stats, half_bytes = store.stats(), CHUNKS // 2 * PAGE
+    assert (stats.pinned_bytes, stats.kept_for) == ((half_bytes, {}) if pins else (0, {"agent": half_bytes}))
+    assert store.room_bytes() == (half_bytes if pins else 2 * half_bytes)
+
+
+def test_retentions_that_end_together_are_swept_in_turns():
+    store = retaining_store(pins=False)
+
+    store.retention.sweep(100.0)
+    assert store.stats().kept_chunks == CHUNKS // 2 - retention.SWEPT_AT_ONCE
+    store.retention.sweep(100.0)
+    assert store.stats().kept_chunks == 0
+
+
+def test_an_agent_goes_on_with_a_long_sweep_within_the_second(agents, start):
+    agent = start()
+
+    async def expire_all():
+        table = agent.store.retention
+        table.kept = dict.fromkeys(table.kept, Keep(0.0))
+        agent.held.sweep(time.monotonic())
+        await agent.held.sweep_retention()
+        return len(table.kept)
+
+    assert agents.run(expire_all()) == 0
+
+
+def test_a_drain_begins_before_a_whole_disk_is_batched(agents, start, monkeypatch):
+    monkeypatch.setattr("kvmesh.node.drain.BATCHED_AT_ONCE", 400)
+    agent = start(has_terms=False)
+    agents.start("b", memory=400 * PAGE, join=("a",))
+    agents.wait_alive(agent, "b")
+
+    hottest = agents.do(lambda: [chunk.key for chunk in agent.held.hottest()[:400]])
+    batched_at_offer, adopt = [], agents.entered["b"].adopter._take
+
+    async def noting(*arguments):
+        batched_at_offer.append(len(agent.leaving._running[0]._batch_of))
+        return await adopt(*arguments)
+
+    agents.entered["b"].adopter._take = noting
+    assert agents.mesh("a").drain()["lost"]["chunks"] == CHUNKS - 400
+    assert (batched_at_offer[0], agents.entered["b"].held.prefix_length(hottest)) == (400, 400)

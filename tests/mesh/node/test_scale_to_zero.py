@@ -1,0 +1,105 @@
+"""The last engine host goes away with its drives, and a cache node with a disk keeps its cache."""
+
+import threading
+
+import pytest
+
+from tests.mesh.cli.fakes import Cli
+from tests.mesh.tiers.support import SPACE, Node, chain, held_up
+
+PROMPTS = [chain(seed) for seed in range(12)]
+
+
+def cluster(agents, *, cache_memory=16, cache_disk=256, host_disks=(), host_memory=128, prompts=PROMPTS, **settings):
+    cache = Node(agents, "cache", (cache_disk,), memory=cache_memory, is_cache_node=True)
+    host = Node(agents, "host", host_disks, memory=host_memory, join=("cache",), **settings)
+    host.agent.spiller._willing = dict  # only the drain moves chunks
+    agents.wait_alive(host.agent, "cache")
+
+    for keys in prompts:
+        host.put(keys)
+    return cache, host
+
+
+def terminate(node):
+    node.agents.run(node.agent.leave())
+    node.stop()
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"cache_memory": 128},
+        {"cache_memory": 1},
+        {},
+        {"prompts": [chain(0, 48)]},
+        {"host_disks": (256,), "has_ephemeral_disks": True},
+        {"host_disks": (256,), "has_ephemeral_disks": True, "host_memory": 8},
+    ],
+    ids=["room in memory", "one chunk of memory", "room on disk", "a long prompt", "host with disk", "from its disk"],
+)
+def test_a_cache_node_has_the_whole_drain_on_disk_when_the_host_exits(agents, how):
+    cache, host = cluster(agents, **how)
+    agents.run(host.agent.leave())
+    crashed = cache.snapshot()
+    host.stop()
+
+    cache.settings["memory"] = 64
+    cache.resume(crashed)
+    assert sum(map(cache.get, how.get("prompts", PROMPTS))) == 48
+
+
+def test_a_cache_node_confirms_no_chunk_before_it_is_written(agents):
+    _, host = cluster(agents, prompts=PROMPTS[:1])
+    draining = threading.Thread(target=host.mesh.drain)
+
+    with held_up("write") as began:
+        draining.start()
+        assert began.wait(10)
+        draining.join(0.2)
+        assert draining.is_alive()
+    draining.join(10)
+
+
+def test_a_small_disk_gets_the_most_valuable_chunks_and_the_rest_is_logged(agents, caplog):
+    ephemeral = {"host_disks": (256,), "has_ephemeral_disks": True, "host_memory": 16}
+    cache, host = cluster(agents, cache_memory=64, cache_disk=16, **ephemeral)
+    host.mesh.keep(PROMPTS[0], 1000)
+    terminate(host)
+
+    assert [cache.count(keys) for keys in PROMPTS] == [4] + [0] * 8 + [4] * 3
+    assert "16 chunks are on 1 peers; 32 were lost" in caplog.text
+
+
+def test_the_disk_evicts_a_drains_coldest_chunks_first(agents):
+    cache, host = cluster(agents, cache_memory=64, cache_disk=48)
+    terminate(host)
+    agents.run(cache.agent.adopter._write_through.restore_order())
+
+    cache.put(chain(100))
+    assert [agents.do(lambda keys=keys: cache.agent.disk.prefix_length(keys, 0)) for keys in PROMPTS] == [0] + [4] * 11
+
+
+def test_a_disk_that_stays_gets_the_cache_itself(agents):
+    cache, host = cluster(agents, host_disks=(256,))
+    terminate(host)
+
+    assert sum(map(cache.count, PROMPTS)) == 0
+
+
+def test_ephemeral_disks_without_a_peer_log_the_loss_and_serve_a_restart(agents, caplog):
+    host = Node(agents, "host", has_ephemeral_disks=True, disk_write="asked")
+    host.put(PROMPTS[0])
+    terminate(host)
+    assert "no peer took the cache: its 4 chunks are lost if this host goes away" in caplog.text
+
+    host.start()
+    assert host.get(PROMPTS[0]) == 4
+
+
+def test_a_dry_run_counts_the_disks_of_cache_nodes(agents, capsys, monkeypatch):
+    _, host = cluster(agents)
+    ran = Cli(capsys, monkeypatch)("drain", "--dry-run", "--agent", host.mesh.socket)
+
+    assert f"free disk space on 1 cache node: {256 * SPACE.chunk_bytes >> 20}.0 MiB" in ran.out
+    assert "beyond that" not in ran.out
