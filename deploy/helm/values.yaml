@@ -16,6 +16,7 @@ agent:
   hugePages: false # take it from the node's hugepages-2Mi
   # Directories on the nodes' own drives, such as {path: /mnt/nvme/kvmesh, sizeGiB: 800}. They are given to user 7950.
   disks: []
+  ephemeralDisks: false # true if those drives go away with their node: a stopping agent then drains to its peers
   # A stopping agent writes its cache to its disks, or without one to its peers. The time that it gets follows from this.
   flushMiBPerSecond: 500
   rdma:
@@ -44,6 +45,11 @@ cacheNode:
   enabled: false
   memoryGiB: 256
   disks: []
+  ephemeralDisks: false
+  # Instead of disks: persistent volumes, such as {sizeGiB: 2000, storageClassName: gp3}. The cache nodes then run as a
+  # StatefulSet of `replicas` pods, whose cache outlives their nodes.
+  volumeClaims: []
+  replicas: 1
   nodeSelector: {kvmesh/cache-node: "true"} # label the nodes so, or set this one to null and add your own
   tolerations: []
   affinity: {}

@@ -10,6 +10,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from kvmesh.discovery.limits import MAP_ENTRIES_MAX
 from kvmesh.engines.vllm import identity
 from kvmesh.node import prefault
 from kvmesh.node.memory import Memory
@@ -34,6 +35,10 @@ EVERYTHING = {
     "networkPolicy": {"enabled": True, "clientsFrom": [{"ipBlock": {"cidr": "10.9.0.0/16"}}]},
     "monitoring": {"serviceMonitor": True, "dashboard": True, "labels": {"release": "ours"}},
 }  # fmt: skip
+DURABLE = {
+    "agent": {"ephemeralDisks": True, "disks": [{"path": "/mnt/a/kvmesh", "sizeGiB": 800}]},
+    "cacheNode": {"enabled": True, "replicas": 2, "volumeClaims": [{"sizeGiB": 100, "storageClassName": "gp3"}]},
+}
 
 
 def run(*command, given=None, check=True):
@@ -47,7 +52,7 @@ def rendered(values):
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
 
 
-@pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
+@pytest.mark.parametrize("values", [{}, EVERYTHING, DURABLE], ids=["defaults", "everything", "durable"])
 def test_chart_passes_helm_lint(values):
     run("helm", "lint", "--strict", CHART, "--values", "-", given=json.dumps(values))
 
@@ -247,6 +252,8 @@ def test_install_upgrade_and_uninstall(apiserver, tmp_path):
     assert identity.settings(transfer["kv_connector_extra_config"]) == {"engine_url": "http://10.1.0.5:8000"}
     engine["containers"][0]["image"] = "vllm"
     assert (admits("privileged", engine), admits("privileged", pods["kvmesh-agent"])) == (True, True)
+    run("helm", "upgrade", "kvmesh", CHART, "--namespace", "gpu", "--values", "-", given=json.dumps(DURABLE))
+    assert run("kubectl", "get", "statefulsets", "--namespace", "gpu", "--output", "name").stdout.endswith("-cache\n")
     run("helm", "uninstall", "kvmesh", "--namespace", "gpu")
     assert names() == []
     run(
@@ -270,3 +277,34 @@ def test_cache_nodes_have_their_own_size_and_hosts_and_the_agents_other_values()
     assert (pod["nodeSelector"], pod["hostNetwork"]) == ({"kvmesh/cache-node": "true"}, True)
     assert cache["selector"]["matchLabels"] == {"app": "kvmesh", "role": "cache"}
     assert not any("hostPath" in volume for volume in pod["volumes"])
+
+
+def test_cache_nodes_with_volume_claims_are_a_stateful_set():
+    found = rendered(DURABLE)
+    assert ("DaemonSet", "kvmesh-cache") not in found
+    workload = found["StatefulSet", "kvmesh-cache"]["spec"]
+    pod = workload["template"]["spec"]
+    (claim,), (container,) = workload["volumeClaimTemplates"], pod["containers"]
+
+    assert (workload["replicas"], workload["serviceName"]) == (2, "kvmesh")
+    assert (claim["spec"]["storageClassName"], claim["spec"]["resources"]) == (
+        "gp3",
+        {"requests": {"storage": "100Gi"}},
+    )
+    assert container["args"] == ["agent", "--cache-node", "--disk=/mnt/disk0:92160MiB"]
+    assert {"name": "KVMESH_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}} in container["env"]
+    for mounts in (container["volumeMounts"], pod["initContainers"][0]["volumeMounts"]):
+        assert {"name": claim["metadata"]["name"], "mountPath": "/mnt/disk0"} in mounts
+    assert not any("hostPath" in volume for volume in pod["volumes"])
+
+    (agent,) = found["DaemonSet", "kvmesh-agent"]["spec"]["template"]["spec"]["containers"]
+    assert "--ephemeral-disks" in agent["args"]
+
+
+def test_default_indexes_hold_the_usual_deployment():
+    """Eight hosts with 256 GiB of memory and 2 TB of disk, at 2 MB for one of SGLang's pages."""
+    host_chunks = (256 * 2**30 + 2e12) / 2e6
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+
+    assert 7 * host_chunks < 0.98 * MAP_ENTRIES_MAX
+    assert 8 * host_chunks < 0.98 * values["controller"]["mapEntries"]

@@ -1,3 +1,6 @@
+{{- if or .Values.agent.volumeClaims (hasKey .Values.agent "replicas") }}
+{{- fail "volumeClaims and replicas are values of cacheNode, not of agent" }}
+{{- end }}
 {{- include "kvmesh.agents" (list . "agent") }}
 {{- if (.Values.cacheNode | default dict).enabled }}
 {{- /* A cache node has the agents' values, except those that cacheNode sets. */}}
@@ -8,7 +11,7 @@
 {{- include "kvmesh.agents" (list (dict "Values" $values "Release" .Release "Chart" .Chart) "cache") }}
 {{- end }}
 
-{{- /* A DaemonSet. Takes the context and the component: agent, or cache. */}}
+{{- /* A DaemonSet, or for cache nodes with volume claims a StatefulSet. Takes the context and the component: agent, or cache. */}}
 {{- define "kvmesh.agents" }}
 {{- $role := index . 1 }}
 {{- $isCache := eq $role "cache" }}
@@ -16,11 +19,14 @@
 {{- $name := include "kvmesh.fullname" . }}
 {{- $agent := .Values.agent }}
 {{- if $agent.enabled }}
+{{- $claims := ternary ($agent.volumeClaims | default list) list $isCache }}
+{{- if and $claims $agent.disks }}{{ fail "cacheNode: set disks or volumeClaims, not both" }}{{ end }}
+{{- $mounts := $claims | default $agent.disks }}
 {{- $memory := int $agent.memoryGiB }}
 {{- /* The kernel's index of the cache's pages, and the page tables of those who map it, take up to 1/128 of it. */}}
 {{- $podMemory := ternary 4 (add $memory 4 (div $memory 128)) $agent.hugePages }}
 apiVersion: apps/v1
-kind: DaemonSet
+kind: {{ if $claims }}StatefulSet{{ else }}DaemonSet{{ end }}
 metadata:
   name: {{ $name }}-{{ $role }}
   labels:
@@ -28,8 +34,28 @@ metadata:
 spec:
   selector:
     matchLabels: {{ include "kvmesh.selector" (list . $role) }}
+  {{- if $claims }}
+  replicas: {{ if hasKey $agent "replicas" }}{{ int $agent.replicas }}{{ else }}1{{ end }}
+  serviceName: {{ $name }}
+  podManagementPolicy: Parallel # updates still go one pod at a time
+  {{- with $agent.updateStrategy }}
+  updateStrategy: {{ toJson . }}
+  {{- end }}
+  volumeClaimTemplates:
+    {{- range $index, $claim := $claims }}
+    - metadata: {name: disk{{ $index }}}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $claim.storageClassName }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ int $claim.sizeGiB }}Gi}
+    {{- end }}
+  {{- else }}
   {{- $strategy := $agent.updateStrategy | default (dict "rollingUpdate" (dict "maxUnavailable" 1)) }}
   updateStrategy: {{ toJson $strategy }} # by default one at a time: the others take its cache
+  {{- end }}
   minReadySeconds: 10
   template:
     metadata:
@@ -49,14 +75,14 @@ spec:
           imagePullPolicy: {{ . }}
           {{- end }}
           command: [install, --directory, --owner=7950, --group=7950, --mode=750, /run/kvmesh
-            {{- range $index, $_ := $agent.disks }}, /mnt/disk{{ $index }}{{ end }}]
+            {{- range $index, $_ := $mounts }}, /mnt/disk{{ $index }}{{ end }}]
           securityContext:
             runAsNonRoot: false
             runAsUser: 0
             capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
           volumeMounts:
             - {name: socket, mountPath: /run/kvmesh}
-            {{- range $index, $_ := $agent.disks }}
+            {{- range $index, $_ := $mounts }}
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
       containers:
@@ -73,6 +99,12 @@ spec:
             {{- range $index, $disk := $agent.disks }}
             - --disk=/mnt/disk{{ $index }}:{{ int $disk.sizeGiB }}GiB
             {{- end }}
+            {{- range $index, $claim := $claims }}
+            - --disk=/mnt/disk{{ $index }}:{{ div (mul (int $claim.sizeGiB) 1024 9) 10 }}MiB # the rest is for the file system
+            {{- end }}
+            {{- if and $agent.ephemeralDisks (not $claims) }}
+            - --ephemeral-disks
+            {{- end }}
             {{- if $agent.hugePages }}
             - --huge-pages
             {{- end }}
@@ -86,10 +118,15 @@ spec:
             - {name: KVMESH_MEMORY, value: {{ $memory }}GiB}
             - {name: KVMESH_SHUTDOWN_S, value: "{{ include "kvmesh.shutdownSeconds" . }}"} # to move the cache
             {{- include "kvmesh.env" . | nindent 12 }}
+            {{- if $claims }}
+            - name: KVMESH_NAME # stays with the volumes
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- else }}
             - name: {{ ternary "NODE_NAME" "KVMESH_NAME" $isCache }} # stable across pod restarts on this node
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- if $isCache }}
             - {name: KVMESH_NAME, value: "$(NODE_NAME)-cache"}
+            {{- end }}
             {{- end }}
             {{- include "kvmesh.items" .Values.agent.extraEnv | indent 12 }}
           ports: [{name: http, containerPort: 7952}]
@@ -109,7 +146,7 @@ spec:
             - {name: socket, mountPath: /run/kvmesh}
             {{- include "kvmesh.mounts" . | nindent 12 }}
             {{- include "kvmesh.items" .Values.agent.extraVolumeMounts | indent 12 }}
-            {{- range $index, $_ := $agent.disks }}
+            {{- range $index, $_ := $mounts }}
             - {name: disk{{ $index }}, mountPath: /mnt/disk{{ $index }}}
             {{- end }}
       volumes:
