@@ -22,7 +22,7 @@ import torch
 from benchmarks.agents import Agent, agents
 from benchmarks.figures import Figure, Skip, main
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, Medium, OutputLookups
+from kvmesh.engines.vllm.encoder.outputs import OUTPUT_DEADLINE_S, EncoderOutputs, Medium, OutputLookups
 from tests.vllm.images import MODEL, ask, encoded, encoder_flags, wait_sharing
 from tests.vllm.servers import PYTHON, Servers
 

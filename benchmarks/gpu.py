@@ -28,7 +28,7 @@ from benchmarks.crossover import model_folder
 from benchmarks.figures import Call, Figure, Prepared, Skip, in_turns, main, rated, skipped, timed
 from kvmesh.client import cuda
 from kvmesh.client.mesh import Mesh
-from kvmesh.engines.vllm.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
+from kvmesh.engines.vllm.worker.gpu_check import ORDERS, BareWorker, CopyPair, Shape, wrong_bytes
 from tests.support import gpu_counts, late_gpu
 from tests.vllm.servers import PYTHON, Server, Servers
 

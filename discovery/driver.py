@@ -54,11 +54,11 @@ from kvmesh.discovery.membership import Conflict, Member, MemberState
 from kvmesh.discovery.messages import Identity, decode_answer, decode_request
 from kvmesh.discovery.reports import DiscoveryStats, GossipStats, log_event
 from kvmesh.discovery.static.membership import StaticMembership
-from kvmesh.discovery.tasks import spawn
 from kvmesh.discovery.view import ClusterView, ViewGap
 from kvmesh.transport.codec import encode
 from kvmesh.transport.errors import PeerError, ProtocolError
 from kvmesh.transport.limits import KIB
+from kvmesh.transport.tasks import spawn
 
 if TYPE_CHECKING:
     from kvmesh.discovery.gossip.network import GossipNetwork

@@ -40,7 +40,8 @@ TASKS = (
     "sessions.listener:Listener._accept", "sessions.listener:Listener._watch_path",
     "web.overview:Overview.record_history", "router.process:RouterTasks._follow", "router.pool:EnginePool.watch",
     "router.pool:EnginePool.watch_sleep", "disk.threads:DiskThreads._work", "client.leases:LeaseRenewer._run",
-    "client:watch._run", "engines.vllm.reports:Reporter._run", "engines.vllm.lookups:LookupClient._run",
+    "client:watch._run", "engines.vllm.scheduler.reports:Reporter._run",
+    "engines.vllm.scheduler.lookups:LookupClient._run",
 )  # fmt: skip
 
 

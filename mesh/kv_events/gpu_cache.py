@@ -171,7 +171,7 @@ class EngineCache:
         if isinstance(event, AllBlocksCleared):
             self._changes += self.clear()
         elif event.medium not in GPU:
-            return  # of the agent itself (`kvmesh.engines.vllm.events`), or of another cache
+            return  # of the agent itself (`kvmesh.engines.vllm.scheduler.events`), or of another cache
         elif isinstance(event, BlockRemoved):
             for block_hash in event.block_hashes:
                 self._remove(_name(event.group_idx, block_hash))

@@ -1,7 +1,7 @@
 """The ``kv_transfer_params`` of a handover from a prefill engine to a decode engine, and the roles of engines.
 
 Engines and routers exchange them in JSON, through clients and other proxies: so they may be anything. See
-`kvmesh.engines.vllm.handover.params` for their meaning.
+`kvmesh.engines.vllm.scheduler.handover.params` for their meaning.
 """
 
 from __future__ import annotations

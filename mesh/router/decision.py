@@ -24,7 +24,6 @@ from kvmesh.router.prefill_choice import Prefill, PrefillChooser
 from kvmesh.router.refusal import refusal
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Statistics
 from kvmesh.router.stored_responses import StoredResponses
-from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.routing.account import SentRequest
 from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.home import Home
@@ -32,6 +31,7 @@ from kvmesh.routing.loads import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
 from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
 from kvmesh.routing.route import prompt_maker, reason
+from kvmesh.transport.throttle import ThrottledLog
 
 FOREIGN_FRESH_S: Final = 600.0
 """A prompt that another router has sent to an engine longer ago is not taken to be in that engine's GPU cache."""

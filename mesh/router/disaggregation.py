@@ -2,9 +2,9 @@
 
 A request goes through a prefill engine only if it has many tokens that no node has cached. Both engines get it at once,
 so chunks travel while later ones are prefilled. The decode engine's request names the node to expect them from
-(`kvmesh.engines.vllm.handover.params`). If the prefill engine fails, the router signals that node, which ends the wait.
-Then, or if the prefill engine's response names other nodes, a decode request whose response has not begun is cancelled
-and sent again with the corrected parameters. Runs on the loop.
+(`kvmesh.engines.vllm.scheduler.handover.params`). If the prefill engine fails, the router signals that node, which ends
+the wait. Then, or if the prefill engine's response names other nodes, a decode request whose response has not begun is
+cancelled and sent again with the corrected parameters. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import UNREACHABLE, is_cut_off, is_own_fault
 from kvmesh.router.prefill_choice import Prefill
 from kvmesh.router.refusal import error_text
-from kvmesh.router.throttled_log import ThrottledLog
+from kvmesh.transport.throttle import ThrottledLog
 
 PARAMS: Final = "kv_transfer_params"
 USAGE_WAIT_S: Final = 1.0

@@ -16,7 +16,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar
 
-from kvmesh.discovery.tasks import spawn
 from kvmesh.limits import CHUNK_TOKENS_DEFAULT
 from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import check_keys, unpack_keys
@@ -32,6 +31,7 @@ from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES
 from kvmesh.transport.supervisor import report_error
+from kvmesh.transport.tasks import spawn
 
 RETRY_DELAYS_S: Final = (0.0, 0.05, 0.25, 1.0, 4.0, 15.0)
 """A stream's headers precede its engine's tokenizing, and a busy scheduler takes new requests only after its step."""

@@ -21,7 +21,6 @@ from aiohttp import web
 
 from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.limits import SETS_FEATURE
-from kvmesh.discovery.tasks import spawn
 from kvmesh.keys.descriptions import namespace_to_json
 from kvmesh.keys.namespace_set import AttentionWindow
 from kvmesh.node.addresses import bind_address, join_host_port
@@ -40,6 +39,7 @@ from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq
 from kvmesh.transport.errors import KVMeshError, SettingsError
 from kvmesh.transport.supervisor import report_error, supervised_task
+from kvmesh.transport.tasks import spawn
 from kvmesh.web.closing import close_server
 from kvmesh.web.malformed import new_protocol
 

@@ -30,9 +30,9 @@ from kvmesh.router.model_name import model_outside_json
 from kvmesh.router.pool import UNREACHABLE, EnginePool, is_cut_off, is_own_fault
 from kvmesh.router.refusal import error_text
 from kvmesh.router.stored_responses import ID_CHARS_MAX, id_in_path
-from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.prompt import InferenceRequest
+from kvmesh.transport.throttle import ThrottledLog
 
 INFERENCE: Final = frozenset(
     (*PATHS, "/v1/embeddings", "/v1/audio/transcriptions", "/v1/audio/translations", "/v1/rerank", "/v1/score",

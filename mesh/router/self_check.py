@@ -10,7 +10,7 @@ import logging
 from collections import Counter, deque
 from typing import Any, Final, Literal, get_args
 
-from kvmesh.router.throttled_log import ThrottledLog
+from kvmesh.transport.throttle import ThrottledLog
 
 Outcome = Literal["confirmed", "mispredicted", "unreported", "blind"]
 """The engine's keys begin with those that the router expected; they do not; the engine has reported none; or the router

@@ -45,12 +45,12 @@ from kvmesh.router.relay import relay
 from kvmesh.router.response_reader import PARSED_BYTES_MAX
 from kvmesh.router.statistics import LOGGED_CHARS_MAX, Record, Statistics
 from kvmesh.router.tagging import tagged, with_rank
-from kvmesh.router.throttled_log import ThrottledLog
 from kvmesh.router.tries import Tries
 from kvmesh.router.usage import UsageCorrector
 from kvmesh.router.websocket import is_websocket, pass_websocket
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
+from kvmesh.transport.throttle import ThrottledLog
 
 NO_ENGINE: Final = "the router has no engines: set --backend, or --engine on agents"
 NO_LIVE_ENGINE: Final = "no engine that is eligible for this request is up"

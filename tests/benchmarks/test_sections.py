@@ -29,7 +29,7 @@ from benchmarks import (
 )
 from benchmarks.figures import Figure, Section, Skip
 from benchmarks.link import BURST_S, Link
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.transport.zmq import zmtp
 from tests.support import late_gpu
 

@@ -10,8 +10,9 @@ from unittest import mock
 import pytest
 import torch
 
-from kvmesh.engines.vllm import forms, identity
+from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.sharding import space_of
+from kvmesh.engines.vllm.worker import forms
 from tests.mesh.engines.vllm.configs import attention, config_of
 from tests.mesh.engines.vllm.test_forms import Layer
 

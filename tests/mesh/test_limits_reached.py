@@ -8,7 +8,7 @@ import pytest
 import kvmesh
 from kvmesh import limits_reached
 from kvmesh.client import engine_client
-from kvmesh.engines.vllm import key_cache, lookups, saves
+from kvmesh.engines.vllm.scheduler import key_cache, lookups, saves
 from kvmesh.fetch import fetcher
 from kvmesh.sessions import listener
 from kvmesh.web.metrics import exposition_text

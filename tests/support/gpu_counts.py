@@ -7,9 +7,9 @@ from contextlib import closing
 
 import torch
 
-from kvmesh.engines.vllm.gpu_check import CHUNK_BLOCKS, BareWorker, Shape
-from kvmesh.engines.vllm.load_stream import LoadStream
 from kvmesh.engines.vllm.messages import LoadJob, LoadPart
+from kvmesh.engines.vllm.worker.gpu_check import CHUNK_BLOCKS, BareWorker, Shape
+from kvmesh.engines.vllm.worker.load_stream import LoadStream
 from tests.support import late_gpu
 
 MODELS = (Shape("Llama 8B", 32, 8, 256), Shape("Llama 70B, TP 8", 80, 1, 256), Shape("DeepSeek V3", 61, 1, 576))

@@ -20,12 +20,12 @@ import numpy as np
 import torch
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
+from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler, SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 
 BLOCK, CHUNK, CHUNK_BYTES, TP = 16, 256, 4096, 8
 IDLE_STEP_S = 0.01

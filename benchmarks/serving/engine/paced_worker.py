@@ -156,10 +156,10 @@ def _schedule_as_on_gpu(core: Any) -> None:
 
 
 def _pace_connectors(block_tokens: int) -> None:
-    if "kvmesh.engines.vllm.worker" in sys.modules:
+    if "kvmesh.engines.vllm.worker.worker" in sys.modules:
         from kvmesh.engines.rate import PrefillRate
-        from kvmesh.engines.vllm.paged_cache import PagedCache
-        from kvmesh.engines.vllm.worker import MeshConnectorWorker
+        from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+        from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 
         def write(call: Any, cache: Any, *args: Any) -> Any:
             end = _reserve_bus(len(args[-1][0]) * block_tokens)

@@ -38,7 +38,7 @@ from kvmesh.discovery.gossip.wire.keyring import Keyring
 from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.discovery.gossip.wire.packet_codec import PacketCodec, overhead_bytes
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.discovery.tasks import spawn
+from kvmesh.transport.tasks import spawn
 
 SEED_ADDRESSES_MAX: Final = 1024
 """Addresses of one seed that are looked at."""

@@ -35,8 +35,8 @@ from kvmesh.discovery.gossip.swim.events import (
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, ErrorReply, Message, Ping, PushPull, UserMessage
 from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
-from kvmesh.discovery.tasks import spawn
 from kvmesh.transport.limits import MIB
+from kvmesh.transport.tasks import spawn
 
 STREAM_SERVE_TIMEOUT_S: Final = 10.0
 """For a peer's whole stream, its message and our answer."""

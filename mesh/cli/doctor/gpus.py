@@ -16,7 +16,7 @@ from kvmesh.cli.doctor.checks import Finding
 from kvmesh.client import cuda, registration
 from kvmesh.client.mesh import Mesh, connect
 from kvmesh.demo.children import Children
-from kvmesh.engines.vllm.gpu_check import CopyPair, Shape, wrong_bytes
+from kvmesh.engines.vllm.worker.gpu_check import CopyPair, Shape, wrong_bytes
 from kvmesh.transport.errors import KVMeshError
 from kvmesh.version import __version__
 

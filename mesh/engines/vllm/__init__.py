@@ -41,18 +41,18 @@ from kvmesh.engines.extra import needs
 
 if TYPE_CHECKING:
     from kvmesh.engines.vllm.connector import MeshConnector
-    from kvmesh.engines.vllm.encoder import MeshEncoderConnector
+    from kvmesh.engines.vllm.encoder.connector import MeshEncoderConnector
 
 __all__ = ["MeshConnector", "MeshEncoderConnector"]
 
 _MODULES = {
     "MeshConnector": "kvmesh.engines.vllm.connector",
-    "MeshEncoderConnector": "kvmesh.engines.vllm.encoder",
+    "MeshEncoderConnector": "kvmesh.engines.vllm.encoder.connector",
 }
 
 
 if "vllm" in sys.modules:  # vLLM imports this package in the process that hashes media, before any request arrives
-    from kvmesh.engines.vllm.media import name_models_by_content
+    from kvmesh.engines.vllm.encoder.media import name_models_by_content
 
     name_models_by_content()
 

@@ -28,21 +28,22 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
-from kvmesh.engines.vllm import forms, identity, internals, kinds
-from kvmesh.engines.vllm.endpoint import endpoint_of
-from kvmesh.engines.vllm.events import BlockEvents
-from kvmesh.engines.vllm.handover.params import log_unusable_handover
-from kvmesh.engines.vllm.lookups import LookupClient
+from kvmesh.engines.vllm import identity, internals, kinds
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import MeshConnectorMetadata, MeshWorkerMetadata
-from kvmesh.engines.vllm.reports import Serving
-from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS, take_tag
-from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
-from kvmesh.engines.vllm.sharing_rules import is_shareable, isolate_if_unshareable
-from kvmesh.engines.vllm.spaces import CacheSpaces
+from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
+from kvmesh.engines.vllm.scheduler.events import BlockEvents
+from kvmesh.engines.vllm.scheduler.handover.params import log_unusable_handover
+from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.reports import Serving
+from kvmesh.engines.vllm.scheduler.request_tracker import REQUEST_FIELDS, take_tag
+from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler, SchedulerSettings
+from kvmesh.engines.vllm.scheduler.sharing_rules import is_shareable, isolate_if_unshareable
+from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker import forms
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX
 from kvmesh.protocol.prompt_tags import VLLM_HEADER, PromptTag
@@ -351,7 +352,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         wanted = getattr(self._vllm_config, "kv_events_config", None)
         if wanted is None or not wanted.enable_kv_cache_events or len(self._kv_cache_config.kv_cache_groups) > 1:
             return None
-        from kvmesh.engines.vllm import kv_events
+        from kvmesh.engines.vllm.scheduler import kv_events
 
         events = self._events = kv_events.block_events(self._link)
         self._was_emptied = functools.partial(kv_events.was_emptied, self._kv_cache_manager.block_pool)

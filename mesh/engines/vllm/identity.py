@@ -29,7 +29,7 @@ from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.weights import (
     config_fingerprint,
     local_model_path,

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 
 from kvmesh.engines.vllm.messages import StepPlan, StepReport
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 
 
 class MeshConnectorMetadata(base.KVConnectorMetadata):  # type: ignore[misc]

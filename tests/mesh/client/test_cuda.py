@@ -19,9 +19,9 @@ from kvmesh.cli.doctor import checks
 from kvmesh.client import cuda, registration
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.vllm.messages import StepPlan
-from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.engines.vllm.staging import StagingBuffers
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.staging import StagingBuffers
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import TensorSpec
 from kvmesh.node.prefault import prefault
 from kvmesh.web.metrics import exposition_text

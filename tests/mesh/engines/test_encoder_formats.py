@@ -13,7 +13,7 @@ import torch
 
 from kvmesh import Lookup, Namespace, PutResult
 from kvmesh.engines.transformers import media
-from kvmesh.engines.vllm import outputs
+from kvmesh.engines.vllm.encoder import outputs
 
 
 class Recorder:

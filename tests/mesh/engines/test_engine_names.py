@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvmesh.engines.releases import NEWEST_TESTED, warn_if_untested
-from kvmesh.engines.vllm.request_tracker import REQUEST_FIELDS
+from kvmesh.engines.vllm.scheduler.request_tracker import REQUEST_FIELDS
 from tests.mesh.engines.engine_names import NOT_OF_A_CLASS, READ
 from tests.mesh.engines.engine_source import every_release
 

@@ -9,7 +9,7 @@ import pytest
 
 import kvmesh
 from kvmesh.cli.doctor.checks import check_running
-from kvmesh.engines.vllm import worker
+from kvmesh.engines.vllm.worker import worker
 from kvmesh.store.eviction import IDLE_S
 from tests.mesh.engines.vllm.world import Engine
 from tests.mesh.tiers.support import SPACE, Node, chain

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from kvmesh.cli.entry import main
-from kvmesh.engines.vllm.chains import chain_of
+from kvmesh.engines.vllm.scheduler.chains import chain_of
 from kvmesh.keys.descriptions import namespace_from_json, namespace_to_json
 from kvmesh.keys.namespace import Namespace
 from kvmesh.routing.loads import NodeLoad

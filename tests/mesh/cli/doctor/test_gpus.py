@@ -6,8 +6,8 @@ import pytest
 
 from kvmesh.cli.doctor import gpus
 from kvmesh.client import cuda
-from kvmesh.engines.vllm.gpu_check import Shape
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.gpu_check import Shape
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from tests.mesh.cli.fakes import Cli
 from tests.support import late_gpu
 

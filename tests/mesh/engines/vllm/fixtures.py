@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvmesh.engines.vllm import lookup_wait
+from kvmesh.engines.vllm.scheduler import lookup_wait
 from tests.mesh.engines.vllm.shelf import Shelf
 from tests.mesh.engines.vllm.world import Engine
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvmesh.engines.vllm import lookup_wait
+from kvmesh.engines.vllm.scheduler import lookup_wait
 from tests.mesh.engines.vllm.world import Engine
 from tests.support.waiting import wait_until
 

@@ -1,6 +1,6 @@
 """All that a request of vLLM carries, by whether it changes the KV cache. `test_request_inputs` fails on a new one.
 
-For one that does, add it to the chunk keys, or to `kvmesh.engines.vllm.sharing_rules`, and say so here.
+For one that does, add it to the chunk keys, or to `kvmesh.engines.vllm.scheduler.sharing_rules`, and say so here.
 """
 
 TRANSFER_PARAMS_THAT_CHANGE = {

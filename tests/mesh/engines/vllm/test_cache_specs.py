@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from kvmesh.engines.vllm import identity
-from kvmesh.engines.vllm.chains import chain_of
 from kvmesh.engines.vllm.kinds import alignment, kinds_of
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.scheduler.chains import chain_of
 from kvmesh.engines.vllm.sharding import head_slice, source_shards, space_of
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.vllm.configs import (
     CACHE,

@@ -18,8 +18,8 @@ import pytest
 import torch
 
 import kvmesh.engines.vllm
-from kvmesh.engines.vllm.arrivals import ARRIVALS_MAX
 from kvmesh.engines.vllm.messages import StepPlan
+from kvmesh.engines.vllm.scheduler.arrivals import ARRIVALS_MAX
 from kvmesh.protocol.prompt_tags import PromptTag, with_tag
 from kvmesh.transport.errors import KVMeshError
 from tests.mesh.engines.test_link import no_answers
@@ -353,7 +353,7 @@ def test_a_worker_that_gets_no_threads_leaves_the_engine_alone(
     def fail(*_: Any) -> None:
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr("kvmesh.engines.vllm.worker._threads", fail)
+    monkeypatch.setattr("kvmesh.engines.vllm.worker.worker._threads", fail)
     engine = start()
     engine.step({})
     assert "can't start new thread" in caplog.text

@@ -11,8 +11,8 @@ import pytest
 
 import kvmesh
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm import events as module
-from kvmesh.engines.vllm.events import BlockEvents
+from kvmesh.engines.vllm.scheduler import events as module
+from kvmesh.engines.vllm.scheduler.events import BlockEvents
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
 from tests.support.waiting import wait_until

@@ -7,7 +7,8 @@ import threading
 
 import pytest
 
-from kvmesh.engines.vllm import forms, saves
+from kvmesh.engines.vllm.scheduler import saves
+from kvmesh.engines.vllm.worker import forms
 from kvmesh.protocol.handover import Handover
 from tests.mesh.engines.vllm.shelf import Shelf
 
@@ -191,7 +192,7 @@ def test_a_state_with_drafts_is_noticed(start, monkeypatch):
 
 def test_keys_that_do_not_cover_the_lookahead_are_noticed(start, monkeypatch):
     monkeypatch.setattr(
-        "kvmesh.engines.vllm.spaces.space_of", lambda *args: forms.space_of(*args[:-1])
+        "kvmesh.engines.vllm.scheduler.spaces.space_of", lambda *args: forms.space_of(*args[:-1])
     )  # fmt: skip
     a, b = (start(FAMILIES["Gemma 4"], ahead=1) for _ in range(2))
     a.answer(text(3 * CHUNK + 5))
@@ -357,7 +358,7 @@ def test_a_prefiller_saves_the_state_at_a_shared_prefix_and_at_the_handover(star
 
 
 def test_a_decoder_stops_waiting_for_a_prefill_that_never_comes(start, monkeypatch, caplog):
-    monkeypatch.setattr("kvmesh.engines.vllm.handover.wait.HANDOVER_WAIT_S", 0.0)
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.handover.wait.HANDOVER_WAIT_S", 0.0)
     d = start(PLAIN)
     request = d.ask(text(100), 4, Handover(1, node="shelf", wait_s=0.05).params())
     d.run()

@@ -6,8 +6,8 @@ from types import SimpleNamespace as Fields
 import pytest
 import torch
 
-from kvmesh.engines.vllm import forms
 from kvmesh.engines.vllm.sharding import source_shards, space_of
+from kvmesh.engines.vllm.worker import forms
 from tests.mesh.engines.vllm.configs import CACHE, FullAttentionSpec, attention, config_of, state, window
 
 

@@ -17,11 +17,11 @@ import torch
 
 from kvmesh.client import cuda
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm import lookup_wait
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, SaveJob, StepPlan
-from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.engines.vllm.staging import StagingBuffers
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.staging import StagingBuffers
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.keys.namespace import Namespace, TensorSpec
 from tests.mesh.engines.vllm import world
 from tests.mesh.engines.vllm.shelf import Shelf
@@ -165,7 +165,7 @@ def test_gpu_cases_fail_without_wait_for_model(case: Callable[[Shelf], None], mo
 
 
 def test_without_the_wait_for_a_load_its_blocks_are_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvmesh.engines.vllm.staging.StagingBuffer.synchronize", lambda *_: None)
+    monkeypatch.setattr("kvmesh.engines.vllm.worker.staging.StagingBuffer.synchronize", lambda *_: None)
     with pytest.raises(AssertionError, match=r"== \{7\}"):
         save_and_load(Arena())
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.engines.vllm.handover.params import _warn_once, handover_of, log_unusable_handover
-from kvmesh.engines.vllm.handover_sender import HANDOVER_HOLD_S, HandoverSender
+from kvmesh.engines.vllm.scheduler.handover.params import _warn_once, handover_of, log_unusable_handover
+from kvmesh.engines.vllm.scheduler.handover_sender import HANDOVER_HOLD_S, HandoverSender
 from kvmesh.protocol.handover import FIELD, ID_FIELD, Chain, Handover
 from tests.support.chunks import SPACE
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvmesh.engines.vllm.handover import waiter as handover_waiter
-from kvmesh.engines.vllm.handover.wait import End
+from kvmesh.engines.vllm.scheduler.handover import waiter as handover_waiter
+from kvmesh.engines.vllm.scheduler.handover.wait import End
 from kvmesh.protocol.handover import ID_FIELD, Handover, handover_in
 from tests.mesh.engines.vllm.fixtures import text
 from tests.mesh.engines.vllm.pair import Pair, pair, patient

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from kvmesh.engines.vllm.handover.wait import (
+from kvmesh.engines.vllm.scheduler.handover.wait import (
     HANDOVER_GRACE_S,
     HANDOVER_WAIT_S,
     POLL_INTERVAL_S,

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 import torch
 
-from kvmesh.engines.vllm import identity, media
-from kvmesh.engines.vllm.spaces import CacheSpaces
+from kvmesh.engines.vllm import identity
+from kvmesh.engines.vllm.encoder import media
+from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
 from kvmesh.engines.weights import weight_files
 from kvmesh.transport.errors import UnsupportedModelError
 from tests.mesh.engines.vllm.configs import (

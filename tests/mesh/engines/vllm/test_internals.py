@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvmesh.engines.vllm import internals
-from kvmesh.engines.vllm.reports import ENGINE_TELL_S
+from kvmesh.engines.vllm.scheduler.reports import ENGINE_TELL_S
 from kvmesh.routing.loads import LOAD_FRESH_S
 
 

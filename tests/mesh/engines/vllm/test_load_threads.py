@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from kvmesh.engines.link import AgentLink, connect_to
-from kvmesh.engines.vllm.load_stream import ENGINE_LOAD_THREADS
 from kvmesh.engines.vllm.messages import HeadSlice, LoadJob, LoadPart, StepPlan, WorkerCacheSpec
-from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.sharding import space_of
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from tests.support.waiting import wait_until
 
 SPACE = space_of(WorkerCacheSpec(0, (0, 1), (0, 1), 1, 1, 8, 256, 16, "uint8", "x"), "m", "r", "", 256)

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 
 from kvmesh.engines import rate
-from kvmesh.engines.vllm import lookup_wait
-from kvmesh.engines.vllm.load_stream import ENGINE_LOAD_THREADS, LEASED_SHARE, LoadStream
+from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LEASED_SHARE, LoadStream
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace import Namespace
 from tests.support.agents import MIB
@@ -149,7 +149,9 @@ def test_the_users_deadline_ends_a_load_at_a_prefix_that_all_shards_have(site, m
             stream.began_at -= 60
 
     after_each_piece(monkeypatch, pass_the_deadline)
-    monkeypatch.setattr("kvmesh.engines.vllm.lookups._prefetch", lambda *_: None)  # so that only the load fetches
+    monkeypatch.setattr(
+        "kvmesh.engines.vllm.scheduler.lookups._prefetch", lambda *_: None
+    )  # only the load fetches
     assert engine.answer(prompt).loaded_tokens == 128 * CHUNK  # the second piece was under way
     assert site.stats("b")["fetch"]["landed"] == 128 * TP
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from kvmesh.engines.vllm import identity, kinds, sharding
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from tests.support import late_gpu
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")

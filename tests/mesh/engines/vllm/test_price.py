@@ -19,13 +19,13 @@ import torch
 from kvmesh.discovery import Run
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.lookups import LookupClient, PrefixLookup
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, WorkerCacheSpec
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.scheduler.lookups import LookupClient, PrefixLookup
+from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
+from kvmesh.engines.vllm.scheduler.step_timer import StepTimer
 from kvmesh.engines.vllm.sharding import space_of
-from kvmesh.engines.vllm.spaces import CacheSpaces
-from kvmesh.engines.vllm.step_timer import StepTimer
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from kvmesh.fetch.rates import PeerPath, Rates
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol import queries
@@ -223,7 +223,7 @@ def test_a_running_load_halves_the_bandwidth_of_the_next(hosts, caches, gbit_per
 def test_routers_expect_the_fetch_time_that_the_engine_prices(hosts, caches, monkeypatch):
     priced = []
     monkeypatch.setattr(
-        "kvmesh.engines.vllm.lookups.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS
+        "kvmesh.engines.vllm.scheduler.lookups.chunks_worth_loading", lambda s, *_: priced.append(s[-1]) or CHUNKS
     )
     hosts.put("b", range(TP), caches)
     hosts.offered(caches, tokens_per_s=1)

@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm import lookup_wait, refresher
+from kvmesh.engines.vllm.scheduler import lookup_wait, refresher
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.web.metrics import exposition_text

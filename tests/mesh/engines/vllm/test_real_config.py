@@ -16,7 +16,8 @@ if True:  # after the check
     from tests.mesh.engines.vllm.test_real_scheduler import CONFIG  # it also selects vLLM's CPU platform
 
     # isort: split
-    from kvmesh.engines.vllm import identity, media
+    from kvmesh.engines.vllm import identity
+    from kvmesh.engines.vllm.encoder import media
 
 
 def test_an_image_has_one_name_wherever_its_model_lies(tmp_path: Path) -> None:

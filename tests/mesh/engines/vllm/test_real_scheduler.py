@@ -320,7 +320,7 @@ def test_workers_hear_of_void_saves_before_a_step_begins(start: Start, monkeypat
         copies.set()
         goes_on.wait(20)
 
-    monkeypatch.setattr("kvmesh.engines.vllm.paged_cache.PagedCache.read", read)
+    monkeypatch.setattr("kvmesh.engines.vllm.worker.paged_cache.PagedCache.read", read)
     engine = start()
     engine.ask("first", TOKENS)
     try:
@@ -344,7 +344,8 @@ def test_workers_hear_of_void_saves_before_a_step_begins(start: Start, monkeypat
 @pytest.mark.parametrize("windows", [False, True])
 def test_a_load_that_fails_is_computed(start: Start, monkeypatch: pytest.MonkeyPatch, *, windows: bool) -> None:
     tried: list[Any] = []
-    monkeypatch.setattr("kvmesh.engines.vllm.load_stream.LoadStream.run", lambda *load: tried.append(load) or True)
+    run = "kvmesh.engines.vllm.worker.load_stream.LoadStream.run"
+    monkeypatch.setattr(run, lambda *load: tried.append(load) or True)
     a, b = start(windows=windows), start(windows=windows)
     a.ask("first", TOKENS)
     a.run()

@@ -6,8 +6,9 @@ from unittest import mock
 
 import pytest
 
-from kvmesh.engines.vllm import forms, identity
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm import identity
+from kvmesh.engines.vllm.worker import forms
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from tests.support import late_gpu
 
 interface = pytest.importorskip("vllm.v1.kv_cache_interface", reason="vLLM is not installed here")

@@ -14,8 +14,8 @@ import pytest
 from hypothesis import settings
 
 from kvmesh.engines import hints
-from kvmesh.engines.vllm import lookup_wait
-from kvmesh.engines.vllm.endpoint import endpoint_of
+from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
 from kvmesh.keys.namespace import salted
 from kvmesh.protocol.engine_report import EngineReport
 from tests.mesh.engines.vllm import fixtures
@@ -430,7 +430,7 @@ def test_after_a_reset_a_load_that_fails_gives_a_request_no_name(start: Start, s
 def test_any_schedule_gives_right_answers(start, shelf, rng, monkeypatch, seed, kinds, *, asynchronous):
     """Random prompts with common beginnings, budgets, sizes, failures and aborts, on three engines in turns."""
     # The test ends before the cached list of tensor-parallel sizes expires, so no engine would load from another size.
-    monkeypatch.setattr("kvmesh.engines.vllm.lookups.ENGINE_SHARDINGS_S", 0.0)
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups.ENGINE_SHARDINGS_S", 0.0)
     rng.seed(f"{rng.random()} {seed}")
     sizes = (1, 2, 4, 8) if kinds is not HYBRID else (rng.choice((1, 2, 8)),)  # states cannot be resharded
     engines = [

@@ -5,9 +5,9 @@ import types
 import pytest
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm import lookup_wait
-from kvmesh.engines.vllm.lookups import PrefixLookup
-from kvmesh.engines.vllm.saves import SavePlanner
+from kvmesh.engines.vllm.scheduler import lookup_wait
+from kvmesh.engines.vllm.scheduler.lookups import PrefixLookup
+from kvmesh.engines.vllm.scheduler.saves import SavePlanner
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
 from tests.mesh.engines.vllm.pool import MODELS
 from tests.mesh.engines.vllm.world import CHUNK

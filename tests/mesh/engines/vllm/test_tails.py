@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from kvmesh.engines.vllm.chains import TAIL_TTL_S
+from kvmesh.engines.vllm.scheduler.chains import TAIL_TTL_S
 from kvmesh.keys.descriptions import describe, mismatch_notes
 from tests.mesh.engines.vllm.pool import BLOCK
 from tests.mesh.engines.vllm.shelf import Shelf

@@ -5,7 +5,7 @@ import threading
 
 import torch
 
-from kvmesh.engines.vllm import worker
+from kvmesh.engines.vllm.worker import worker
 from tests.support.waiting import wait_until
 
 

@@ -25,12 +25,12 @@ import numpy as np
 import torch
 
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.lookups import LookupClient
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, CacheId, StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.paged_cache import PagedCache
-from kvmesh.engines.vllm.scheduler import MeshConnectorScheduler, SchedulerSettings
+from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler, SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
-from kvmesh.engines.vllm.worker import MeshConnectorWorker
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
 from tests.mesh.engines.vllm.pool import BLOCK, PLAIN, Kind, Pool
 from tests.mesh.engines.vllm.shelf import Shelf
 

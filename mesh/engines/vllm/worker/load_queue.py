@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
-from kvmesh.engines.vllm.load_stream import LoadStream
+from kvmesh.engines.vllm.worker.load_stream import LoadStream
 
 RIVALS_MAX: Final = 8
 """However many loads share a link, none may take longer than this many times its prefill."""

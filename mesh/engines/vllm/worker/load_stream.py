@@ -27,7 +27,7 @@ import torch
 
 from kvmesh.engines.link import CACHED_SHARE, AgentLink, LoadedChunks, OpenLoad
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, HeadSlice, LoadJob, LoadPart
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.protocol.reasons import Reason
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import KVMeshError

@@ -27,8 +27,8 @@ from typing import Any
 
 import msgspec
 
-from kvmesh.engines.vllm.handover.wait import ExpectedChain
 from kvmesh.engines.vllm.messages import HeadSlice
+from kvmesh.engines.vllm.scheduler.handover.wait import ExpectedChain
 from kvmesh.keys.namespace import Namespace
 from kvmesh.protocol.handover import FIELD, Chain, Handover, handover_in, parse_handover
 

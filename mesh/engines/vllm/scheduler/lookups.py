@@ -22,12 +22,12 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.chains import Media, tail_of
-from kvmesh.engines.vllm.handover.params import chains_of, expected_chain, warn_of_recompute
-from kvmesh.engines.vllm.handover.wait import HandoverWait
-from kvmesh.engines.vllm.handover.waiter import HandoverWaiter
-from kvmesh.engines.vllm.key_cache import KeyCache, Segment, segments_of
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
+from kvmesh.engines.vllm.scheduler.chains import Media, tail_of
+from kvmesh.engines.vllm.scheduler.handover.params import chains_of, expected_chain, warn_of_recompute
+from kvmesh.engines.vllm.scheduler.handover.wait import HandoverWait
+from kvmesh.engines.vllm.scheduler.handover.waiter import HandoverWaiter
+from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, Segment, segments_of
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace

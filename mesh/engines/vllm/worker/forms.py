@@ -24,9 +24,9 @@ import torch
 from kvmesh.engines.vllm import identity, kinds
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.messages import WorkerCacheSpec, saved_blocks
-from kvmesh.engines.vllm.paged_cache import PagedCache
 from kvmesh.engines.vllm.sharding import space_of
-from kvmesh.engines.vllm.staging import StagingBuffers
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.transport.errors import UnsupportedModelError
 
 FORMS_MAX: Final = 64

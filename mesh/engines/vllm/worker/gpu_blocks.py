@@ -22,7 +22,7 @@ import numpy as np
 import torch
 
 from kvmesh.client import cuda
-from kvmesh.engines.vllm.staging import StagingBuffer, StagingBuffers
+from kvmesh.engines.vllm.worker.staging import StagingBuffer, StagingBuffers
 
 BlockIds = Sequence[Sequence[int]]
 Wait = Callable[[], object]

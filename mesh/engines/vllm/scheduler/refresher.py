@@ -14,8 +14,8 @@ import itertools
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from kvmesh.engines.vllm.lookups import QUEUE_HEAD_REQUESTS, PrefixLookup
-from kvmesh.engines.vllm.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS, PrefixLookup
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 LOOKUP_FRESH_S: Final = 0.025
 """An older lookup is stale for a request that is being scheduled. See also `PrefixLookup.fresh_s`."""

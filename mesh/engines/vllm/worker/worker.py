@@ -37,10 +37,10 @@ from kvmesh.client.results import PutResult
 from kvmesh.client.tensors import BatchWriter
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import NO_ROOM, Outage
-from kvmesh.engines.vllm.load_queue import LoadQueue
-from kvmesh.engines.vllm.load_stream import ENGINE_LOAD_THREADS, LoadStream
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, SaveJob, StepPlan, StepReport
-from kvmesh.engines.vllm.paged_cache import PagedCache
+from kvmesh.engines.vllm.worker.load_queue import LoadQueue
+from kvmesh.engines.vllm.worker.load_stream import ENGINE_LOAD_THREADS, LoadStream
+from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.fetch.price import PrefillCost, chunks_worth_loading
 from kvmesh.keys.namespace import with_parents
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError

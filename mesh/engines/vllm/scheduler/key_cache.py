@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvmesh.engines.vllm.chains import Media, chain_of
+from kvmesh.engines.vllm.scheduler.chains import Media, chain_of
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, token_bytes
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from kvmesh.engines.vllm.lookups import PrefixLookup
-from kvmesh.engines.vllm.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.lookups import PrefixLookup
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 ENGINE_LOOKUP_WAIT_S: Final = 0.001
 """How long the scheduler may wait for the agent between two steps, for all requests together."""

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from kvmesh.engines.vllm.messages import BlockIds, SaveJob, WorkerCacheSpec
-from kvmesh.engines.vllm.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 _job_ids = itertools.count()
 """Unique per process, even with several engines: `metadata.MeshConnectorMetadata` cancels saves in all its workers."""

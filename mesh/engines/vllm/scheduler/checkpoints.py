@@ -25,7 +25,7 @@ from typing import Final
 
 from kvmesh.engines.vllm import internals
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
-from kvmesh.engines.vllm.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
 
 INTERVAL_SHARE: Final = 1 / 3
 """The checkpoints at intervals add this share to the bytes of full attention."""

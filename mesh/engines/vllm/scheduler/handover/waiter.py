@@ -17,7 +17,7 @@ from typing import Final
 
 from kvmesh.client.mesh import Mesh
 from kvmesh.engines.link import AgentLink
-from kvmesh.engines.vllm.handover.wait import HANDOVER_WAIT_S, HandoverWait
+from kvmesh.engines.vllm.scheduler.handover.wait import HANDOVER_WAIT_S, HandoverWait
 from kvmesh.protocol.handover import SIGNALS_MAX, PrefillEnd
 from kvmesh.protocol.queries import Signals
 from kvmesh.transport.errors import KVMeshError

@@ -24,8 +24,14 @@ from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import identity
 from kvmesh.engines.vllm.connector import safe
+from kvmesh.engines.vllm.encoder.outputs import (
+    LOOKUP_REPEATS_MAX,
+    OUTPUT_DEADLINE_S,
+    EncoderOutputs,
+    OutputLookups,
+    medium_of,
+)
 from kvmesh.engines.vllm.hints import hint_of
-from kvmesh.engines.vllm.outputs import LOOKUP_REPEATS_MAX, OUTPUT_DEADLINE_S, EncoderOutputs, OutputLookups, medium_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError

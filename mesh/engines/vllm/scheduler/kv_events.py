@@ -16,7 +16,7 @@ from vllm.v1.core.kv_cache_utils import (
 
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm import internals
-from kvmesh.engines.vllm.events import BlockEvents
+from kvmesh.engines.vllm.scheduler.events import BlockEvents
 
 
 def stored(request: Any, first: int, end: int, block_tokens: int) -> list[BlockStored]:

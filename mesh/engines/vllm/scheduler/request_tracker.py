@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvmesh.engines.vllm.chains import Media
-from kvmesh.engines.vllm.lookups import FindSpaces, PrefixLookup
 from kvmesh.engines.vllm.messages import CacheId
+from kvmesh.engines.vllm.scheduler.chains import Media
+from kvmesh.engines.vllm.scheduler.lookups import FindSpaces, PrefixLookup
 from kvmesh.protocol.prompt_tags import PromptTag, split_tag
 
 REQUEST_FIELDS: Final = (

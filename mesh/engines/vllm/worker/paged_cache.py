@@ -20,8 +20,8 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from kvmesh.engines.vllm.gpu_blocks import BlockIds, GpuBlocks, Wait
-from kvmesh.engines.vllm.staging import StagingBuffers
+from kvmesh.engines.vllm.worker.gpu_blocks import BlockIds, GpuBlocks, Wait
+from kvmesh.engines.vllm.worker.staging import StagingBuffers
 from kvmesh.transport.errors import KVMeshError, UnsupportedModelError
 
 

@@ -36,23 +36,29 @@ import msgspec
 from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.active_saves import BlockPool
-from kvmesh.engines.vllm.arrivals import Arrivals
-from kvmesh.engines.vllm.chains import Media
-from kvmesh.engines.vllm.checkpoints import Checkpoints
-from kvmesh.engines.vllm.handover.params import handover_of, is_for_decoder
-from kvmesh.engines.vllm.handover.wait import HandoverWait
-from kvmesh.engines.vllm.handover_sender import HandoverSender
 from kvmesh.engines.vllm.hints import hint_of
-from kvmesh.engines.vllm.loads import add_slices, count_blocks, load_parts
-from kvmesh.engines.vllm.lookup_wait import LookupWait
-from kvmesh.engines.vllm.lookups import QUEUE_HEAD_REQUESTS, FindSpaces, LookupClient, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.messages import BlockIds, HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
-from kvmesh.engines.vllm.refresher import LookupRefresher
-from kvmesh.engines.vllm.reports import Reporter, Serving, keeping_report, scheduled_report, tagged_report
-from kvmesh.engines.vllm.request_tracker import RequestTracker
-from kvmesh.engines.vllm.saves import BoundaryStates, SavePlanner, savers_of
-from kvmesh.engines.vllm.step_timer import StepTimer
+from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
+from kvmesh.engines.vllm.scheduler.arrivals import Arrivals
+from kvmesh.engines.vllm.scheduler.chains import Media
+from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints
+from kvmesh.engines.vllm.scheduler.handover.params import handover_of, is_for_decoder
+from kvmesh.engines.vllm.scheduler.handover.wait import HandoverWait
+from kvmesh.engines.vllm.scheduler.handover_sender import HandoverSender
+from kvmesh.engines.vllm.scheduler.loads import add_slices, count_blocks, load_parts
+from kvmesh.engines.vllm.scheduler.lookup_wait import LookupWait
+from kvmesh.engines.vllm.scheduler.lookups import (
+    QUEUE_HEAD_REQUESTS,
+    FindSpaces,
+    LookupClient,
+    PrefixLookup,
+    tail_slice,
+)
+from kvmesh.engines.vllm.scheduler.refresher import LookupRefresher
+from kvmesh.engines.vllm.scheduler.reports import Reporter, Serving, keeping_report, scheduled_report, tagged_report
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.saves import BoundaryStates, SavePlanner, savers_of
+from kvmesh.engines.vllm.scheduler.step_timer import StepTimer
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.protocol.reasons import Reason
 from kvmesh.transport import supervisor

@@ -1,0 +1,1 @@
+"""The connector for multimodal encoder outputs."""
