@@ -1,12 +1,30 @@
-"""Warnings that could come with every request."""
+"""Limits how often a repeated event is logged."""
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Hashable
 from typing import Final
 
 WARNING_INTERVAL_S: Final = 60.0
+
+
+class Throttle:
+    """Lets each topic pass once in `interval_s`. The caller gives the time, and bounds the topics of one interval."""
+
+    def __init__(self, interval_s: float = WARNING_INTERVAL_S) -> None:
+        self._interval_s = interval_s
+        self._quiet_until: dict[Hashable, float] = {}
+
+    def is_due(self, topic: Hashable, now: float) -> bool:
+        """Whether to log `topic` now. If so, its interval begins."""
+        if now < self._quiet_until.get(topic, now):
+            return False
+
+        self._quiet_until = {other: until for other, until in self._quiet_until.items() if until > now}
+        self._quiet_until[topic] = now + self._interval_s
+        return True
 
 
 class ThrottledLog:
@@ -14,12 +32,9 @@ class ThrottledLog:
 
     def __init__(self, log: logging.Logger, interval_s: float = WARNING_INTERVAL_S) -> None:
         self._log = log
-        self._interval_s = interval_s
-        self._quiet_until: dict[str, float] = {}
+        self._throttle = Throttle(interval_s)
 
     def warn(self, text: str) -> None:
-        """`text` must contain nothing that a client chooses."""
-        if (now := time.monotonic()) >= self._quiet_until.get(text, now):
-            self._quiet_until = {one: until for one, until in self._quiet_until.items() if until > now}
-            self._quiet_until[text] = now + self._interval_s
+        """Log a warning. `text` must contain nothing that a client chooses."""
+        if self._throttle.is_due(text, time.monotonic()):
             self._log.warning("%s", text)

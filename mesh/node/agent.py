@@ -53,7 +53,7 @@ from kvmesh.node.spill import Spiller
 from kvmesh.node.write_through import WriteThrough
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
-from kvmesh.provenance.display_names import Labels
+from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.provenance.facts import DiskUser, Provenance
 from kvmesh.provenance.peer_labels import PeerLabels
@@ -135,7 +135,7 @@ class Agent:
         self.disk = DiskTier(disks, arena, self.store, writes_all=writes_all, on_change=self._on_disk)
         self._provenance = Provenance(
             DiskUser(settings.name, self.epoch, len(disks)),
-            Labels(self.store),
+            DisplayNames(self.store),
             self.store.retention.labels,
             self.tenants.recount,
         )

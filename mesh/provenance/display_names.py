@@ -19,7 +19,7 @@ LABELLED_CHUNKS_MAX: Final = 65_536
 LISTED_MAX: Final = 1000
 
 
-class Labels:
+class DisplayNames:
     """The labels of one node's chunks."""
 
     def __init__(self, store: Store) -> None:

@@ -24,7 +24,7 @@ import msgspec
 
 from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
-from kvmesh.provenance.display_names import Labels
+from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
@@ -98,7 +98,9 @@ _decoder: msgspec.json.Decoder[Fact] = msgspec.json.Decoder(Fact)
 class Provenance:
     """The facts of the agent `user`. `on_origin` gets the id of each namespace whose origin is new."""
 
-    def __init__(self, user: DiskUser, shown: Labels, table: LabelTable, on_origin: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, user: DiskUser, shown: DisplayNames, table: LabelTable, on_origin: Callable[[bytes], None]
+    ) -> None:
         self.shown = shown
         self.late_labels: OrderedDict[str, dict[bytes, None]] = OrderedDict()
         self.origins: dict[bytes, Origin] = {}

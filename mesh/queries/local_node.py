@@ -14,7 +14,7 @@ from kvmesh.fetch.relay import RelayTable
 from kvmesh.keys import descriptions
 from kvmesh.keys.recipes import recipe_of
 from kvmesh.protocol.queries import AdoptAnswer, AdoptQuery, PrefetchQuery, PrefetchSetQuery
-from kvmesh.provenance.display_names import Labels
+from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.purge.purger import NodePurger
 from kvmesh.purge.roster import Roster
 from kvmesh.queries.misses import MissReasons
@@ -33,7 +33,7 @@ class LocalNode(NamedTuple):
     journal: Journal
     catalog: NamespaceCatalog
     fetcher: Fetcher
-    labels: Labels
+    labels: DisplayNames
     engines: EngineLoads
     prompts: ReportedPrompts
     usage: Usage

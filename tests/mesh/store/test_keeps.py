@@ -7,7 +7,7 @@ import time
 import pytest
 
 import kvmesh
-from kvmesh.provenance.display_names import Labels
+from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
@@ -186,13 +186,13 @@ def test_labels_of_chunks_that_follow_each_other_in_a_ring() -> None:
     memory.store.retention.delete({b"a"})
     memory.store.reserve("w", b"a", b"", PAGE, parent=b"b")
     memory.store.commit("w", b"a", 0)
-    assert Labels(memory.store).of([b"a"]) == [""]
+    assert DisplayNames(memory.store).of([b"a"]) == [""]
 
 
 def test_the_labels_of_a_long_prompt_take_one_look_at_each_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     memory, many = Memory(200), "".join(chr(300 + number) for number in range(200))
     memory.put(many)
-    labels, looks, get = Labels(memory.store), [], memory.store.get
+    labels, looks, get = DisplayNames(memory.store), [], memory.store.get
     labels.tell(keys(many[:2]), "one")
     monkeypatch.setattr(memory.store, "get", lambda key: looks.append(key) or get(key))
     assert labels.of([*keys(many), b"unknown"]) == ["one"] * 200 + [""]
@@ -249,7 +249,7 @@ def test_labels_cover_chains_but_not_shared_prefixes() -> None:
     memory = Memory(20)
     for document in ("sabc", "sdef"):
         memory.put(document)
-    labels = Labels(memory.store)
+    labels = DisplayNames(memory.store)
     labels.tell(keys("sabc"), "one")
     memory.put("sabcq")
     assert labels.of(keys("abcq")) == ["one"] * 4

@@ -149,9 +149,7 @@ def test_the_users_deadline_ends_a_load_at_a_prefix_that_all_shards_have(site, m
             stream.began_at -= 60
 
     after_each_piece(monkeypatch, pass_the_deadline)
-    monkeypatch.setattr(
-        "kvmesh.engines.vllm.scheduler.lookups._prefetch", lambda *_: None
-    )  # only the load fetches
+    monkeypatch.setattr("kvmesh.engines.vllm.scheduler.lookups._prefetch", lambda *_: None)  # only the load fetches
     assert engine.answer(prompt).loaded_tokens == 128 * CHUNK  # the second piece was under way
     assert site.stats("b")["fetch"]["landed"] == 128 * TP
 
