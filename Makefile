@@ -13,8 +13,8 @@ ARGS ?=
 
 include setup.mk
 
-# The engines' own classes, in their environments, which find the files of kvmesh by their links.
-LINKS = $(shell cat .venv/lib/python3*/site-packages/__editable__.kvmesh-*.pth)
+# The package as links to its source folders, for mypy, import-linter and the engines' own environments.
+LINKS := $(CURDIR)/build/links
 SOURCE_TESTS := $(addprefix tests/mesh/engines/,test_engine_names.py test_format_variables.py vllm/test_request_inputs.py)
 VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 	$(addprefix tests/mesh/engines/vllm/,test_real_scheduler.py test_encoder_hooks.py test_newest.py test_families.py \
@@ -22,7 +22,7 @@ VLLM_CLASSES := .venv/vllm/bin/python -m pytest -q -W default \
 SGLANG_CLASSES := .venv/sglang/bin/python -m pytest -q tests/sglang tests/mesh/engines/sglang/test_storage*.py \
 	tests/mesh/engines/test_engine_names.py
 
-.PHONY: help setup demo demo-conda hosts test test-all test-long coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
+.PHONY: help setup links demo demo-conda hosts test test-all test-long coverage test-install test-transformers test-vllm test-vllm-classes test-sglang \
 	test-newest test-newest-transformers test-newest-vllm test-newest-sglang test-releases \
 	test-clients test-helm test-kubernetes test-ray test-model test-image version image dist manifests nightly check docs sim fuzz \
 	soak bench bench-serving clean distclean
@@ -172,7 +172,7 @@ check: $(MADE)/dev $(MADE)/package ## ruff, mypy, the layers and the documentati
 	@$(BIN)/mypy -p kvmesh -p benchmarks
 	@! ls examples/*.py >/dev/null 2>&1 || $(BIN)/mypy examples/*.py
 	@echo "==> check: the layers" >&2
-	@$(BIN)/lint-imports
+	@PYTHONPATH="$(LINKS)" $(BIN)/lint-imports
 	@echo "==> check: the documentation" >&2
 	@$(BIN)/python -m tests.docs
 	@$(BIN)/python -m tests.docs.reference --check
@@ -208,10 +208,16 @@ bench-serving: $(MADE)/demo $(MADE)/package $(MADE)/vllm $(MADE)/serving ## vLLM
 clean: ## remove caches and build outputs (.venv stays, and works)
 	@echo "==> clean: caches and build outputs" >&2
 	@rm -rf dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache .coverage .coverage.*
-	@find build -mindepth 1 -maxdepth 1 ! -name '__editable__*' -exec rm -rf {} + 2>/dev/null || true
+	@find build -mindepth 1 -maxdepth 1 ! -name links -exec rm -rf {} + 2>/dev/null || true
 	@find . -path ./.venv -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean ## also remove .venv and the demo's model
 	@rm -rf .venv .cache build kvmesh.egg-info transport/*.so
 
 setup: $(MADE)/dev $(MADE)/package ## only install what the other targets need
+
+links: ## build/links: the package as one folder, for type checkers and editors
+	@mkdir -p build/links/kvmesh
+	@find build/links/kvmesh -xtype l -delete
+	@for path in $(filter-out %/__pycache__,$(wildcard mesh/*)) transport discovery; do \
+		link=build/links/kvmesh/$${path##*/}; test -L $$link || ln -s ../../../$$path $$link || test -L $$link; done

@@ -206,16 +206,12 @@ $(MADE)/ray: $(MADE)/venv
 	@touch .venv/ray/opentelemetry/__init__.py # else the package of that name in the gateway's protos hides it
 	@touch $@
 
-# A strict editable install links the files of the package one by one (pyproject.toml says why), so the stamp holds
-# their names, and the install is redone when a file came or went, or when the links themselves are gone. It also holds
-# the commit, which is a part of the version.
-FILES := $(sort $(wildcard $(shell find mesh transport discovery -name '*.py' -o -name py.typed -o -path '*/page/*')))
-FILES += $(shell git rev-parse HEAD 2>/dev/null || echo none)
-ifneq ($(FILES),$(strip $(shell ls -d build/__editable__* >/dev/null 2>&1 && cat $(MADE)/package 2>/dev/null)))
+# The stamp holds the commit, which is a part of the version.
+COMMIT := $(shell git rev-parse HEAD 2>/dev/null || echo none)
+ifneq ($(COMMIT),$(shell cat $(MADE)/package 2>/dev/null))
 .PHONY: $(MADE)/package
 endif
-$(MADE)/package: $(MADE)/demo $(wildcard transport/*.c)
-	@echo "==> set-up: the files of kvmesh" >&2
-	@rm -rf build/__editable__*
+$(MADE)/package: $(MADE)/demo $(wildcard transport/*.c) | links
+	@echo "==> set-up: the version and the compiled modules of kvmesh" >&2
 	@$(INSTALL) --no-build-isolation --no-deps --editable .
-	@echo '$(FILES)' > $@
+	@echo '$(COMMIT)' > $@

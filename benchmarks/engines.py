@@ -18,11 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import kvmesh
 from benchmarks.agents import Agent, agents
 from benchmarks.cores import READING
 from benchmarks.crossover import model_folder
 from benchmarks.figures import Figure, Skip, main, samples
+from benchmarks.links import LINKS
 from tests.support.gemma import gemma
 from tests.support.waiting import wait_until
 from tests.vllm.servers import PYTHON, Server, Servers
@@ -64,7 +64,7 @@ def steps(_rounds: int) -> list[Figure]:
     """What the connector adds to a decode step: see `benchmarks.step_cost`."""
     if not PYTHON:
         raise Skip("vLLM is not installed: make test-vllm-classes")
-    environment = os.environ | {"PYTHONPATH": f"{Path(kvmesh.__path__[0]).parent}:{Path(__file__).parents[1]}"}
+    environment = os.environ | {"PYTHONPATH": f"{LINKS}:{Path(__file__).parents[1]}"}
     command = [PYTHON, "-m", "benchmarks.step_cost", str(DECODING)]
     spent_us = json.loads(subprocess.check_output(command, env=environment, text=True).splitlines()[-1])
     return [

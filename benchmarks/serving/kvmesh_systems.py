@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import kvmesh
+from benchmarks.links import LINKS
 from benchmarks.serving.processes import child_environment, free_port
 from benchmarks.serving.systems import (
     ENGINE_MODULES,
@@ -101,7 +101,7 @@ class KVMeshDeployment(Deployment):
             "kv_connector_module_path": "kvmesh.engines.vllm",
             "kv_connector_extra_config": {"socket": str(self._scratch / f"agent{node}.sock")},
         }
-        return connector, {"PYTHONPATH": str(Path(kvmesh.__path__[0]).parent)}  # the links of the editable install
+        return connector, {"PYTHONPATH": str(LINKS)}
 
     def _program(self) -> list[object]:
         testbed = self._installation.testbed

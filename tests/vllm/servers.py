@@ -23,7 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-import kvmesh
+from benchmarks.links import LINKS
 from kvmesh.demo.model import cache_folder
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -228,10 +228,9 @@ def transfer_config(extra: dict[str, Any]) -> dict[str, Any]:
 
 
 def environment_of(core: int | str) -> dict[str, str]:
-    package = Path(kvmesh.__path__[0]).resolve()  # the links of the editable install
     return {
         **{name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")},
-        "PYTHONPATH": os.pathsep.join(map(str, (package.parent, Path(__file__).parents[2]))),
+        "PYTHONPATH": os.pathsep.join(map(str, (LINKS, Path(__file__).parents[2]))),
         "VLLM_ALLOW_CHUNKED_LOCAL_ATTN_WITH_HYBRID_KV_CACHE": "1",
         "VLLM_CPU_KVCACHE_SPACE": "1",
         "VLLM_CPU_OMP_THREADS_BIND": str(core),

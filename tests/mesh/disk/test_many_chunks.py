@@ -3,6 +3,7 @@ work; `benchmarks.large_disk` measures it with a million chunks."""
 
 import asyncio
 import gc
+import re
 import time
 import tracemalloc
 from collections import Counter
@@ -88,7 +89,7 @@ def test_a_chunk_on_disk_takes_at_most_800_bytes(agents, start):
     finally:
         tracemalloc.stop()
 
-    own = [trace for trace in traces if "kvmesh/" in trace.traceback[0].filename]
+    own = [trace for trace in traces if re.search("mesh/|discovery/", trace.traceback[0].filename)]
     assert 300 < sum(trace.size for trace in own) / CHUNKS <= 800
 
 
