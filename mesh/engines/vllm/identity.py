@@ -18,7 +18,7 @@ import platform
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import torch
@@ -29,7 +29,6 @@ from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import kinds
 from kvmesh.engines.vllm.kinds import LayerKind
 from kvmesh.engines.vllm.messages import WorkerCacheSpec
-from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.weights import (
     config_fingerprint,
     local_model_path,
@@ -63,6 +62,18 @@ _RARE_SETTINGS = (
     ("lora_config", "enable_tower_connector_lora"),
 )
 """Settings that change keys and values, and that most engines do not have, by section."""
+
+
+class CacheShape(Protocol):
+    """The sizes and the device of a worker's `PagedCache`."""
+
+    device: torch.device
+    heads: int
+    head_bytes: int
+
+    @property
+    def layers(self) -> int:
+        """The number of layers."""
 
 
 def unsupported_reason(config: Any, cache_config: Any, vllm_version: str) -> str | None:
@@ -106,7 +117,7 @@ def chunk_tokens(block_tokens: int, wanted: int | None = None) -> int:
 def worker_cache_spec(
     config: Any,
     kind: LayerKind,
-    cache: PagedCache,
+    cache: CacheShape,
     vllm_version: str,
     backend: str,
     *,
@@ -205,7 +216,7 @@ def attention_backend(config: Any, layer_name: str) -> str:
     return " ".join(filter(None, parts))
 
 
-def _layout(config: Any, kind: LayerKind, cache: PagedCache, vllm_version: str, backend: str, fp8_dtype: str) -> str:
+def _layout(config: Any, kind: LayerKind, cache: CacheShape, vllm_version: str, backend: str, fp8_dtype: str) -> str:
     """Engine, backend and block format. Includes vLLM's release, which may change the format without notice."""
     release = ".".join(vllm_version.split("+")[0].split(".")[:2])
     machine = platform.machine() if cache.device.type == "cpu" else cache.device.type
