@@ -132,6 +132,7 @@ class Cluster(RuleBasedStateMachine):
         for at in self._protecting():
             self.turn_over(at)
             self._node(at).put(keys := content.chain_of(PROTECTED, next(self.numbers), 2), PROTECTED)
+            self._spill_now(self._node(at))
             for _ in range(2):
                 self.turn_over(at)
                 self.settled()
@@ -163,14 +164,17 @@ class Cluster(RuleBasedStateMachine):
             self._add(f"d{next(self.numbers)}", disks=())
         self.settled()
         holder, leaving, source = *self.live[-2:], self._node(at)
-        old, session, own = (content.chain_of(PROTECTED, next(self.numbers), chunks) for chunks in (2, 2, MEMORY - 2))
+        space = SPACES[1]
+        old, session, own = (content.chain_of(space, next(self.numbers), chunks) for chunks in (2, 2, MEMORY - 2))
 
         with mock.patch.object(Spiller, "_willing", return_value={}):
-            leaving.put(old, PROTECTED)
+            leaving.put(old, space)
+            for other in range(len(self.live) - 2):
+                self.turn_over(other)
             if source not in (holder, leaving) and not self._is_broken(source):
-                source.put(session, PROTECTED)
+                source.put(session, space)
                 self._copy_session(source, holder, session)
-            holder.put(own, PROTECTED)
+            holder.put(own, space)
             has_copies = len(holder.agent.store.order.second_copies) == len(old)
             lost = leaving.mesh.drain()["lost"]["chunks"]
         assert not (has_copies and lost), "a drain has lost a last copy beside a second copy"
@@ -365,6 +369,17 @@ class Cluster(RuleBasedStateMachine):
             ends = [one for one in order.chunks.values() if one.is_evictable and not one.followers]
             if sum(order.quotas.owners[one].excess_bytes > 0 for one in ends) > 1:  # one may be the new chunk's prefix
                 self.unfair.append(chunk)
+
+    def _spill_now(self, node):
+        """Spill what is due, and wait until the node's index shows it."""
+        self.agents.run(node.agent.spiller._spill_window(time.monotonic() + 5))
+        self.settled()
+
+        def is_current(other):
+            replica = node.agent.node.discovery.map.replica(other.name)
+            return replica is not None and replica.seq == other.agent.journal.seq
+
+        self.agents.wait_for(lambda: all(is_current(other) for other in self.live if other is not node))
 
     def _copy_session(self, source, target, keys):
         held = self.agents.do(lambda: list(itertools.takewhile(bool, map(source.agent.store.get, keys))))

@@ -3,10 +3,13 @@ it for long."""
 
 import os
 import sys
+from collections import OrderedDict
+from operator import methodcaller
+from typing import NamedTuple
 from unittest import mock
 
 import pytest
-from hypothesis import Phase, settings
+from hypothesis import Phase, seed, settings
 from hypothesis.errors import Flaky, HypothesisException
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
@@ -20,13 +23,15 @@ from kvmesh.store.retention import RetentionTable
 from kvmesh.store.spill import SpillPlanner
 from kvmesh.tiers.peer_reads import PeerReads
 from kvmesh.transport.errors import CallerError
-from tests.mesh.tiers.cluster_model import Cluster
+from tests.mesh.tiers.cluster_model import TTL_S, Cluster
 
 EXAMPLES = int(os.environ.get("KVMESH_MODEL_EXAMPLES", "0"))
+SEARCHES = 2 if EXAMPLES else 1
+"""Of `EXAMPLES` each, so that two workers share a long run."""
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(360 + 10 * EXAMPLES)]
 
 
-def run(machine=Cluster):
+def run(machine=Cluster, search=0):
     """Raise the first failure. Threads make its replay differ, and Hypothesis would then report only the difference."""
     ends = []
 
@@ -41,7 +46,7 @@ def run(machine=Cluster):
         max_examples=EXAMPLES or 12, stateful_step_count=30, phases=[Phase.generate], report_multiple_bugs=False
     )
     try:
-        run_state_machine_as_test(Recorded, settings=how)
+        run_state_machine_as_test(seed(search)(Recorded) if search else Recorded, settings=how)
     except Flaky as flaky:
         failures = (end for end in ends if isinstance(end, Exception) and not isinstance(end, HypothesisException))
         raise next(failures, flaky) from None
@@ -64,8 +69,18 @@ def test_a_failure_is_reported_however_its_replay_ends(replay_fails_at):
 
 
 @pytest.mark.long  # hundreds of restarts, purges and drains
-def test_the_cluster_keeps_its_promises():
-    run()
+@pytest.mark.parametrize("search", range(SEARCHES))
+def test_the_cluster_keeps_its_promises(search):
+    run(search=search)
+
+
+class Fault(NamedTuple):
+    finding: str
+    """What the model says."""
+    patch: tuple
+    """The arguments of the `setattr` that plants the fault."""
+    steps: list
+    """The rules that show it."""
 
 
 def with_disks(name, epoch, *_):
@@ -88,23 +103,76 @@ def without_quotas(method):
     return call
 
 
+def counts_second_copies_by_age(store, *args, **named):
+    with mock.patch.object(store.order, "second_copies", OrderedDict()):
+        return fitting_chunks(store, *args, **named)
+
+
+A, B, C = range(3)
+SPILLS = methodcaller("add_cache_node", has_disk=False, at=B)
 FAULTS = {
-    "a spill is a request": ("caused a disk write", PeerReads, "purpose_of", lambda *_: "request"),
-    "a spill ignores quotas": ("a flood has displaced", SpillPlanner, "scan", without_quotas(SpillPlanner.scan)),
-    "a drain ignores quotas": ("a drain has lost", adoption, "fitting_chunks", without_quotas(fitting_chunks)),
-    "a fetch carries no labels": ("purged chunk", PeerLabels, "reading", lambda *_: lambda _key: None),
-    "a record has no labels": ("purged chunk", terms, "pack_labels", lambda _: pack_labels(0)),
-    "a node without disks is a doubt": ("all disks present", KnownAgent, "of_member", with_disks),
-    "a TTL ends a retention": ("lost a retained", RetentionTable, "keep", keep_without_prolonging),
+    "a spill is a request": Fault(
+        "caused a disk write",
+        (PeerReads, "purpose_of", lambda *_: "request"),
+        [SPILLS, methodcaller("turn_over", at=B)],
+    ),
+    "a spill ignores quotas": Fault(
+        "a flood has displaced",
+        (SpillPlanner, "scan", without_quotas(SpillPlanner.scan)),
+        [SPILLS, methodcaller("flood_beside_a_protected_tenant")],
+    ),
+    "a drain ignores quotas": Fault(
+        "a drain has lost a tenant",
+        (adoption, "fitting_chunks", without_quotas(fitting_chunks)),
+        [methodcaller("drain_a_protected_tenant_to_full_peers")],
+    ),
+    "a drain values second copies": Fault(
+        "beside a second copy",
+        (adoption, "fitting_chunks", counts_second_copies_by_age),
+        [methodcaller("drain_beside_second_copies", at=C)],
+    ),
+    "a fetch carries no labels": Fault(
+        "purged chunk",
+        (PeerLabels, "reading", lambda *_: lambda _key: None),
+        [methodcaller("share", at=A, which=0, label="x", reader=1, moves=True), methodcaller("purge_label", A, "x")],
+    ),
+    "a record has no labels": Fault(
+        "purged chunk",
+        (terms, "pack_labels", lambda _: pack_labels(0)),
+        [
+            methodcaller("put", at=A, which=0, label="x", ttl_s=None),
+            methodcaller("restart", at=A, is_killed=True, how="without state"),
+            methodcaller("purge_label", A, "x"),
+        ],
+    ),
+    "a node without disks is a doubt": Fault(
+        "all disks present",
+        (KnownAgent, "of_member", with_disks),
+        [methodcaller("drain", at=C), methodcaller("purge_label", A, "x")],
+    ),
+    "a TTL ends a retention": Fault(
+        "lost a retained",
+        (RetentionTable, "keep", keep_without_prolonging),
+        [methodcaller("keep", at=A, which=0, label="", ttl_s=TTL_S), methodcaller("time_passes")],
+    ),
 }
-"""What the model says, and the patch. It does not reliably find faults in the roster of absent nodes, or in a drain's
-shares and verification."""
+"""The model does not reliably find faults in the roster of absent nodes, or in a drain's shares and verification."""
 
 
-@pytest.mark.skipif(not EXAMPLES, reason="it takes minutes: make test-model")
-@pytest.mark.parametrize("fault", FAULTS)
-def test_the_model_finds_a_fault_whose_fix_is_taken_out(monkeypatch, fault):
-    finding, *patch = FAULTS[fault]
-    monkeypatch.setattr(*patch)
-    with pytest.raises((AssertionError, CallerError), match=finding):
-        run()
+def take_steps(steps):
+    cluster = Cluster()
+    with cluster.stack:
+        for step in steps:
+            step(cluster)
+            cluster.settled()
+
+
+@pytest.mark.long  # a cluster of its own for each fault
+@pytest.mark.parametrize("name", FAULTS)
+def test_the_model_detects_a_planted_fault(monkeypatch, name):
+    fault = FAULTS[name]
+    take_steps(fault.steps)
+
+    monkeypatch.setattr(*fault.patch)
+    with pytest.raises((AssertionError, CallerError), match=fault.finding):
+        take_steps(fault.steps)
