@@ -17,11 +17,13 @@ from tests.support.plane import Plane
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
+from tests.vllm.reference import Reference
 from tests.vllm.servers import PYTHON, Servers
 from tests.vllm.test_hybrid import CASES, FLAGS, Case, Hybrids, answer_of
 
 TO_PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_engine_id": None, "remote_block_ids": None}
 BLOCK = 32
+PROMPTS = random.Random()
 KINDS = {
     "llama": Case(lambda: hybrid_models.llama(2), torch.float32, 256, 1e-4, ("--block-size", str(BLOCK))),
     "gpt_oss": dataclasses.replace(CASES["gpt_oss"], chunk_tokens=256),
@@ -47,7 +49,8 @@ def deployment(request, tmp_path_factory):
             return start(name, socket, core=core, port=port, extra=own)
 
         keeps_states = ("--prefix-cache-retention-interval", str(case.chunk_tokens)) * bool(case.states)
-        plain = start("plain", None, core=1, flags=(*flags, *keeps_states))
+        plain_flags = (*flags, *keeps_states)
+        plain = Reference(lambda: start("plain", None, core=1, flags=plain_flags), folder, plain_flags)
         started = [with_role("a", a, 0, "prefill"), with_role("b", b, 1, "decode"), plain]
         for server in started:
             server.wait_ready()
@@ -83,8 +86,14 @@ def prefill_node(router, prompt):
         return None
 
 
+@pytest.fixture(autouse=True)
+def _same_prompts_in_each_run(rng):
+    """So that the reference server's answers can be kept."""
+    PROMPTS.seed(rng.random())
+
+
 def text():
-    return random.choices(range(1000), k=random.randint(770, 1000))
+    return PROMPTS.choices(range(1000), k=PROMPTS.randint(770, 1000))
 
 
 def prefill(server, prompt):

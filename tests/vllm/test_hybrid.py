@@ -19,6 +19,7 @@ import torch
 from tests.support.plane import Plane, beside
 from tests.support.waiting import wait_until
 from tests.vllm import hybrid_models
+from tests.vllm.reference import Reference
 from tests.vllm.servers import Answer, Server, Servers
 
 FLAGS = ("--skip-tokenizer-init", "--max-num-batched-tokens", "512", "--max-num-seqs", "4", "--max-model-len", "4096")
@@ -58,7 +59,7 @@ class Hybrids:
     flags: Sequence[str]
     a: Server
     b: Server
-    plain: Server
+    plain: Reference
 
     def ask(self, server: Server, prompt: list[int], max_tokens: int = 24, right: Answer | None = None) -> Answer:
         """The answer of a server, which must be the right one."""
@@ -91,7 +92,7 @@ class Hybrids:
             node.wait_quiet(30)
 
 
-def answer_of(server: Server, prompt: list[int], max_tokens: int = 24) -> Answer:
+def answer_of(server: Server | Reference, prompt: list[int], max_tokens: int = 24) -> Answer:
     """What a server says, with log probabilities."""
     return server.ask(prompt, max_tokens, logprobs=1, return_tokens_as_token_ids=True)
 
@@ -107,16 +108,17 @@ def hybrids(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
         extra = {"chunk_tokens": case.chunk_tokens, "checkpoint_tokens": 2 * case.chunk_tokens, "deadline_s": 30}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
-        started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
+        plain = Reference(lambda: start("plain", None, core=1), folder, flags)
+        started = [start("a", a, core=0), start("b", b, core=1), plain]
         for server in started:
             server.wait_ready()
         yield Hybrids(case, plane, start, flags, *started)
 
 
 @pytest.fixture
-def prompt(prompts: Callable[[int], list[int]]) -> list[int]:
-    """A new one, in words of the tiny models."""
-    return [token % 1000 for token in prompts(1500)]
+def prompt(rng: random.Random) -> list[int]:
+    """A prompt of the tiny models' tokens: another one for each test, and the same in each run."""
+    return rng.choices(range(1000), k=1500)
 
 
 def test_hybrid_prompt_computed_by_one_engine_loads_on_another(hybrids: Hybrids, prompt: list[int]) -> None:
@@ -149,7 +151,7 @@ def test_each_state_is_the_one_at_its_boundary(hybrids: Hybrids, prompt: list[in
         answer_of(hybrids.a, prompt[:end] + prompt[::-1], 1)  # it leaves a checkpoint where it parts
         hybrids.empty(hybrids.a)
         hybrids.empty(hybrids.b)
-        hybrids.plain.post("/reset_prefix_cache").close()
+        hybrids.plain.reset_prefix_cache()
         assert hybrids.ask(hybrids.b, prompt[: end + 1], 4).cached == end
 
 

@@ -9,6 +9,7 @@ import torch
 
 from tests.support.plane import Plane
 from tests.vllm import hybrid_models
+from tests.vllm.reference import Reference
 from tests.vllm.servers import Servers
 from tests.vllm.test_hybrid import CASES, FLAGS, Hybrids, answer_of
 
@@ -32,7 +33,8 @@ def hybrids(request, tmp_path_factory):
         a, b = (agent.process.socket for agent in plane.agents("ab", memory="512MiB"))
         extra = {"chunk_tokens": case.chunk_tokens, "checkpoint_tokens": case.chunk_tokens, "deadline_s": 30}
         start = functools.partial(servers.start, flags=flags, extra=extra, wait=False)
-        started = [start("a", a, core=0), start("b", b, core=1), start("plain", None, core=1)]
+        plain = Reference(lambda: start("plain", None, core=1), folder, flags)
+        started = [start("a", a, core=0), start("b", b, core=1), plain]
         for server in started:
             server.wait_ready()
         yield Hybrids(case, plane, start, flags, *started)
