@@ -186,13 +186,17 @@ $(MADE)/releases: $(MADE)/venv setup.mk
 		find $$folder.new -type f ! -name '*.py' -delete; mv $$folder.new $$folder; done
 	@touch $@
 
-# Programs for the tests of the Helm chart, from conda-forge.
+# Programs for the tests of the Helm chart and the workflows, from conda-forge.
 conda-create = command -v micromamba >/dev/null || { echo "micromamba is needed to install $(2)" >&2; exit 1; }; \
 	echo "==> set-up: $(2)" >&2; rm -rf .venv/$(1); \
 	micromamba create --yes --quiet --prefix "$(CURDIR)/.venv/$(1)" --override-channels --channel conda-forge $(2)
 
 $(MADE)/helm: $(MADE)/venv
 	@$(call conda-create,helm,kubernetes-helm=4.2)
+	@touch $@
+
+$(MADE)/actionlint: $(MADE)/venv
+	@$(call conda-create,actionlint,actionlint=1.7)
 	@touch $@
 
 $(MADE)/kubernetes: $(MADE)/venv

@@ -1,0 +1,42 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    container:
+      image: debian:12
+      options: --privileged --init --shm-size 4g
+    steps:
+      - name: Install git, and Python 3.11
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git python3 python3-venv zstd
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # tests/compat runs the released commits
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/cache@v4
+        with:
+          path: .cache/vllm-reference
+          key: vllm-reference-${{ github.run_id }}
+          restore-keys: vllm-reference-
+      - run: |
+          bash .ci/run --only-setup
+          apt-get install -y -qq --no-install-recommends buildah debootstrap g++ libssl-dev ninja-build npm
+      - run: make nightly
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: nightly-logs
+          path: .cache/nightly
+          include-hidden-files: true

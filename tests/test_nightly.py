@@ -1,0 +1,60 @@
+"""The nightly runs every part, keeps their logs and times, and can repeat only those that failed."""
+
+import re
+
+import pytest
+
+from tests import nightly
+from tests.nightly import Part
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs a nightly whose parts fail while a file has their name. Returns its exit code, and the parts that ran."""
+    ran = tmp_path / "ran"
+
+    def part(name, **settings):
+        return Part(["sh", "-c", f"echo {name} | tee -a {ran}; test ! -e {tmp_path}/{name}"], **settings)
+
+    def run_nightly(*arguments):
+        ran.write_text("")
+        parts = {"first": part("first"), "second": part("second"), "report": part("report", is_gate=False)}
+        return nightly.main(arguments, parts, tmp_path / "logs"), ran.read_text().split()
+
+    return run_nightly
+
+
+def test_a_failure_stops_no_other_part_and_only_it_is_repeated(run, tmp_path, capsys):
+    (tmp_path / "first").touch()
+    assert run() == (1, ["first", "second", "report"])
+    assert re.search(r"first +FAILED +0:0\d.*\nsecond +passed", capsys.readouterr().out)
+    assert (tmp_path / "logs/second.log").read_text() == "second\n"
+    assert run("--failed") == (1, ["first"])
+
+    (tmp_path / "first").unlink()
+    assert run("--failed") == (0, ["first"])
+    assert run() == (0, ["first", "second", "report"])
+
+
+def test_a_part_that_has_not_run_is_no_success(run):
+    assert run("first") == (1, ["first"])
+    assert run("--failed") == (0, ["second", "report"])
+
+
+def test_a_failed_report_does_not_fail_the_nightly(run, tmp_path):
+    (tmp_path / "report").touch()
+    assert run()[0] == 0
+
+
+def test_an_interrupted_part_loses_its_earlier_success(run, monkeypatch):
+    run()
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
+        patch.setattr(nightly, "run_part", lambda *_: 1 / 0)
+        run("second")
+
+    assert run("--failed") == (0, ["second"])
+
+
+def test_each_part_is_a_make_target():
+    targets = re.findall(r"^([\w-]+):", (nightly.ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert {part.command[2] for part in nightly.PARTS.values()} <= set(targets)
