@@ -29,11 +29,10 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
-from kvmesh.store.chunk import Chunk, ReserveRefusal, StoreStats
+from kvmesh.store.chunk import Chunk, OwnerState, Reservation, ReserveRefusal, StoreStats
 from kvmesh.store.eviction import Eviction
 from kvmesh.store.extents import ExtentAllocator, page_aligned
 from kvmesh.store.keeps import KeptChunks
-from kvmesh.store.owners import OwnerState, Reservation
 from kvmesh.store.pins import PinnedChunks
 from kvmesh.store.places import PrefixPlaces
 from kvmesh.store.retention import RetentionTable, later
