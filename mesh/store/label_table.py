@@ -12,9 +12,10 @@ from __future__ import annotations
 import functools
 import hashlib
 import struct
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias
+
+from kvmesh.store.awaited import AwaitedChunks
 
 LabelSet: TypeAlias = int
 
@@ -27,10 +28,6 @@ SATURATED_BITS: Final = 8 * LABEL_SET_BYTES // 3
 """A set with more has over 40 labels, and matches over 1 in 10,000 others."""
 PENDING: Final = 2
 """The chunk was just fetched, and its holder has not reported its labels yet."""
-EXPECTED_S: Final = 60.0
-"""How long a label waits for its chunk. Without a GPU, a step takes many seconds."""
-EXPECTED_MAX: Final = 1 << 18
-"""More than the chunks of a million tokens at TP 8, with five kinds of layers."""
 
 
 @functools.lru_cache(1024)
@@ -61,15 +58,13 @@ class LabelTable:
 
     def __init__(self, holds: Callable[[bytes], bool], on_change: Callable[[Sequence[bytes]], None]) -> None:
         self.sets: dict[bytes, LabelSet] = {}
-        self._holds, self._on_change = holds, on_change
-        self._expected: OrderedDict[bytes, float] = OrderedDict()
-        """Chunks that may be on their way, each with the end of the wait."""
+        self._holds = holds
+        self._on_change = on_change
+        self._expected: AwaitedChunks[None] = AwaitedChunks()
 
     def expect(self, keys: Iterable[bytes], now: float) -> None:
         """Accept labels for these chunks before they arrive, so that no chunk is ever held without its labels."""
-        for key in keys:
-            self._expected[key] = now + EXPECTED_S
-            self._expected.move_to_end(key)
+        self._expected.expect(keys, None, now)
 
     def add(self, keys: Iterable[bytes], labels: LabelSet, *, without: LabelSet = 0) -> list[bytes]:
         """Give labels to those chunks that are here or expected. `without`: flags to clear. Returns those that have
@@ -100,11 +95,7 @@ class LabelTable:
 
     def sweep(self, now: float, is_written: Callable[[bytes], bool]) -> None:
         """End the wait for chunks that have not come, unless a client still writes them."""
-        for _ in range(len(self._expected)):
-            key, until_s = next(iter(self._expected.items()))
-            if until_s > now and len(self._expected) <= EXPECTED_MAX:
-                break
-            del self._expected[key]
+        for key in self._expected.pop_expired(now):
             if is_written(key):
                 self.expect([key], now)
             self.dropped(key)

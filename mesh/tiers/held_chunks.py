@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 from typing import Final
@@ -20,6 +20,7 @@ from kvmesh.disk.tier import DiskTier
 from kvmesh.protocol.messages import KeepRequest
 from kvmesh.provenance.facts import Provenance
 from kvmesh.provenance.peer_labels import PeerLabels
+from kvmesh.store.awaited import AwaitedChunks
 from kvmesh.store.chunk import Chunk
 from kvmesh.store.eviction import DEFERRED_S_MAX
 from kvmesh.store.label_table import UNREADABLE_LABEL, label_set
@@ -28,14 +29,13 @@ from kvmesh.store.store import Store
 from kvmesh.tiers.handovers import Handovers
 from kvmesh.tiers.peer_reads import PeerReads
 
-AWAITED_S: Final = 60.0
-"""How long a hint waits for its chunks. Without a GPU, a step takes many seconds."""
-AWAITED_MAX: Final = 1 << 18
-"""Missing chunks with a pending hint. Beyond this limit the oldest hints are dropped."""
 SWEEP_TURNS_MAX: Final = 16
 """With so many calls of `RetentionTable.sweep` a second, a round over a million entries takes half a minute."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""
+
+_Hint = Keep | list[bytes]
+"""A retention hint, or a chain that will not be reused."""
 
 
 class HeldChunks:
@@ -51,8 +51,8 @@ class HeldChunks:
         """Cancels the fetches of deleted chunks."""
         self._store = store
         self._disk = disk
-        self._awaited: OrderedDict[bytes, tuple[Keep | list[bytes], float]] = OrderedDict()
-        """By missing chunk: its pending hint and the end of the wait. A list is a chain that will not be reused."""
+        self._awaited: AwaitedChunks[_Hint] = AwaitedChunks()
+        """The hints for chunks that are missing."""
         self._arrived: list[bytes] = []
         self.handovers = Handovers(self.get)
         self.peer_reads = PeerReads(store)
@@ -179,12 +179,9 @@ class HeldChunks:
             self.retention.keep(chain, hint)
         else:
             self._finish(chain)
-        for key in missing:
-            before, _ = self._awaited.pop(key, (None, 0.0))
-            merged = before.merged(hint) if isinstance(before, Keep) and isinstance(hint, Keep) else hint
-            self._awaited[key] = merged, now + AWAITED_S
-        while len(self._awaited) > AWAITED_MAX:
-            self._awaited.popitem(last=False)
+
+        self._awaited.expect(missing, hint, now, _merge_hints)
+        self._awaited.trim()
         return len(chain) - len(missing)
 
     def admitted(self, chunk: Chunk) -> None:
@@ -214,8 +211,7 @@ class HeldChunks:
 
     def sweep(self, now: float) -> None:
         """Expire pending hints, retention, TTLs and pending labels, and run each disk's periodic checks."""
-        while self._awaited and next(iter(self._awaited.values()))[1] <= now:
-            self._awaited.popitem(last=False)
+        self._awaited.expire(now)
         self.retention.sweep(now)
         self.retention.labels.sweep(now, self._store.is_written)
         for store in self.indexes():
@@ -286,3 +282,9 @@ class HeldChunks:
         for chain in {id(hint): hint for hint in hints.values() if isinstance(hint, list)}.values():
             # Saving the last chunks has made the whole chain recently used, so demote it again.
             self._finish([key for key in chain if key in hints or key in self.retention.finished])
+
+
+def _merge_hints(earlier: _Hint, later: _Hint) -> _Hint:
+    if isinstance(earlier, Keep) and isinstance(later, Keep):
+        return earlier.merged(later)
+    return later

@@ -8,10 +8,10 @@ import pytest
 
 import kvmesh
 from kvmesh.provenance.display_names import DisplayNames
+from kvmesh.store import awaited
 from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.store.retention import Keep
 from kvmesh.store.store import Store
-from kvmesh.tiers import held_chunks
 from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, put
 from tests.support.waiting import wait_until
@@ -318,7 +318,7 @@ def test_finished_chain_is_evicted_first_except_shared_prefix(agents: LocalAgent
 
 
 def test_hints_that_wait_are_bounded(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_chunks, "AWAITED_MAX", 6)
+    monkeypatch.setattr(awaited, "AWAITED_MAX", 6)
     a = agents.start("a", memory=ROOM)
     for number in range(20):
         agents.mesh("a").keep(chain(number), number % 2 * 60)
@@ -353,7 +353,7 @@ def test_pending_keep_expires_if_chunks_never_arrive(agents: LocalAgents) -> Non
     a = agents.start("a", memory=ROOM)
     assert agents.mesh("a").keep(chain(1), 60) == 0
     assert len(a.held._awaited) == 3
-    agents.advance(held_chunks.AWAITED_S + 2)
+    agents.advance(awaited.AWAITED_S + 2)
     assert not a.held._awaited
 
 

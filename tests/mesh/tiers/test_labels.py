@@ -9,7 +9,7 @@ from kvmesh.client import purge
 from kvmesh.disk.record import RECORD_BYTES, pack, unpack_all
 from kvmesh.protocol.queries import LabelsAnswer
 from kvmesh.provenance import peer_labels
-from kvmesh.store import label_table
+from kvmesh.store import awaited
 from kvmesh.store.label_table import PENDING, UNKNOWN, label_set, pack_labels, unpack_labels
 from tests.mesh.engines.vllm.pair import patient
 from tests.mesh.engines.vllm.world import Engine
@@ -58,7 +58,7 @@ def test_a_put_labels_its_chunks_before_it_copies_them(agents, then):
             raise RuntimeError
         if then == "a purge":
             assert outcome(node, label="x") == (True, 8, 0)
-        agents.do(lambda: node.agent.held.sweep(time.monotonic() + 2 * label_table.EXPECTED_S))
+        agents.do(lambda: node.agent.held.sweep(time.monotonic() + 2 * awaited.AWAITED_S))
         content.fill(keys[4])(view)
 
     try:
