@@ -25,7 +25,7 @@ from kvmesh.transport.errors import SettingsError
 from kvmesh.transport.limits import MIB
 
 FAULT_AROUND_BYTES: Final = 64 * 1024
-"""What Linux maps with one read fault, by default."""
+"""How much Linux maps with one read fault, by default."""
 
 
 class Arena:
@@ -37,7 +37,8 @@ class Arena:
         self._fd = self._tracked_fd = -1
         self._allocated_bytes = 0
         self.registered_bytes = 0
-        """How much of this mapping is registered with CUDA, from the front. Those pages are in the page table."""
+        """How much of this mapping is registered with CUDA, from its start. Those pages are in the page table."""
+
         try:
             self._map = syscalls.map_arena(fd, size_bytes, writable=writable)
             if tracks_allocation:
@@ -45,6 +46,7 @@ class Arena:
                 weakref.finalize(self, os.close, self._tracked_fd).atexit = False
         except OSError as error:
             raise SettingsError(_no_room(size_bytes, error)) from error
+
         self.address = int(np.frombuffer(self._map, np.uint8).ctypes.data)
         """Where the mapping begins in this process."""
         self._bytes = memoryview(self._map)
@@ -53,7 +55,10 @@ class Arena:
     def create(cls, size_bytes: int, *, huge_pages: bool = False) -> Arena:
         """A new arena. Its pages take memory when they are first written. Huge pages are allocated at once, and the
         size is rounded up to whole ones. Raises `SettingsError` if the kernel has no room for it."""
-        flags = syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING | (syscalls.MFD_HUGETLB if huge_pages else 0)
+        flags = syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING
+        if huge_pages:
+            flags |= syscalls.MFD_HUGETLB
+
         with contextlib.ExitStack() as stack:
             try:
                 fd = syscalls.memfd_create("kvmesh-arena", flags)
@@ -68,6 +73,7 @@ class Arena:
                 raise SettingsError(_no_room(size_bytes, error)) from None
             arena = cls(fd, size_bytes, writable=True)
             stack.pop_all()
+
         arena._fd = fd
         syscalls.interleave(arena.address, size_bytes)
         return arena
@@ -118,9 +124,10 @@ class Arena:
 
 def _allocate_huge_pages(fd: int, size_bytes: int) -> int:
     """Allocate the pages for `size_bytes`, and return their size. The reservation that a mapping makes is not enough: a
-    control group's limit counts at the first write, and would end an engine with SIGBUS."""
+    cgroup's limit applies at the first write, which would kill an engine with SIGBUS."""
     page_bytes = os.fstat(fd).st_blksize
     pages = -(-size_bytes // page_bytes)
+
     try:
         # NUMA policy is per thread, so use a temporary one.
         with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:

@@ -29,11 +29,11 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     checksum: int = 0
     """Set when the chunk is committed."""
     parent: bytes = b""
-    """The key before it in its chain; empty if it is unknown."""
+    """The previous key in the chain; empty if it is unknown."""
     whole: bytes = b""
     """For a slice: the key of its whole chunk. Only this node can use a slice, so it is not in the journal."""
     pinned: bool = False
-    """A pin of the `RetentionTable` holds this copy. One that was read back from a disk needs none."""
+    """A pin of the `RetentionTable` protects this copy. A copy that was read back from a disk needs no pin."""
     is_kept: bool = False
     """A retention hint protects this copy, within the store's share."""
     copies: int = 0
@@ -43,24 +43,25 @@ class Chunk(msgspec.Struct, eq=False, gc=False):
     maker: str = ""
     """The source of the chunk: an engine's process, or a node."""
     fetched_from: str = ""
-    """Where it came from ("peer" or "disk"), from its fetch until the first request that loads it is counted."""
+    """The tier of a fetched chunk ("peer" or "disk"). Cleared once the first request that loads it is counted."""
     used_s: float = 0.0
-    """When it was last used, on the clock of its store's order."""
+    """When the chunk was last used, on the clock of its store's order."""
     is_duplicate: bool = False
     """The chunk is evicted early, since a peer has it (`duplicates`)."""
     reads: int = 0
     leases: int = 0
     doomed: bool = False
-    """It was deleted, has expired or is corrupt."""
+    """The chunk was deleted, has expired or is corrupt."""
     corrupt: bool = False
-    """Its bytes do not match its checksum."""
+    """The chunk's bytes do not match its checksum."""
     place: int = 0
-    """Equal for the chunks of all shards and kinds of layers at one position of a prompt, which are useful only
-    together. 0: unknown."""
+    """Identifies a position of a prompt. The chunks of all shards and kinds of layers there share it, and are useful
+    only together. 0: unknown."""
     followers: int = 0
-    """How many held chunks have it as their parent."""
+    """How many held chunks have this one as their parent."""
     is_transient: bool = False
-    """It passes through memory to or from a disk, which has its whole chain. So it may go before its continuation."""
+    """The chunk only passes through memory to or from a disk, which has its whole chain. So it may be evicted before
+    its continuation."""
     record: int = 0
     """On a disk: the number of its record."""
 
@@ -102,7 +103,8 @@ class OwnerState:
     def count(self) -> None:
         """Move the leases of `together` into `counted`."""
         for chunk in self.together:
-            self.counted[chunk.offset] = (chunk, self.counted.get(chunk.offset, (chunk, 0))[1] + 1)
+            _, count = self.counted.get(chunk.offset, (None, 0))
+            self.counted[chunk.offset] = (chunk, count + 1)
         self.together = []
 
 
@@ -112,7 +114,7 @@ class StoreStats:
 
     capacity_bytes: int
     used_bytes: int
-    """In extents of held and reserved chunks, rounded up to pages."""
+    """The size of the extents of held and reserved chunks, rounded up to pages."""
     chunks: int
     chunk_bytes: int
     leased_chunks: int
@@ -122,7 +124,7 @@ class StoreStats:
     pinned_bytes: int
     reserved_chunks: int
     quarantined_bytes: int
-    """In extents that are not reused because a chunk was corrupted there."""
+    """The size of the extents that are not reused because a chunk was corrupted there."""
     kept_chunks: int
     """Chunks that a retention hint protects."""
     kept_bytes: int
@@ -132,7 +134,7 @@ class StoreStats:
     """Chunks that lost their retention early, for lack of room."""
     admitted: int
     evicted: int
-    """Evicted to make room. Deleted and expired chunks count as removed."""
+    """Chunks evicted to make room. Deleted and expired chunks count as removed."""
     removed: int
     refused: int
     """Reservations that found no room."""

@@ -1,11 +1,11 @@
-"""Client leases, one for each get. A lease ends when all its chunks are released, the client goes, or it expires.
+"""Client leases, one for each get. A lease ends when all its chunks are released, the client exits, or it expires.
 
 A client sets how long a lease lasts, and renews it while it runs. A process that is stopped or hangs renews nothing. It
 loses its leases after seconds, even if its connection is still open. Before it uses a chunk again, it notices this by
 its own monotonic clock (`kvmesh.client.hit`), which is the agent's too: both run on one host.
 
-A reservation does not expire. A stopped writer may continue at any time, and would damage an extent that had been given
-to somebody else. So the extent is freed only when the kernel reports that the writer is gone.
+A reservation does not expire. A stopped writer may continue at any time, and would corrupt an extent that had been
+given to another chunk. So the extent is freed only when the kernel reports that the writer is gone.
 
 Sans-IO. A lease is an owner in the store. Runs on the agent's loop.
 """
@@ -28,13 +28,13 @@ class ClientLease(msgspec.Struct, eq=False):
     get: int
     lease_s: float
     expires_s: float
-    """On the agent's monotonic clock."""
+    """When the lease ends, on the agent's monotonic clock."""
     busy: bool = False
     """The get is still running, and may lease more chunks."""
     found: Sequence[Chunk] = ()
     """The prefix of chunks that was reported to the client when the get ended."""
     is_transient: bool = False
-    """The chunks that were fetched for it are evicted first after its end."""
+    """Once the lease ends, the chunks that were fetched for it are evicted first."""
 
 
 class ClientLeaseTable:
@@ -60,7 +60,8 @@ class ClientLeaseTable:
     def open(self, session: int, get: int, lease_s: float, now: float) -> ClientLease:
         """A lease for the get `get` of `session`. An open get with the same number ends."""
         self.end(session, get)
-        lease_s = min(max(lease_s, LEASE_S_MIN), LEASE_S_MAX) if lease_s > 0 else LEASE_S_MIN  # NaN is not > 0
+        lease_s = min(lease_s, LEASE_S_MAX) if lease_s > LEASE_S_MIN else LEASE_S_MIN  # NaN gets the minimum
+
         lease = ClientLease(session, get, lease_s, now + lease_s)
         self._sessions.setdefault(session, {})[get] = lease
         self._store.add_owner(lease)
@@ -78,6 +79,7 @@ class ClientLeaseTable:
         if lease.expires_s <= now:
             self._expire(lease)
             return False
+
         lease.expires_s = now + lease.lease_s
         return True
 
@@ -90,22 +92,27 @@ class ClientLeaseTable:
 
         self._store.drop_owner(lease)
         if lease.is_transient:
-            fetched = [one for one in reversed(lease.found) if one.fetched_from and self._store.get(one.key) is one]
-            self._store.order.demote([chunk.key for chunk in fetched])
+            fetched = [
+                chunk.key
+                for chunk in reversed(lease.found)
+                if chunk.fetched_from and self._store.get(chunk.key) is chunk
+            ]
+            self._store.order.demote(fetched)
+
         if not leases:
             del self._sessions[session]
 
     def end_session(self, session: int) -> None:
-        """The client is gone."""
+        """End all leases of a client that has disconnected."""
         for lease in self.of(session):
             self.end(session, lease.get)
 
     def expire(self, now: float) -> int:
         """End the leases whose time is over. Returns how many."""
-        over = [lease for leases in self._sessions.values() for lease in leases.values() if lease.expires_s <= now]
-        for lease in over:
+        expired = [lease for leases in self._sessions.values() for lease in leases.values() if lease.expires_s <= now]
+        for lease in expired:
             self._expire(lease)
-        return len(over)
+        return len(expired)
 
     def _expire(self, lease: ClientLease) -> None:
         self.expired += 1

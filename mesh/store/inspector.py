@@ -1,9 +1,9 @@
 """Inspection: checks whether a held chunk still has its original bytes, and removes it if not.
 
 A chunk may be reported as corrupt by a client that verified it, by a peer that received it, or by the transport, which
-verifies a chunk before it sends a part of it. Such a report may be wrong, since a wire flips bits as well. So the node
-hashes its own copy in a thread, and removes the chunk only if that copy is wrong. Then its extent is not used for a
-while (`Store.quarantine`), and the journal removes it from the peers' cluster indexes.
+verifies a chunk before it sends a part of it. Such a report may be wrong, since the network flips bits as well. So the
+node hashes its own copy in a thread, and removes the chunk only if that copy is wrong. Then its extent is not used for
+a while (`Store.quarantine`), and the journal removes it from the peers' cluster indexes.
 
 Inspections run one at a time, from a queue of limited length. After each one the inspector rests nine times as long as
 it took. So reports of corrupt chunks, from clients or peers, cost at most a tenth of one core. Runs on the agent's
@@ -24,10 +24,9 @@ from kvmesh.store.store import Store
 from kvmesh.transport.checksum import checksum
 
 INSPECTION_REST: Final = 9.0
-"""After each inspection the inspector rests so many times as long as it took: it uses at most a tenth of one core."""
+"""After each inspection the inspector rests this many times as long as it took: it uses at most a tenth of one core."""
 SUSPECTS_MAX: Final = 64
-"""Reported chunks that wait for their inspection."""
-
+"""The most reported chunks that may wait for inspection."""
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +48,7 @@ class Inspector:
         self.counts["suspected"] += 1
         if key in self._queue or len(self._queue) >= SUSPECTS_MAX or self._closing.is_set():
             return
+
         self._queue.append(key)
         if self._task is None:
             self._task = asyncio.create_task(self._run())
@@ -79,9 +79,10 @@ class Inspector:
             chunk = self._store.lease(owner, key, time.monotonic())
             if chunk is None:
                 return
+
             view = self._arena.view(chunk.offset, chunk.size_bytes)
-            found = await asyncio.to_thread(checksum, view)
-            if found == chunk.checksum:
+            actual_checksum = await asyncio.to_thread(checksum, view)
+            if actual_checksum == chunk.checksum:
                 self.counts["sound"] += 1
             elif self._store.quarantine(chunk):
                 self.counts["corrupt"] += 1

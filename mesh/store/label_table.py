@@ -1,8 +1,8 @@
-"""The labels of each chunk of a node, by which ``kvmesh purge --label`` selects, in memory and on disks alike.
+"""The labels of a node's chunks, in memory and on disk. ``kvmesh purge --label`` selects chunks by them.
 
 A chunk may have any number of labels, and its disk record has 104 bytes for them. So a `LabelSet` is a Bloom filter. It
-never misses a label. False positives hit 1 purge in a million with 20 labels, and most purges with 300: any purge is
-likely to delete so widely shared a prefix. Sets are merged by ``|``, and 0 is the empty one.
+never misses a label. A chunk with 20 labels is a false positive for 1 purge in a million. One with 300 is for most
+purges, so any purge is likely to delete such a widely shared prefix. Sets are merged by ``|``, and 0 is the empty one.
 
 Sans-IO: the time comes in as `now` (monotonic seconds). Runs on the agent's loop.
 """
@@ -23,9 +23,9 @@ LABEL_SET_BYTES: Final = 104
 UNKNOWN: Final = 1
 """The chunk may have further labels, because it passed through a release that does not store them."""
 UNREADABLE_LABEL: Final = "\0unreadable"
-"""What engines give in place of an invalid label. It sets `UNKNOWN`."""
+"""The label that engines send in place of an invalid one. It sets `UNKNOWN`."""
 SATURATED_BITS: Final = 8 * LABEL_SET_BYTES // 3
-"""A set with more has over 40 labels, and matches over 1 in 10,000 others."""
+"""A set with more bits has over 40 labels, and falsely matches over 1 in 10,000 other labels."""
 PENDING: Final = 2
 """The chunk was just fetched, and its holder has not reported its labels yet."""
 
@@ -33,22 +33,23 @@ PENDING: Final = 2
 @functools.lru_cache(1024)
 def label_set(label: str) -> LabelSet:
     """The set of one label. The empty label stands for `UNKNOWN`. docs/disk-format.md has the formula."""
+    if label in ("", UNREADABLE_LABEL):
+        return UNKNOWN
+
     numbers = struct.unpack("<8H", hashlib.blake2b(label.encode(), digest_size=16).digest())
-    return (
-        sum({4 << number % (8 * LABEL_SET_BYTES - 2) for number in numbers})
-        if label not in ("", UNREADABLE_LABEL)
-        else UNKNOWN
-    )
+    return sum({4 << number % (8 * LABEL_SET_BYTES - 2) for number in numbers})
 
 
 def pack_labels(labels: LabelSet) -> bytes:
     """Encode for a disk record or a peer. `UNKNOWN` is inverted, since earlier releases write zeros."""
-    return ((labels & ~PENDING | bool(labels & PENDING)) ^ UNKNOWN).to_bytes(LABEL_SET_BYTES, "little")
+    if labels & PENDING:
+        labels = labels & ~PENDING | UNKNOWN
+    return (labels ^ UNKNOWN).to_bytes(LABEL_SET_BYTES, "little")
 
 
 @functools.lru_cache(1024)
 def unpack_labels(packed: bytes) -> LabelSet:
-    """The inverse of `pack_labels`. The chunks of a prompt get one object."""
+    """The inverse of `pack_labels`. Cached, so that the chunks of a prompt share one object."""
     return int.from_bytes(packed[:LABEL_SET_BYTES], "little") & ~PENDING ^ UNKNOWN
 
 
@@ -67,8 +68,8 @@ class LabelTable:
         self._expected.expect(keys, None, now)
 
     def add(self, keys: Iterable[bytes], labels: LabelSet, *, without: LabelSet = 0) -> list[bytes]:
-        """Give labels to those chunks that are here or expected. `without`: flags to clear. Returns those that have
-        changed."""
+        """Add labels to the chunks that are held or expected. `without`: flags to clear. Returns the keys whose
+        labels have changed."""
         changed = []
         for key in keys:
             old = self.sets.get(key, 0)
@@ -78,12 +79,13 @@ class LabelTable:
                 self.sets[key] = new
                 if not new:
                     del self.sets[key]
+
         if changed:
             self._on_change(changed)
         return changed
 
     def dropped(self, key: bytes) -> None:
-        """A tier does not have the chunk any more."""
+        """Forget the labels of a chunk that a tier has dropped, unless it is still held or expected."""
         if key in self.sets and key not in self._expected and not self._holds(key):
             del self.sets[key]
 
@@ -94,7 +96,7 @@ class LabelTable:
             self._expected.pop(key, None)
 
     def sweep(self, now: float, is_written: Callable[[bytes], bool]) -> None:
-        """End the wait for chunks that have not come, unless a client still writes them."""
+        """End the wait for chunks that have not arrived, unless a client is still writing them."""
         for key in self._expected.pop_expired(now):
             if is_written(key):
                 self.expect([key], now)

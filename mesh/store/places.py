@@ -18,15 +18,16 @@ CHAINS_MAX: Final = 128
 
 
 class PrefixPlaces:
-    """For one store, whose held chunks are `chunks`."""
+    """The prefix positions of the chains being saved to one store, whose held chunks are `chunks`."""
 
     def __init__(self, chunks: Mapping[bytes, Chunk]) -> None:
         self._chunks = chunks
         self._by_end: dict[bytes, set[int]] = {}
 
     def extend(self, parent: bytes, key: bytes, place: int) -> None:
-        """The chunk `key` at `place` follows `parent`."""
-        if (places := self._by_end.pop(parent, None)) is not None:
+        """Record that the chunk `key`, at `place`, follows `parent`."""
+        places = self._by_end.pop(parent, None)
+        if places is not None:
             places.add(place)
             self._by_end[key] = places
 

@@ -5,7 +5,7 @@
 | `pinned` | it is not evicted | by `unpin` |
 | `kept` | it is evicted last, within each tier's share (`keeps`) | in time, by `unpin`, or with its next use |
 | `expiring` | it is deleted from all tiers at that time | when a longer lifetime is requested |
-| `finished` | nobody will come back for it, so it is evicted first and not offloaded | with its next use |
+| `finished` | it will not be reused, so it is evicted first and not offloaded | with its next use |
 
 One rule combines them, in `prolong`: each put, pin and retention hint requests a lifetime, on this node or on one that
 drains to it, and **the longest one counts**.
@@ -34,7 +34,7 @@ class Keep(NamedTuple):
     until_used: bool = False
     """The next get of the chunk also ends the retention."""
     label: str = ""
-    """For display only."""
+    """The label of the hint, for display only."""
 
     def merged(self, other: Keep) -> Keep:
         """Combine two hints for one chunk: the longer time counts."""
@@ -43,16 +43,16 @@ class Keep(NamedTuple):
 
 
 class Tier(Protocol):
-    """Memory, or the disks."""
+    """A storage tier: memory, or the disks."""
 
     def holds(self, key: bytes) -> bool:
-        """Whether it has the chunk, or a slice of it."""
+        """Whether the tier has the chunk, or a slice of it."""
 
     def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
-        """The entries of `keys` have changed. `pins`: somebody has just pinned them."""
+        """Apply the changed table entries of `keys`. `pins`: the change is a new pin."""
 
     def relabel(self, keys: Sequence[bytes]) -> None:
-        """The labels of `keys` have changed."""
+        """Save the changed labels of `keys`."""
 
     def delete(self, keys: Collection[bytes]) -> set[bytes]:
         """Remove these chunks, their slices and their pending writes. Returns the keys that the tier had."""
@@ -65,7 +65,7 @@ class RetentionTable:
         self.tiers: list[Tier] = []
         self.pinned: set[bytes] = set()
         self.adopted: set[bytes] = set()
-        """Those of `pinned` that only a drain has pinned here."""
+        """The keys of `pinned` whose pin came only with a peer's drain."""
         self.kept: dict[bytes, Keep] = {}
         self.expiring: dict[bytes, float] = {}
         self.finished: set[bytes] = set()
@@ -82,6 +82,7 @@ class RetentionTable:
         if self.holds(key):
             self.prolong([key], pinned=pinned, expires_s=expires_s)
             return
+
         if pinned:
             self.pinned.add(key)
         if expires_s is not None:
@@ -91,22 +92,25 @@ class RetentionTable:
         """Pin these chunks or extend their lifetime to `expires_s` (None: for ever). The later time counts. Returns how
         many of them are here."""
         held = [key for key in keys if self.holds(key)]
-        shorter = [key for key in held if key in self.expiring and later(self.expiring[key], expires_s) == expires_s]
-        for key in shorter:
+        extended = [key for key in held if key in self.expiring and later(self.expiring[key], expires_s) == expires_s]
+        for key in extended:
             if expires_s is None:
                 del self.expiring[key]
             else:
                 self.expiring[key] = expires_s
+
         if pinned:
             self.pinned.update(held)
             self.adopted.difference_update(held)
-        self._tell(held if pinned else shorter, pins=pinned)
+            self._notify_tiers(held, pins=True)
+        else:
+            self._notify_tiers(extended)
         return len(held)
 
     def set_expiry(self, key: bytes, expires_s: float) -> None:
         """Set the expiry of a copy that arrived without one, as in a drain."""
         self.expiring[key] = expires_s
-        self._tell([key])
+        self._notify_tiers([key])
 
     def keep(self, chain: Sequence[bytes], keep: Keep) -> int:
         """Keep the chunks of `chain` for a time. Returns how many of them are here."""
@@ -114,7 +118,7 @@ class RetentionTable:
         self.kept.update({key: self.kept.get(key, keep).merged(keep) for key in held})
         if self.expiring:
             self.prolong(held, pinned=False, expires_s=keep.until_s)
-        self._tell(held)
+        self._notify_tiers(held)
         return len(held)
 
     def unpin(self, keys: Iterable[bytes], *, ends_keep: bool = True) -> int:
@@ -126,7 +130,7 @@ class RetentionTable:
             for key in held:
                 self.kept.pop(key, None)
 
-        self._tell(held)
+        self._notify_tiers(held)
         return len(held)
 
     def used(self, chain: Sequence[bytes]) -> None:
@@ -136,7 +140,7 @@ class RetentionTable:
             for key in changed:
                 if key in self.kept and self.kept[key].until_used:
                     del self.kept[key]
-            self._tell(changed)
+            self._notify_tiers(changed)
 
     def delete(self, keys: Collection[bytes]) -> int:
         """Remove chunks from all tiers, pinned or not. Returns how many of them were here."""
@@ -144,9 +148,9 @@ class RetentionTable:
         return len(set().union(*[tier.delete(keys) for tier in self.tiers]))
 
     def expire(self, keys: Iterable[bytes], now: float) -> int:
-        """Remove those of `keys` that have expired. Returns how many."""
-        over = {key for key in keys if self.expiring.get(key, now + 1) <= now}
-        return self.delete(over) if over else 0
+        """Remove the expired chunks among `keys`. Returns how many."""
+        expired = {key for key in keys if self.expiring.get(key, now + 1) <= now}
+        return self.delete(expired) if expired else 0
 
     def sweep(self, now: float) -> int:
         """Check the next entries: end expired retention hints, and delete chunks whose TTL is over. Returns how many
@@ -162,11 +166,11 @@ class RetentionTable:
                 del self.kept[key]
                 ended.append(key)
 
-        self._tell(ended)
+        self._notify_tiers(ended)
         return self.expire(keys, now)
 
     def dropped(self, key: bytes) -> None:
-        """A tier does not have the chunk any more."""
+        """Forget the entries of a chunk that a tier has dropped, unless some tier still has it."""
         self.labels.dropped(key)
         has_entry = key in self.pinned or key in self.kept or key in self.expiring or key in self.finished
         if has_entry and not self.holds(key):
@@ -180,7 +184,7 @@ class RetentionTable:
         for tier in self.tiers:
             tier.relabel(keys)
 
-    def _tell(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
+    def _notify_tiers(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
         if keys:
             self.finished.difference_update(keys)
             for tier in self.tiers:

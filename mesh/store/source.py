@@ -55,11 +55,11 @@ class StoreSource:
         return StoreLoan(self, chunk, self._arena.view(chunk.offset, chunk.size_bytes))
 
     def suspect(self, key: bytes) -> None:
-        """The chunk's bytes may be wrong."""
+        """Have a chunk inspected, because it may be corrupt."""
         self._inspector.suspect(key)
 
     def take_back(self, chunk: Chunk) -> None:
-        """A loan has ended. Any thread may call this."""
+        """Release the lease of a loan that has ended. Any thread may call this."""
         if threading.get_ident() == self._thread:
             self._store.release(self, chunk)
             return
@@ -81,6 +81,7 @@ class StoreLoan:
 
     def release(self) -> None:
         """Give the chunk back. A second call does nothing."""
-        source, self._source = self._source, None
+        source = self._source
+        self._source = None
         if source is not None:
             source.take_back(self._chunk)

@@ -1,10 +1,10 @@
 """Chooses what a node offers to cache nodes, and to which one. An eviction cannot wait for the network, so chunks are
 offered ahead of it.
 
-The *window* is what will be evicted next: the coldest `WINDOW_SHARE` of memory, or as much as was admitted in the last
-seconds if that is more, less the free bytes. Each last copy in it is offered with its whole prefix, since routers and
-fetches match from the first chunk. Pinned and retained chunks stay anyway, and finished ones will not be reused. Chunks
-with a TTL are not offered: fetching them back would lose the TTL.
+The *window* is the chunks that will be evicted next: the coldest `WINDOW_SHARE` of memory, or as much as was admitted
+in the last seconds if that is more, minus the free bytes. Each chunk in it that has no other copy is offered with its
+whole prefix, since routers and fetches match from the first chunk. Pinned and retained chunks stay anyway, and finished
+ones will not be reused. Chunks with a TTL are not offered: fetching them back would lose the TTL.
 
 No I/O. Runs on the agent's loop, and in `kvmesh replay`.
 """
@@ -24,13 +24,13 @@ from kvmesh.store.store import Store
 
 WINDOW_SHARE: Final = 1 / 16
 LEAD_S: Final = 2.0
-"""The window covers the admissions of about so long."""
+"""The window covers the admissions of about this many seconds."""
 OVERLOAD: Final = 1.25
 """A cache node gets at most this many times its share by size, so that a common prefix does not draw all to one."""
 FADE_MEMORIES: Final = 32
 """Offered bytes are halved on reaching this multiple of the memory. Halving sooner stores more prefixes twice."""
 SCANNED_MAX: Final = 8192
-"""Chunks that one search looks at: some milliseconds. Spilled chunks are evicted first, and make way."""
+"""The most chunks that one scan checks: some milliseconds. Spilled chunks are evicted first, so later scans advance."""
 
 
 class Spill(NamedTuple):
@@ -41,23 +41,27 @@ class Spill(NamedTuple):
 
 
 class SpillPlanner:
-    """For one node. `is_safe(key)`: another node has the chunk in memory, or a cache node has it at all.
-    `has(node, key)`: that node has it."""
+    """Plans the spills of one node. `is_safe(key)`: another node has the chunk in memory, or a cache node has it at
+    all. `has(node, key)`: that node has it."""
 
     def __init__(self, store: Store, is_safe: Callable[[bytes], bool], has: Callable[[str, bytes], bool]) -> None:
-        self._store, self._is_safe, self._has = store, is_safe, has
+        self._store = store
+        self._is_safe = is_safe
+        self._has = has
         self._candidates: deque[bytes] = deque()
         self._given_bytes: Counter[str] = Counter()
-        self._admitted_bytes, self._counted_at = 0.0, -math.inf
+        self._admitted_bytes = 0.0
+        self._counted_at = -math.inf
 
     def admitted(self, size_bytes: int, now: float) -> None:
-        """A chunk has come into memory."""
+        """Count a chunk that was admitted to memory."""
         self._admitted_bytes = self._recent_bytes(now) + size_bytes
         self._counted_at = now
 
     def is_last_copy(self, chunk: Chunk) -> bool:
         """Whether the eviction of a chunk would be a loss that a cache node could prevent."""
-        table, key = self._store.retention, chunk.key
+        table = self._store.retention
+        key = chunk.key
         is_exempt = chunk.whole or chunk.pinned or chunk.is_kept or key in table.finished or key in table.expiring
         return not is_exempt and not self._is_safe(key)
 
@@ -85,32 +89,43 @@ class SpillPlanner:
         return looked_at
 
     def next(self, sizes: Mapping[str, int]) -> Spill | None:
-        """The next chain of the last scan, less the prefix that its cache node has. `sizes`: of the cache nodes."""
+        """The next chain of the last scan, without the prefix that its cache node has. `sizes`: the capacity of each
+        cache node."""
         while self._candidates and sizes:
             chunk = self._store.get(self._candidates.popleft())
             if chunk is None or not self.is_last_copy(chunk):
                 continue
-            line = lineage(self._store.order.chunks, chunk.key, set())
-            chunks = list(takewhile(lambda one: one.key not in self._store.retention.expiring, line))[::-1]
-            node = self._choose(chunks, sizes)
-            chunks = list(dropwhile(lambda one: self._has(node, one.key), chunks))  # noqa: B023 - it is used at once
-            self._give(node, sum(one.size_bytes for one in chunks))
-            return Spill(node, chunks)
+            return self._plan(chunk, sizes)
         return None
+
+    def _plan(self, last: Chunk, sizes: Mapping[str, int]) -> Spill:
+        """The offer of the chunk `last` and its prefix."""
+        expiring = self._store.retention.expiring
+        ancestors = lineage(self._store.order.chunks, last.key, set())
+        chain = list(takewhile(lambda chunk: chunk.key not in expiring, ancestors))[::-1]
+
+        node = self._choose(chain, sizes)
+        missing = list(dropwhile(lambda chunk: self._has(node, chunk.key), chain))
+        self._give(node, sum(chunk.size_bytes for chunk in missing))
+        return Spill(node, missing)
 
     def _recent_bytes(self, now: float) -> float:
         return self._admitted_bytes * math.exp((self._counted_at - now) / LEAD_S)
 
     def _choose(self, chunks: Sequence[Chunk], sizes: Mapping[str, int]) -> str:
+        """The cache node that lacks the fewest of `chunks`, among those that are not overloaded."""
         given = self._given_bytes
         limit = OVERLOAD * sum(given[node] for node in sizes) / sum(sizes.values())
-        willing = [node for node, size in sizes.items() if given[node] <= limit * size]
-        return min(
-            willing, key=lambda node: (sum(not self._has(node, one.key) for one in chunks), given[node] / sizes[node])
-        )
+        eligible = [node for node, size in sizes.items() if given[node] <= limit * size]
+
+        def cost(node: str) -> tuple[int, float]:
+            missing_chunks = sum(not self._has(node, chunk.key) for chunk in chunks)
+            return missing_chunks, given[node] / sizes[node]
+
+        return min(eligible, key=cost)
 
     def _give(self, node: str, size_bytes: int) -> None:
-        """Old offers fade, so that a new cache node does not get everything until it has caught up."""
+        """Count an offer. Old offers decay, so that a new cache node does not get everything until it has caught up."""
         self._given_bytes[node] += size_bytes
         if sum(self._given_bytes.values()) > FADE_MEMORIES * self._store.capacity_bytes:
             self._given_bytes = Counter({name: given // 2 for name, given in self._given_bytes.items() if given})

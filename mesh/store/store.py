@@ -39,8 +39,8 @@ from kvmesh.store.retention import RetentionTable, later
 from kvmesh.store.room import RoomMaker, RoomRequest
 
 QUARANTINE_SHARE: Final = 16
-"""Extents whose chunks were found corrupt are not used, up to this part of the arena: memory that has flipped a bit may
-do so again."""
+"""The extents of corrupt chunks are not reused, up to this fraction (1/n) of the arena: memory that has flipped a bit
+may do so again."""
 KEEP_SHARE_DEFAULT: Final = 0.5
 """The default of ``--keep-share``. At 1.0, a few clients that always retain cost others more hits than they gain."""
 REFUSED_REMEMBERED_MAX: Final = 16_384
@@ -71,56 +71,60 @@ class Store:
         self.retention = retention or RetentionTable()
         if retention is None:
             self.retention.tiers.append(self)
+
         self.order = order or Eviction()
         self.kept = KeptChunks(int(keep_share * capacity_bytes), self.order.update_protection)
         self.pins = PinnedChunks()
         self.extents = ExtentAllocator(capacity_bytes)
         self._room = RoomMaker(self.extents, self.order, self.kept, self._evict, self._move if copy else None)
         self.by_offset = self._room.by_offset
-        """The held chunks."""
+        """The held chunks, by offset."""
         self.capacity_bytes = self.extents.capacity_bytes
         self.is_draining = False
         """A draining store refuses the puts of clients."""
         self.space_bytes: dict[bytes, int] = {}
         """The bytes of the held chunks, by namespace."""
         self.before_eviction: Callable[[Chunk], None] = lambda _chunk: None
-        """Called when a chunk makes room for another, while it still has its retention."""
+        """Called before a chunk is evicted, while it still has its retention."""
+
         self._copy = copy
         self._chunks = self.order.chunks
         self._places = PrefixPlaces(self._chunks)
-        self._slices: dict[bytes, set[bytes]] = {}  # by the keys of their chunks
+        self._slices: dict[bytes, set[bytes]] = {}  # the keys of held slices, by the key of their whole chunk
+
         self._reserved: dict[tuple[bytes, Owner], Reservation] = {}
-        self._writers: dict[bytes, Reservation] = {}  # those that are not speculative: one owner each
+        self._writers: dict[bytes, Reservation] = {}  # the non-speculative reservations: one for each key
         self._refused: OrderedDict[bytes, None] = OrderedDict()
         """Chunks that found no room, the newest last. The chunks that follow them are refused, too."""
         self._quarantined: deque[Chunk] = deque()
+
         self._owners: dict[Owner, OwnerState] = {}
         self._on_admit = on_admit
         self._on_evict = on_evict
         self._leased: set[Chunk] = set()
         self._doomed_chunks = 0
-        """Those of `_leased` that were removed."""
+        """How many chunks of `_leased` were removed."""
         self._counts: Counter[str] = Counter()
 
     # --- owners ----------------------------------------------------------------------------------------------------
     def add_owner(self, owner: Owner) -> None:
-        """From now on `owner` may reserve and lease."""
+        """Register `owner`, so that it may reserve and lease."""
         assert owner not in self._owners
         self._owners[owner] = OwnerState()
 
     def drop_owner(self, owner: Owner) -> None:
         """End all leases and reservations of `owner`. An unknown owner is ignored."""
-        belongings = self._owners.get(owner)
-        if belongings is None:
+        state = self._owners.get(owner)
+        if state is None:
             return
 
-        for key in list(belongings.reserved):
+        for key in list(state.reserved):
             self.abandon(owner, key)
         del self._owners[owner]
 
-        self.order.read(belongings.together)
+        self.order.read(state.together)
         leased = self._leased
-        for chunk in belongings.together:
+        for chunk in state.together:
             if chunk.doomed:
                 self._return_leases(chunk, 1)
                 continue
@@ -128,7 +132,7 @@ class Store:
             if not chunk.leases:
                 leased.remove(chunk)
 
-        for chunk, count in belongings.counted.values():
+        for chunk, count in state.counted.values():
             self._return_leases(chunk, count)
 
     # --- writing ---------------------------------------------------------------------------------------------------
@@ -152,12 +156,14 @@ class Store:
     ) -> int:
         """The offset of an extent that `owner` may write, or a `ReserveRefusal`. Evicts other chunks if necessary.
 
-        `parent`: the key before it in its chain. `pinned`, `expires_s`: how long the chunk is kept. They also apply if
-        the chunk is held already, or if another owner is writing it. `speculative`: the write sets no pin or expiry,
-        and others may write the same chunk concurrently; the first commit wins. A fetch reserves in this way: it may
-        fail, so it must not block other writers. `whole`, `is_transient`, `place`: see `Chunk`. Without
-        `evicts_kept` it is refused rather than evict a retained chunk. It evicts no chunk at a place of its prefix.
-        `places`: those that held chunks of its own chain may not show.
+        - `parent`: the previous key in the chain.
+        - `pinned`, `expires_s`: how long the chunk is kept. They also apply if the chunk is held already, or if another
+          owner is writing it.
+        - `speculative`: the write sets no pin or expiry, and others may write the same chunk concurrently; the first
+          commit wins. A fetch reserves in this way: it may fail, so it must not block other writers.
+        - `whole`, `is_transient`, `place`: see `Chunk`. No chunk at a place of the new chunk's prefix is evicted.
+        - `places`: further places of that prefix, which the held chunks of its own chain may not show.
+        - `evicts_kept`: if false, the reservation is refused rather than evict a retained chunk.
         """
         if place:
             self._places.extend(parent, key, place)
@@ -168,7 +174,8 @@ class Store:
         if key in self._chunks:
             return ReserveRefusal.EXISTS
 
-        if not speculative and (writing := self._writers.get(key)) is not None:
+        if not speculative and key in self._writers:
+            writing = self._writers[key]
             writing.pinned |= pinned
             writing.expires_s = later(writing.expires_s, expires_s)
             return ReserveRefusal.BUSY
@@ -180,9 +187,8 @@ class Store:
 
         prefix_end = b"" if is_transient else self._held_prefix_end(owner, parent)
         offset = self.extents.allocate(size_bytes)
-        if offset is None and prefix_end not in self._refused and self._may_have_room(size_bytes):
-            spared = self._places.up_to(key, prefix_end, places) if place else ()
-            offset = self._room.allocate(RoomRequest(page_aligned(size_bytes), prefix_end, spared, evicts_kept), self)
+        if offset is None:
+            offset = self._make_room(key, size_bytes, prefix_end, place, places, evicts_kept=evicts_kept)
         if offset is None:
             return self._refuse(key, is_transient=is_transient)
 
@@ -198,7 +204,7 @@ class Store:
         return offset
 
     def commit(self, owner: Owner, key: bytes, checksum: int, made_s: float = 0.0, maker: str = "") -> Chunk | None:
-        """The reserved chunk `key` is written, and is held from now on. None if `owner` has no such reservation, if
+        """Admit the reserved chunk `key`, whose bytes are written. None if `owner` has no such reservation, if
         another owner was first, or if the chunk was deleted meanwhile: then the extent is freed."""
         reservation = self._take_reservation(owner, key)
         if reservation is None:
@@ -224,7 +230,8 @@ class Store:
 
     def abandon(self, owner: Owner, key: bytes) -> None:
         """Return a reservation. Call it only when nothing can write to its extent any more."""
-        if (reservation := self._take_reservation(owner, key)) is not None:
+        reservation = self._take_reservation(owner, key)
+        if reservation is not None:
             self.extents.free(reservation.chunk.offset, reservation.chunk.size_bytes)
 
     # --- reading ---------------------------------------------------------------------------------------------------
@@ -237,8 +244,8 @@ class Store:
         return next((count for count, key in enumerate(chain) if key not in self._chunks), len(chain))
 
     def lease(self, owner: Owner, key: bytes, now: float) -> Chunk | None:
-        """Lease the chunk `key` for `owner`, once more if it has a lease. None if it is not held, or if the owner is
-        unknown."""
+        """Lease the chunk `key` for `owner`, which may lease it several times. None if the chunk is not held, or if
+        the owner is unknown."""
         if self.retention.expiring:
             self.retention.expire([key], now)
         chunk = self._chunks.get(key)
@@ -258,7 +265,8 @@ class Store:
         """Lease the chunks of `chain` that are held, in its order. They count as used (see `touch`) only when these
         leases end or are looked up. Until then they cannot be evicted anyway, and the caller does not wait for the
         bookkeeping."""
-        if (belongings := self._owners.get(owner)) is None:
+        state = self._owners.get(owner)
+        if state is None:
             return []
         if self.retention.expiring:
             self.retention.expire(chain, now)
@@ -269,11 +277,11 @@ class Store:
             chunk.reads += 1
 
         self._leased.update(leased)
-        belongings.together += leased
+        state.together += leased
         return leased
 
     def touch(self, keys: Iterable[bytes], *, is_hit: bool = False) -> None:
-        """The chunks `keys` were used. `is_hit`: a request has found them."""
+        """Mark the chunks `keys` as recently used. `is_hit`: the use is a cache hit of a request."""
         self.order.used(keys, is_hit=is_hit)
 
     def touch_piece(self, keys: Sequence[bytes], *, is_hit: bool = False) -> None:
@@ -283,20 +291,21 @@ class Store:
     def release(self, owner: Owner, chunk: Chunk) -> bool:
         """Return one lease of `chunk`. False if `owner` has none."""
         leases = self._counted(owner)
-        held = leases.get(chunk.offset)
-        if held is None or held[0] is not chunk:
+        leased_chunk, count = leases.get(chunk.offset, (None, 0))
+        if leased_chunk is not chunk:
             return False
-        if held[1] == 1:
+
+        if count == 1:
             del leases[chunk.offset]
         else:
-            leases[chunk.offset] = (chunk, held[1] - 1)
+            leases[chunk.offset] = (chunk, count - 1)
         self._return_leases(chunk, 1)
         return True
 
     def leased(self, owner: Owner, offset: int) -> Chunk | None:
         """The chunk at `offset`, if `owner` has a lease of it."""
-        held = self._counted(owner).get(offset)
-        return held[0] if held is not None else None
+        chunk, _ = self._counted(owner).get(offset, (None, 0))
+        return chunk
 
     def room_bytes(self) -> int:
         """How much room reservations could get now: all that is not leased, pinned, reserved or quarantined."""
@@ -314,7 +323,7 @@ class Store:
         """How many chunks `owner` has leases of."""
         return len(self._counted(owner))
 
-    # --- another place for the same chunks ---------------------------------------------------------------------------
+    # --- restoring and copying -------------------------------------------------------------------------------------
     def prepare_restore(self, chunks: Sequence[Chunk]) -> None:
         """Rank the chunks of a previous run, the coldest first, in a store that nothing uses yet. Any thread may call
         it. Tables that are filled together also grow together, which would stall the loop in `restore`."""
@@ -323,7 +332,7 @@ class Store:
         self.order.rank_ahead(chunks)
 
     def restore(self, chunks: Iterable[Chunk]) -> None:
-        """Hold some chunks of `prepare_restore`, whose extents are allocated. `on_admit` is not called."""
+        """Add chunks that `prepare_restore` has ranked, and whose extents are allocated. `on_admit` is not called."""
         for chunk in chunks:
             self._add(chunk, is_ranked=True)
 
@@ -347,7 +356,8 @@ class Store:
     def begin_copy(self, key: bytes) -> Chunk | None:
         """Protect a chunk from eviction while it is copied elsewhere, without changing its LRU position. `end_copy`
         must follow. None if the chunk is not held."""
-        if (chunk := self._chunks.get(key)) is None:
+        chunk = self._chunks.get(key)
+        if chunk is None:
             return None
 
         chunk.copies += 1
@@ -368,7 +378,8 @@ class Store:
     def retain(self, keys: Sequence[bytes], *, pins: bool = False) -> None:
         """See `Tier.retain`."""
         for chunk in filter(None, map(self._chunks.get, reversed(keys))):  # last chunks lose retention first
-            if (keep := self.retention.kept.get(chunk.key)) is not None:
+            keep = self.retention.kept.get(chunk.key)
+            if keep is not None:
                 self.kept.add(chunk, keep.label)
             else:
                 self.kept.end(chunk)
@@ -386,11 +397,11 @@ class Store:
                 reservation.is_void = True
                 self._writers.pop(reservation.chunk.key, None)
 
-        found = set(filter(self.holds, keys))
-        for key in found:
+        held_keys = set(filter(self.holds, keys))
+        for key in held_keys:
             for chunk in self.copies_of(key):
                 self._remove(chunk)
-        return found
+        return held_keys
 
     def quarantine(self, chunk: Chunk) -> bool:
         """Remove a corrupt chunk, and do not reuse its extent for a while. False if the chunk is not held any more."""
@@ -423,22 +434,26 @@ class Store:
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _counted(self, owner: Owner) -> dict[int, tuple[Chunk, int]]:
-        """All leases of one owner, each counted. An unknown owner has none."""
-        belongings = self._owners.get(owner)
-        if belongings is not None and belongings.together:
-            self.touch_piece([chunk.key for chunk in belongings.together], is_hit=True)
-            belongings.count()
-        return {} if belongings is None else belongings.counted
+        """The leases of one owner: by offset, the chunk and its number of leases. An unknown owner has none."""
+        state = self._owners.get(owner)
+        if state is None:
+            return {}
+
+        if state.together:
+            self.touch_piece([chunk.key for chunk in state.together], is_hit=True)
+            state.count()
+        return state.counted
 
     def _take_reservation(self, owner: Owner, key: bytes) -> Reservation | None:
-        if (reservation := self._reserved.pop((key, owner), None)) is not None:
+        reservation = self._reserved.pop((key, owner), None)
+        if reservation is not None:
             self._owners[owner].reserved.discard(key)
             if not (reservation.is_speculative or reservation.is_void):
                 del self._writers[key]
         return reservation
 
     def _held_prefix_end(self, owner: Owner, parent: bytes) -> bytes:
-        """The last chunk before a new one that `owner` has not merely reserved."""
+        """The last key of the prefix that ends with `parent`, skipping chunks that `owner` has only reserved."""
         reservation = self._reserved.get((parent, owner))
         return parent if reservation is None else reservation.prefix_end
 
@@ -458,10 +473,19 @@ class Store:
     def _quarantined_bytes(self) -> int:
         return sum(page_aligned(chunk.size_bytes) for chunk in self._quarantined)
 
-    def _may_have_room(self, size_bytes: int) -> bool:
-        """A quick check that avoids the search for a victim when all chunks are leased."""
+    def _make_room(
+        self, key: bytes, size_bytes: int, prefix_end: bytes, place: int, places: Collection[int], *, evicts_kept: bool
+    ) -> int | None:
+        """Evict chunks for a new one. Returns the offset of its extent, or None if it must be refused."""
+        if prefix_end in self._refused:
+            return None
+
         leased_chunks = len(self._leased) - self._doomed_chunks
-        return leased_chunks < len(self._chunks) or self.extents.free_bytes >= size_bytes
+        if leased_chunks >= len(self._chunks) and self.extents.free_bytes < size_bytes:
+            return None  # all chunks are leased, so skip the search for a victim
+
+        spared = self._places.up_to(key, prefix_end, places) if place else ()
+        return self._room.allocate(RoomRequest(page_aligned(size_bytes), prefix_end, spared, evicts_kept), self)
 
     def _add(self, chunk: Chunk, *, is_ranked: bool = False) -> None:
         self.order.add(chunk, is_ranked=is_ranked)
