@@ -26,10 +26,13 @@ SWEEPS_PER_ROUND: Final = 64
 
 
 class NamespaceCatalog:
-    """`save(id, fields)` writes a description to the disks."""
+    """The namespaces of one agent. `save(id, fields)` writes a description to the disks."""
 
     def __init__(self, journal: Journal, held: HeldChunks, save: Callable[[str, Any], None]) -> None:
-        self._journal, self._held, self._provenance, self._save = journal, held, held.provenance, save
+        self._journal = journal
+        self._held = held
+        self._provenance = held.provenance
+        self._save = save
         self._open: Counter[bytes] = Counter()
         self._unchecked: list[bytes] = []
         self._examples: dict[bytes, bytes] = {}
@@ -38,9 +41,11 @@ class NamespaceCatalog:
 
     def add(self, space: Namespace) -> Namespace | None:
         """Record a namespace before its chunks arrive. Returns its base, if that was not described yet."""
-        known, described = self._provenance.origins.get(space.id_bytes), self._journal.descriptions
+        known = self._provenance.origins.get(space.id_bytes)
+        described = self._journal.descriptions
         if known is not None and known.is_whole and described.get(known.base or known.id):
             return None
+
         tenant, salt = unsalted(space.tenant)
         base = replace(space, tenant=tenant) if salt else space
         origin = Origin(base.id_bytes, space.model, space.revision, space.layout[:16], tag_of(tenant), "")
@@ -48,25 +53,29 @@ class NamespaceCatalog:
         if salt:
             link = {"base": base.id_bytes, "tag": tag_of(space.tenant)}
             self._provenance.add_origin(msgspec.structs.replace(origin, id=space.id_bytes, salt=tag_of(salt), **link))
+
         if described.get(base.id_bytes):
             return None
         self.restore(base.id_bytes, describe(base))
         return base
 
     def opened(self, space_id: bytes) -> None:
-        """A client has opened a namespace on one more connection."""
+        """Count one more client connection that has the namespace open."""
         self._open[space_id] += 1
 
     def closed(self, space_id: bytes) -> None:
-        """The end of one `opened`."""
+        """Undo one call of `opened`."""
         self._open[space_id] -= 1
         if not self._open[space_id]:
             del self._open[space_id]
 
     def restore(self, space_id: bytes, fields: dict[str, Any]) -> None:
-        """Publish a description from a disk or a peer; that of the base, if the namespace has a link."""
-        if (origin := self._provenance.origins.get(space_id)) is not None and origin.base:
-            space_id, fields = origin.base, fields | {"tenant": origin.tenant}
+        """Publish a description from a disk or a peer. For a namespace with a link, publish that of its base."""
+        origin = self._provenance.origins.get(space_id)
+        if origin is not None and origin.base:
+            space_id = origin.base
+            fields = fields | {"tenant": origin.tenant}
+
         self._provenance.described(space_id, fields)
         self._journal.describe(space_id, msgspec.json.encode(fields))
         self._save(space_id.hex(), fields)
@@ -81,42 +90,59 @@ class NamespaceCatalog:
     def base_of(self, space_id: bytes) -> bytes:
         """The id of a namespace without its salt."""
         origin = self._provenance.origins.get(space_id)
-        return space_id if origin is None else origin.base or space_id
+        if origin is None:
+            return space_id
+        return origin.base or space_id
 
     def description(self, space_id: bytes) -> bytes:
         """The description of a namespace, salted or not; empty if it is unknown."""
-        text = self._journal.descriptions.get(base := self.base_of(space_id)) or b""
+        base = self.base_of(space_id)
+        text = self._journal.descriptions.get(base) or b""
         if not text or base == space_id:
             return text
         return msgspec.json.encode(description_fields(text, self._provenance.origins[space_id].tag))
 
     def sweep(self, fetching: Iterable[bytes], *, has_old_peers: bool) -> None:
-        """Forget some unused namespaces. `fetching`: those of running fetches. `has_old_peers`: some take no links."""
-        provenance, stores, tally = self._provenance, self._held.indexes(), self._journal.holdings.tally
+        """Forget some unused namespaces. `fetching`: the namespaces of running fetches. `has_old_peers`: some peers do
+        not understand links."""
+        provenance = self._provenance
+        stores = self._held.indexes()
+        tally = self._journal.holdings.tally
         self._describe_examples(tally.salted if has_old_peers else ())
         if provenance.opening:
             return  # the file may yet link a held namespace to a base that looks unused
+
         arriving = {*fetching, *(chunk.space_id for store in stores for chunk in store.arriving())}
-        users: list[Collection[bytes]] = [tally.by_namespace, self._open, provenance.bases, arriving]
-        users += [store.space_bytes for store in stores]
-        self._unchecked = self._unchecked or list(provenance.origins)
-        for _ in range(min(len(self._unchecked), max(SWEPT_MIN, len(provenance.origins) // SWEEPS_PER_ROUND))):
+        in_use: list[Collection[bytes]] = [tally.by_namespace, self._open, provenance.bases, arriving]
+        in_use += [store.space_bytes for store in stores]
+
+        if not self._unchecked:
+            self._unchecked = list(provenance.origins)
+        checked_max = max(SWEPT_MIN, len(provenance.origins) // SWEEPS_PER_ROUND)
+        for _ in range(min(len(self._unchecked), checked_max)):
             space_id = self._unchecked.pop()
-            if not any(space_id in one for one in users):
+            if not any(space_id in space_ids for space_ids in in_use):
                 provenance.drop_origin(space_id)
                 self._journal.describe(space_id, b"")
 
     def _describe_examples(self, bases: Collection[bytes]) -> None:
-        """Engines of older agents find other tensor-parallel sizes only by the descriptions of held namespaces."""
+        """Describe one held salted namespace of each base. Engines of older agents find other tensor-parallel sizes
+        only by the descriptions of held namespaces."""
         tally = self._journal.holdings.tally
         for base, example in list(self._examples.items()):
             if base not in bases or example not in tally.by_namespace:
                 self._journal.describe(self._examples.pop(base), b"")
+
         for base in bases:
-            if base not in self._examples and (newest := tally.example(base)) and newest != base:
+            if base in self._examples:
+                continue
+            newest = tally.example(base)
+            if newest and newest != base:
                 self._examples[base] = newest
                 self._journal.describe(newest, self.description(newest))
 
     def _link_of(self, space_id: bytes) -> bytes:
         origin = self._provenance.origins.get(space_id)
-        return origin.base + bytes.fromhex(origin.tag) if origin is not None and origin.base and origin.tag else b""
+        if origin is None or not (origin.base and origin.tag):
+            return b""
+        return origin.base + bytes.fromhex(origin.tag)

@@ -30,7 +30,7 @@ from kvmesh.tiers.handovers import Handovers
 from kvmesh.tiers.peer_reads import PeerReads
 
 SWEEP_TURNS_MAX: Final = 16
-"""With so many calls of `RetentionTable.sweep` a second, a round over a million entries takes half a minute."""
+"""With this many calls of `RetentionTable.sweep` a second, a round over a million entries takes half a minute."""
 CONFIRM_S: Final = 4.0
 """How long a delete waits for the disks to record it. A client waits longer for its reply."""
 
@@ -44,7 +44,7 @@ class HeldChunks:
     def __init__(self, store: Store, disk: DiskTier, provenance: Provenance) -> None:
         self.provenance = provenance
         self.peers: PeerLabels
-        """Set when the node has its discovery."""
+        """Exchanges labels with peers. Set once the node has its discovery."""
         self.retention = store.retention
         self.room_bytes = store.room_bytes
         self.on_delete: Callable[[Collection[bytes]], None] = lambda _keys: None
@@ -82,20 +82,20 @@ class HeldChunks:
 
     def copies(self) -> list[Chunk]:
         """Every copy of a chunk or a slice in every tier, and those that are being written."""
-        found: list[Chunk] = []
+        copies: list[Chunk] = []
         for store in self.indexes():
-            found += store.order.chunks.values()
-            found += store.arriving()
-        return found
+            copies += store.order.chunks.values()
+            copies += store.arriving()
+        return copies
 
     def copies_of(self, keys: Collection[bytes]) -> list[Chunk]:
-        """Those of `copies` that belong to these chunks."""
-        found: list[Chunk] = []
+        """As `copies`, but only for these chunks."""
+        copies: list[Chunk] = []
         for store in self.indexes():
             for key in keys:
-                found += store.copies_of(key)
-            found += (chunk for chunk in store.arriving() if (chunk.whole or chunk.key) in keys)
-        return found
+                copies += store.copies_of(key)
+            copies += (chunk for chunk in store.arriving() if (chunk.whole or chunk.key) in keys)
+        return copies
 
     def is_in_memory(self, key: bytes) -> bool:
         """Whether a get needs no disk for this chunk."""
@@ -127,11 +127,16 @@ class HeldChunks:
         """Label all copies of these chunks. `may_come`: chunks that no node has are about to be saved here."""
         if not label:
             return
-        table, labels, holds = self.retention.labels, label_set(label), self.retention.holds
+
+        table = self.retention.labels
+        holds = self.retention.holds
+        labels = label_set(label)
         table.expect(chain, time.monotonic())
         changed = table.add(chain, labels)
+
         absent = [] if may_come else [key for key in chain if not holds(key)]
         elsewhere = self.peers.tell(list(dict.fromkeys([*changed, *absent])), labels)
+
         exposed = changed if self.peers.has_old_peers else filter(holds, changed)  # a peer may just have read them
         if label != UNREADABLE_LABEL:
             self.provenance.add_late([*exposed, *absent, *elsewhere], label)
@@ -139,8 +144,8 @@ class HeldChunks:
     def labelled(self, label: str) -> list[bytes]:
         """The keys that have `label` on this node, or got it as a late label (see `provenance`)."""
         wanted = label_set(label)
-        own = [key for key, labels in self.retention.labels.sets.items() if labels & wanted == wanted]
-        return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *own]))
+        local = [key for key, labels in self.retention.labels.sets.items() if labels & wanted == wanted]
+        return list(dict.fromkeys([*self.provenance.late_labels.get(label, ()), *local]))
 
     # --- use -------------------------------------------------------------------------------------------------------
     def requested(self, chain: Sequence[bytes]) -> None:
@@ -150,11 +155,12 @@ class HeldChunks:
         self._disk.asked(chain)
 
     def read_by_peer(self, key: bytes) -> None:
-        """A peer begins to read a chunk."""
-        if (purpose := self.peer_reads.purpose_of(key)) != "second copy":
+        """Record that a peer begins to read a chunk."""
+        purpose = self.peer_reads.purpose_of(key)
+        if purpose != "second copy":
             self._store.order.duplicates.read_by_peer(key)
         if purpose == "request":
-            self._disk.want([key])  # the first request has saved it
+            self._disk.want([key])  # this is its second request: the first one saved it
 
     def served(self, asked: Sequence[bytes], found: Sequence[bytes]) -> None:
         """After a lookup or get: count `asked` for ``--disk-write asked``, and mark `found` as used on the disks."""
@@ -171,13 +177,18 @@ class HeldChunks:
         self.label(chain, request.label, may_come=False)
         if request.label not in ("", UNREADABLE_LABEL):
             self.provenance.name(chain, request.label)
-        missing, now = [key for key in chain if self.get(key) is None], time.monotonic()
+
+        missing = [key for key in chain if self.get(key) is None]
+        now = time.monotonic()
         if request.keep_s is None:
             return len(chain) - len(missing)
-        hint = Keep(now + request.keep_s, request.until_used, request.label) if request.keep_s else list(chain)
-        if isinstance(hint, Keep):
+
+        hint: _Hint
+        if request.keep_s:
+            hint = Keep(now + request.keep_s, request.until_used, request.label)
             self.retention.keep(chain, hint)
         else:
+            hint = list(chain)
             self._finish(chain)
 
         self._awaited.expect(missing, hint, now, _merge_hints)
@@ -202,7 +213,7 @@ class HeldChunks:
         return self.retention.unpin(keys)
 
     async def sweep_retention(self) -> None:
-        """Go on with the round that `sweep` has begun over a large retention table."""
+        """Continue the round that `sweep` has begun over a large retention table."""
         for _ in range(SWEEP_TURNS_MAX):
             await asyncio.sleep(0)
             if not self.retention.unswept:
@@ -214,6 +225,7 @@ class HeldChunks:
         self._awaited.expire(now)
         self.retention.sweep(now)
         self.retention.labels.sweep(now, self._store.is_written)
+
         for store in self.indexes():
             store.order.settle(DEFERRED_S_MAX)
         for disk in self._disk.disks:
@@ -238,12 +250,16 @@ class HeldChunks:
         """Wait until the disks have recorded all deletes. Returns the paths of those that may still have the chunks.
         `syncs`: also sync the devices, so that the deletes survive a power loss."""
         away = self.disks_away()
-        done = {
-            str(one.path): asyncio.wrap_future(one.flush(syncs=syncs)) for one in self._disk.disks if not one.is_away
+        flushes = {
+            str(disk.path): asyncio.wrap_future(disk.flush(syncs=syncs))
+            for disk in self._disk.disks
+            if not disk.is_away
         }
-        if done:
-            await asyncio.wait(done.values(), timeout=CONFIRM_S)
-        return sorted({*away, *self.disks_away(), *(path for path, future in done.items() if not future.done())})
+        if flushes:
+            await asyncio.wait(flushes.values(), timeout=CONFIRM_S)
+
+        unconfirmed = [path for path, flush in flushes.items() if not flush.done()]
+        return sorted({*away, *self.disks_away(), *unconfirmed})
 
     def erase_free(self) -> None:
         """Overwrite the free disk ranges, which may still have the bytes of evicted chunks."""
@@ -259,27 +275,36 @@ class HeldChunks:
     def _finish(self, chain: Sequence[bytes]) -> None:
         """Mark a chain, given in prefix order, as never to be reused: its chunks are evicted first and not offloaded.
         Chunks that are pinned, retained or shared with another prompt are exempt."""
-        table, stores = self.retention, self.indexes()
+        table = self.retention
+        stores = self.indexes()
         finished: list[bytes] = []
-        own_followers = {store: Counter[bytes]() for store in stores}
+        finished_followers = {store: Counter[bytes]() for store in stores}
         for key in filter(self.get, reversed(chain)):
-            is_shared = any(store.order.followers(key) > own[key] for store, own in own_followers.items())
-            if not (is_shared or key in table.pinned or key in table.kept):
-                finished.append(key)
-                self._disk.offloader.discard(key)
-                for store, own in own_followers.items():
-                    own[chunk.parent if (chunk := store.get(key)) else b""] += 1
+            is_shared = any(store.order.followers(key) > counts[key] for store, counts in finished_followers.items())
+            if is_shared or key in table.pinned or key in table.kept:
+                continue
+
+            finished.append(key)
+            self._disk.offloader.discard(key)
+            for store, counts in finished_followers.items():
+                chunk = store.get(key)
+                counts[chunk.parent if chunk else b""] += 1
+
         table.finished.update(finished)
         for store in stores:
             store.order.demote([key for key in finished if store.get(key)])
 
     def _apply_hints(self) -> None:
-        arrived, self._arrived = self._arrived, []
-        hints = {key: self._awaited.pop(key)[0] for key in arrived if key in self._awaited}
+        """Apply the pending hints of the chunks that have just arrived."""
+        hints = {key: self._awaited.pop(key)[0] for key in self._arrived if key in self._awaited}
+        self._arrived = []
+
         for key, hint in reversed(hints.items()):  # so a prompt's last chunks lose retention first
             if isinstance(hint, Keep):
                 self.retention.keep([key], hint)
-        for chain in {id(hint): hint for hint in hints.values() if isinstance(hint, list)}.values():
+
+        finished_chains = {id(hint): hint for hint in hints.values() if isinstance(hint, list)}
+        for chain in finished_chains.values():
             # Saving the last chunks has made the whole chain recently used, so demote it again.
             self._finish([key for key in chain if key in hints or key in self.retention.finished])
 

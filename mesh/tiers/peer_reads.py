@@ -1,7 +1,7 @@
 """Says why a peer reads a chunk. Only a read for a new request shows that the chunk is worth writing to disk.
 
 The holder knows of every other read beforehand: it has offered the chunk, or a decode engine has waited for it. So this
-needs nothing of the reader's release or transport. Runs on the agent's loop.
+works whatever the reader's release and transport. Runs on the agent's loop.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class PeerReads:
         self._expected: OrderedDict[bytes, Purpose] = OrderedDict()
 
     def expect(self, keys: Iterable[bytes], purpose: Purpose) -> None:
-        """Later reads of these chunks have this purpose; of a handover's, only the next."""
+        """Set the purpose of later reads of these chunks. A handover applies only to the next read."""
         for key in keys:
             self._expected.pop(key, None)
             if purpose != "request":
@@ -36,7 +36,8 @@ class PeerReads:
             self._expected.popitem(last=False)
 
     def purpose_of(self, key: bytes) -> Purpose:
-        """Call once for each read."""
-        if (purpose := self._expected.get(key, "request")) == "handover":
+        """Why a peer reads the chunk `key`. Call it once for each read."""
+        purpose = self._expected.get(key, "request")
+        if purpose == "handover":
             del self._expected[key]
         return "move" if self._store.is_draining else purpose
