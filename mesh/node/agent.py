@@ -308,7 +308,7 @@ class Agent:
         self.held.on_delete = self.fetcher.cancel
         self.held.peers = PeerLabels(self.store.retention, node.discovery, node.transport.call)
         self.fetcher.reads.on_peer_read = self.held.peers.reading
-        self.roster = Roster(node.discovery, node.transport.call, self._provenance)
+        self.roster = Roster(node.discovery, node.transport.call, self._provenance.known_agents)
         purger = NodePurger(self.held, self.prompts, self._shares.quotas.names.values() if self._shares else ())
         self.fetcher.unfenced = purger.unfenced
         labels = self._provenance.shown

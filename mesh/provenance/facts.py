@@ -3,7 +3,7 @@
 - The tenant and salt of each namespace, as tags only, and the names of models in requests.
 - *Late labels*: those given to a chunk after it was stored. They are sent to its holders (`peer_labels`), but one may
   be down, too old, or not in the cluster index yet. So the label's keys are remembered here.
-- The agents that may come back with chunks on their disks (`roster`).
+- The agents that may come back with chunks on their disks (`known_agents`).
 
 All this is saved beside each disk's chunks, with the display names. Facts that are not about this node's own chunks are
 also saved in the state folder. Display names change with each labelled request and no purge needs them, so they are
@@ -26,6 +26,7 @@ from kvmesh.discovery.limits import NAMESPACE_ID_BYTES
 from kvmesh.protocol.queries import KnownAgent
 from kvmesh.provenance.display_names import DisplayNames
 from kvmesh.provenance.fact_log import FactLog
+from kvmesh.provenance.known_agents import KnownAgents
 from kvmesh.store.label_table import UNKNOWN, LabelTable, label_set
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
@@ -33,7 +34,6 @@ from kvmesh.turns import in_turns
 LABELLED_MAX: Final = 500_000
 """Pairs of a late label and a chunk, of some 150 bytes each. Beyond it the oldest labels are dropped."""
 SERVED_MAX: Final = 4096
-AGENTS_MAX: Final = 4096
 APPENDED_MIN: Final = 1000
 """The files are compacted when more facts and keys were appended than this, and than they had before."""
 STALE_S: Final = 60.0
@@ -107,9 +107,7 @@ class Provenance:
         self.bases: Counter[bytes] = Counter()
         """By base: how many of `origins` have it."""
         self.served: dict[Served, None] = {}
-        self.agents: dict[str, KnownAgent] = {}
-        self.unannounced: set[KnownAgent] = set()
-        """Agents that are gone, which the peers may not know: this node's former names. The roster sends them."""
+        self.known_agents = KnownAgents(self._log)
         self.logs: dict[FactLog, bool] = {}
         """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
@@ -133,14 +131,6 @@ class Provenance:
             self._log(Labelled(label, new))
         while self._pairs > LABELLED_MAX and len(self.late_labels) > 1:
             self._pairs -= len(self.late_labels.popitem(last=False)[1])
-
-    def knows(self, agent: KnownAgent) -> None:
-        """Remember an agent, unless a newer record of it is known."""
-        if agent.supersedes(self.agents.get(agent.name)):
-            self.agents[agent.name] = agent
-            self._log(agent)
-            if len(self.agents) > AGENTS_MAX:
-                del self.agents[min(self.agents.values(), key=lambda one: (not one.is_gone, one.epoch)).name]
 
     def add_origin(self, origin: Origin) -> None:
         """Record the origin of a namespace before its chunks arrive, unless as much is known."""
@@ -229,12 +219,11 @@ class Provenance:
             case Served():
                 self.serves(fact)
             case KnownAgent():
-                self.knows(fact)
+                self.known_agents.add(fact)
             case DiskUser():
                 self._earlier_users[fact] += 1
                 if fact.name != self._user.name and self._earlier_users[fact] == fact.disks:  # it was renamed
-                    self.knows(former := KnownAgent(fact.name, fact.epoch, has_disks=False, is_gone=True))
-                    self.unannounced.add(former)
+                    self.known_agents.add_former_name(fact.name, fact.epoch)
             case Origin():
                 self.add_origin(fact)
             case Named():
@@ -268,7 +257,7 @@ class Provenance:
     def _snapshot(self, *, is_disk: bool) -> list[Fact]:
         return [
             *([self._user, *self.served, *self.origins.values()] if is_disk else ()),
-            *self.agents.values(),
+            *self.known_agents.by_name.values(),
             *(Labelled(label, list(keys)) for label, keys in self.late_labels.items()),
             *(Named(label, keys) for label, keys in self.shown.by_label().items()),
         ]

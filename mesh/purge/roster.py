@@ -18,7 +18,7 @@ from typing import Final
 
 from kvmesh.discovery import Discovery, Member
 from kvmesh.protocol.queries import DISKS_META, LABELS_FEATURE, Call, KnownAgent, RosterAnswer, RosterQuery, ask_peer
-from kvmesh.provenance.facts import Provenance
+from kvmesh.provenance.known_agents import KnownAgents
 
 log = logging.getLogger(__name__)
 
@@ -45,18 +45,20 @@ class _Peer:
 class Roster:
     """The agents that one agent knows of."""
 
-    def __init__(self, discovery: Discovery, call: Call, facts: Provenance) -> None:
-        self._discovery, self._call, self._facts = discovery, call, facts
+    def __init__(self, discovery: Discovery, call: Call, known: KnownAgents) -> None:
+        self._discovery = discovery
+        self._call = call
+        self._known = known
         self._live: dict[tuple[str, int], _Peer] = {}
         """By name and epoch."""
 
     def answer(self, query: RosterQuery) -> RosterAnswer:
         """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
         for agent in query.gone:
-            self._facts.knows(agent)
+            self._known.add(agent)
 
         members = self._note_members()
-        saved = self._facts.agents
+        saved = self._known.by_name
         others = [member for member in members if member.name not in saved]
 
         gap = self._discovery.view_gap
@@ -113,14 +115,14 @@ class Roster:
         asked = (self._ask(peer, []) for peer in peers[:ASKED_PEERS])
         answers = [answer for answer in await asyncio.gather(*asked) if answer is not None]
         for agent in (agent for answer in answers for agent in answer.agents):
-            self._facts.knows(agent)
-            if (own := self._facts.agents.get(agent.name)) and own.is_gone and own.supersedes(agent):
-                self._facts.unannounced.add(own)  # this agent stopped before it could announce it
+            self._known.add(agent)
+            if (own := self._known.by_name.get(agent.name)) and own.is_gone and own.supersedes(agent):
+                self._known.unannounced.add(own)  # this agent stopped before it could announce it
         return bool(answers)
 
     async def _announce(self) -> None:
         """Tell each live peer of the agents that are gone. Peers that start later read it from those."""
-        gone = set(self._facts.unannounced)
+        gone = set(self._known.unannounced)
 
         async def tell(peer: _Peer) -> bool:
             if peer.told != gone and await self._ask(peer, list(gone)) is not None:
@@ -128,13 +130,13 @@ class Roster:
             return peer.told == gone
 
         if gone and (peers := self._peers()) and all(await asyncio.gather(*map(tell, peers))):
-            self._facts.unannounced -= gone
+            self._known.unannounced -= gone
 
     def _note_members(self) -> list[KnownAgent]:
         found = []
         for member in self._discovery.members():
             if member.role == "agent":
                 found.append(agent := KnownAgent.of_member(member.name, member.epoch, member.state, member.meta))
-                if member.meta.get(DISKS_META, "0") != "0" or agent.name in self._facts.agents:
-                    self._facts.knows(agent)
+                if member.meta.get(DISKS_META, "0") != "0" or agent.name in self._known.by_name:
+                    self._known.add(agent)
         return found

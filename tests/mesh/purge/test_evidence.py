@@ -59,7 +59,7 @@ def test_a_typo_exits_with_0_and_gets_suggestions(agents, capsys, monkeypatch):
 @pytest.mark.parametrize("starts_alone", [False, True])
 def test_a_former_name_stays_gone_when_the_renamed_node_is_away(agents, starts_alone):
     peer, node = Node(agents, "a"), Node(agents, "old", join=("a",))
-    known = peer.agent.held.provenance.agents
+    known = peer.agent.held.provenance.known_agents.by_name
     agents.wait_for(lambda: "old" in known)
     for join in [()] * starts_alone + [("a",)]:
         agents.run(node.agent.held.provenance.flush(5))

@@ -18,8 +18,8 @@ FORMER = KnownAgent("former", 1, has_disks=False, is_gone=True)
 class Peers:
     """The membership and the transport of a roster. Peers in `broken` give that reply, or none."""
 
-    def __init__(self, own, facts):
-        self.all, self.facts = {own.name: own}, facts
+    def __init__(self, own, known):
+        self.all, self.known = {own.name: own}, known
         self.broken, self.calls, self.told = {}, Counter(), set()
 
     def join(self, name, epoch=1):
@@ -41,7 +41,7 @@ class Peers:
     def run(self, scenario):
         async def main():
             async with asyncio.TaskGroup() as group:
-                roster = group.create_task(Roster(self, self.call, self.facts).run())
+                roster = group.create_task(Roster(self, self.call, self.known).run())
                 await scenario()
                 roster.cancel()
 
@@ -53,7 +53,7 @@ def peers(agents):
     agent = agents.start("own")
     [own] = agents.do(agent.node.discovery.members)
     agents.stop("own")
-    return Peers(own, agent.held.provenance)
+    return Peers(own, agent.held.provenance.known_agents)
 
 
 @pytest.mark.parametrize("reply", [None, b"{}"], ids=["unreachable", "another node at its address"])
@@ -63,7 +63,7 @@ def test_a_failing_peer_is_logged_once_and_retried_slowly_until_it_answers(peers
     peers.broken["b"] = reply
     if is_renamed:
         peers.join("c")
-        peers.facts.unannounced.add(FORMER)
+        peers.known.unannounced.add(FORMER)
 
     async def scenario():
         await asyncio.sleep(3)
@@ -76,8 +76,8 @@ def test_a_failing_peer_is_logged_once_and_retried_slowly_until_it_answers(peers
         await asyncio.sleep(32)
 
     peers.run(scenario)
-    assert "away" in peers.facts.agents
-    assert (peers.told, peers.facts.unannounced) == ({"b", "c"} if is_renamed else set(), set())
+    assert "away" in peers.known.by_name
+    assert (peers.told, peers.known.unannounced) == ({"b", "c"} if is_renamed else set(), set())
 
 
 @pytest.mark.parametrize("name", ["0", "new"], ids=["restarted", "joined"])
@@ -85,7 +85,7 @@ def test_failing_peers_do_not_delay_one_that_has_just_started(peers, name):
     for failing in map(str, range(20)):
         peers.join(failing)
         peers.broken[failing] = None
-    peers.facts.unannounced.add(FORMER)
+    peers.known.unannounced.add(FORMER)
 
     async def scenario():
         await asyncio.sleep(15)
@@ -94,4 +94,4 @@ def test_failing_peers_do_not_delay_one_that_has_just_started(peers, name):
         await asyncio.sleep(1.5)
 
     peers.run(scenario)
-    assert (peers.told, "away" in peers.facts.agents) == ({name}, True)
+    assert (peers.told, "away" in peers.known.by_name) == ({name}, True)

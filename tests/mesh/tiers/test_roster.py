@@ -35,9 +35,9 @@ def test_a_node_without_disks_that_has_left_is_no_doubt(agents):
 def test_an_absent_node_is_known_after_all_others_were_replaced(agents):
     a = started(agents, "a", disks=())
     stop(started(agents, "away", a), a)
-    agents.wait_for(lambda: "away" in a.agent.held.provenance.agents)
+    agents.wait_for(lambda: "away" in a.agent.held.provenance.known_agents.by_name)
     b = started(agents, "b", a, disks=())
-    agents.wait_for(lambda: "away" in b.agent.held.provenance.agents)
+    agents.wait_for(lambda: "away" in b.agent.held.provenance.known_agents.by_name)
     stop(a, b)
     b.settings["join"] = ()
     b.restart()

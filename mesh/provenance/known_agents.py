@@ -1,0 +1,42 @@
+"""The saved roster of a node: the agents that may come back with chunks on their disks, so a purge must reach them.
+
+`kvmesh.purge.roster` keeps it up to date, and `kvmesh.provenance.facts` saves it. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvmesh.protocol.queries import KnownAgent
+
+AGENTS_MAX: Final = 4096
+"""Beyond this limit the oldest agents are dropped, first those that are gone."""
+
+
+class KnownAgents:
+    """The newest record of each agent. `on_change` gets each new record, to save it."""
+
+    def __init__(self, on_change: Callable[[KnownAgent], None]) -> None:
+        self.by_name: dict[str, KnownAgent] = {}
+        self.unannounced: set[KnownAgent] = set()
+        """Agents that are gone, which the peers may not know: this node's former names. The roster sends them."""
+        self._on_change = on_change
+
+    def add(self, agent: KnownAgent) -> None:
+        """Remember an agent, unless a newer record of it is known."""
+        if not agent.supersedes(self.by_name.get(agent.name)):
+            return
+
+        self.by_name[agent.name] = agent
+        self._on_change(agent)
+
+        if len(self.by_name) > AGENTS_MAX:
+            oldest = min(self.by_name.values(), key=lambda known: (not known.is_gone, known.epoch))
+            del self.by_name[oldest.name]
+
+    def add_former_name(self, name: str, epoch: int) -> None:
+        """Record that this node was renamed, so the agent `name` is gone."""
+        former = KnownAgent(name, epoch, has_disks=False, is_gone=True)
+        self.add(former)
+        self.unannounced.add(former)
