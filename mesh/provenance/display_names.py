@@ -31,15 +31,21 @@ class DisplayNames:
         return len(self._labels)
 
     def tell(self, chain: Sequence[bytes], label: str) -> None:
-        """Give a label to a document, in place of the one that it has."""
+        """Set or replace the label of a document."""
         if not chain:
             return
-        before, _ = self._labels.pop(chain[-1], ("", True))
+
+        replaced, _ = self._labels.pop(chain[-1], ("", True))
         for key in chain[:-1]:
             known, is_end = self._labels.pop(key, (label, False))
-            is_ours = known in (label, before) and bool(known)
-            self._labels[key] = (known, True) if is_end else (label if is_ours else "", False)
+            if is_end:
+                self._labels[key] = known, True
+            elif known and known in (label, replaced):
+                self._labels[key] = label, False
+            else:  # several documents share this chunk
+                self._labels[key] = "", False
         self._labels[chain[-1]] = label, True
+
         while len(self._labels) > LABELLED_CHUNKS_MAX:
             self._labels.popitem(last=False)
 
@@ -53,11 +59,14 @@ class DisplayNames:
 
     def by_label(self, keys: Iterable[bytes] | None = None) -> dict[str, list[bytes]]:
         """The labelled chunks among `keys` (by default all), grouped by label."""
-        found: dict[str, list[bytes]] = {}
-        for key in self._labels if keys is None else filter(self._labels.__contains__, keys):
-            found.setdefault(self._labels[key][0], []).append(bytes(key))
-        found.pop("", None)
-        return found
+        labelled = self._labels if keys is None else filter(self._labels.__contains__, keys)
+        groups: dict[str, list[bytes]] = {}
+        for key in labelled:
+            label, _ = self._labels[key]
+            groups.setdefault(label, []).append(bytes(key))
+
+        groups.pop("", None)
+        return groups
 
     def recent(self) -> set[str]:
         """The newest labels."""
@@ -65,7 +74,7 @@ class DisplayNames:
 
     def forget(self, label: str | None) -> None:
         """Stop showing `label`, or all labels if it is None."""
-        for key in [key for key, (one, _) in self._labels.items() if label is None or one == label]:
+        for key in [key for key, (shown, _) in self._labels.items() if label is None or shown == label]:
             del self._labels[key]
 
     def of_prompt(self, chain: Sequence[bytes]) -> str:
@@ -75,13 +84,18 @@ class DisplayNames:
     def of(self, keys: Sequence[bytes]) -> list[str]:
         """For each of `keys`, the label of a prompt that ends with that chunk; empty if it has none. A prefix that
         several keys share is walked only once."""
-        found: dict[bytes, str] = {}
+        inherited: dict[bytes, str] = {}
         for key in keys:
-            line: list[bytes] = []
-            while key not in found and key not in self._labels and (chunk := self._store.get(key)) is not None:
-                found[key] = ""  # guards against a cycle, which client-chosen keys may form
-                line.append(key)
+            walked: list[bytes] = []
+            while key not in inherited and key not in self._labels:
+                chunk = self._store.get(key)
+                if chunk is None:
+                    break
+                inherited[key] = ""  # guards against a cycle, which client-chosen keys may form
+                walked.append(key)
                 key = chunk.parent
-            label, _ = self._labels.get(key, (found.get(key, ""), False))
-            found.update(dict.fromkeys(line, label))
-        return [self._labels[key][0] if key in self._labels else found.get(key, "") for key in keys]
+
+            label, _ = self._labels.get(key, (inherited.get(key, ""), False))
+            inherited.update(dict.fromkeys(walked, label))
+
+        return [self._labels[key][0] if key in self._labels else inherited.get(key, "") for key in keys]

@@ -46,8 +46,11 @@ class FactLog:
             if not isinstance(error, FileNotFoundError):
                 log.warning("cannot read %s (%s): a purge may find chunks of unknown owner", self.path, error.strerror)
             return 0, []
+
         version = next((version for version, head in HEADS.items() if text.startswith(head)), 0)
-        return version, itertools.islice(io.BytesIO(text), 1, None) if version else []
+        if not version:
+            return 0, []
+        return version, itertools.islice(io.BytesIO(text), 1, None)
 
     def write(self, facts: Sequence[object], *, replaces: bool = False) -> None:
         """Append `facts` in the background, or replace the file with them. Do not mutate them afterwards."""
@@ -55,15 +58,20 @@ class FactLog:
             self._facts = []
         self._facts += facts
         self._replaces |= replaces
-        self.saving = self.saving or asyncio.create_task(self._save())
+        if self.saving is None:
+            self.saving = asyncio.create_task(self._save())
 
     async def _save(self) -> None:
         try:
             while self._facts or self._replaces:
-                facts, replaces = self._facts, self._replaces
-                self._facts, self._replaces = [], False
+                facts = self._facts
+                replaces = self._replaces
+                self._facts = []
+                self._replaces = False
+
                 await asyncio.get_running_loop().run_in_executor(self._threads, self._write, facts, replaces)
-                self.has_failed &= not replaces
+                if replaces:
+                    self.has_failed = False
         except Exception as error:  # noqa: BLE001 - the facts are lost, whatever the cause
             if not self.has_failed:
                 why = getattr(error, "strerror", None) or repr(error)
@@ -82,5 +90,6 @@ class FactLog:
             self.path.parent.mkdir(0o700, parents=self._threads is None, exist_ok=True)
             replace_private(self.path, HEAD + text)
             return
+
         with open(os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK), "wb") as file:
             file.write(text)

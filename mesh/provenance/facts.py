@@ -32,25 +32,25 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.turns import in_turns
 
 LABELLED_MAX: Final = 500_000
-"""Pairs of a late label and a chunk, of some 150 bytes each. Beyond it the oldest labels are dropped."""
+"""Pairs of a late label and a chunk, of some 150 bytes each. Beyond this limit the oldest labels are dropped."""
 SERVED_MAX: Final = 4096
 APPENDED_MIN: Final = 1000
-"""The files are compacted when more facts and keys were appended than this, and than they had before."""
+"""The files are compacted when the appended facts and keys exceed both this and their size at the last compaction."""
 STALE_S: Final = 60.0
-"""They are also compacted this long after a display name has changed, or a namespace was forgotten."""
+"""The files are also compacted this long after a display name has changed, or a namespace was forgotten."""
 LEARNED_AT_ONCE: Final = 2000
 """Facts and keys of a file that are applied before the loop does other work."""
 
 
 class Labelled(msgspec.Struct, tag="label"):
-    """These chunks have this label. The empty one stands for `UNKNOWN`."""
+    """A label and the chunks that have it. The empty label stands for `UNKNOWN`."""
 
     label: str
     keys: list[bytes]
 
 
 class Named(Labelled, tag="name"):
-    """This prompt has this display name."""
+    """A display name and the chunks of its prompt."""
 
 
 class DiskUser(msgspec.Struct, tag="user", frozen=True):
@@ -73,7 +73,7 @@ class Origin(msgspec.Struct, tag="namespace", omit_defaults=True, gc=False):
     salt: str | None
     """The salt's tag. None: only a description is known, whose tag stands for tenant and salt together."""
     base: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)] = b""
-    """Of a salted namespace: the id of the same one without the salt. Older releases did not record it."""
+    """For a salted namespace: the id of the same one without the salt. Older releases did not record it."""
     tag: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")] = ""
     """With `base`: the tag of tenant and salt together, as in a description."""
 
@@ -84,7 +84,7 @@ class Origin(msgspec.Struct, tag="namespace", omit_defaults=True, gc=False):
 
 
 class Served(msgspec.Struct, tag="served", frozen=True):
-    """An engine has served this model under this name."""
+    """A name under which an engine has served a model."""
 
     name: str
     model: str
@@ -112,7 +112,10 @@ class Provenance:
         """The open provenance files, each with whether it is on a cache disk."""
         self.opening: set[str] = set()
         """The files that are still being read."""
-        self._user, self._table, self._on_origin = user, table, on_origin
+
+        self._user = user
+        self._table = table
+        self._on_origin = on_origin
         self._earlier_users: Counter[DiskUser] = Counter()
         self._pairs = self._appended = self._compacted = 0
         self._rewrite_at = math.inf
@@ -125,15 +128,18 @@ class Provenance:
     def add_late(self, keys: Iterable[bytes], label: str) -> None:
         """Record a late label: other nodes may have these chunks without it."""
         known = self.late_labels.get(label, {})
-        if new := [bytes(key) for key in dict.fromkeys(keys) if key not in known]:
+        new = [bytes(key) for key in dict.fromkeys(keys) if key not in known]
+        if new:
             self.late_labels.setdefault(label, known).update(dict.fromkeys(new))
             self._pairs += len(new)
             self._log(Labelled(label, new))
+
         while self._pairs > LABELLED_MAX and len(self.late_labels) > 1:
-            self._pairs -= len(self.late_labels.popitem(last=False)[1])
+            _, oldest_keys = self.late_labels.popitem(last=False)
+            self._pairs -= len(oldest_keys)
 
     def add_origin(self, origin: Origin) -> None:
-        """Record the origin of a namespace before its chunks arrive, unless as much is known."""
+        """Record the origin of a namespace before its chunks arrive, unless an equally complete one is known."""
         known = self.origins.get(origin.id)
         if known is None or (origin.is_whole, origin.salt is not None) > (known.is_whole, known.salt is not None):
             self.origins[origin.id] = origin
@@ -151,11 +157,13 @@ class Provenance:
 
     def described(self, space_id: bytes, description: Mapping[str, Any]) -> None:
         """Derive a namespace's origin from its description on a disk, which is all that older releases saved."""
-        model, revision, layout, tag = (str(description.get(one)) for one in ("model", "revision", "layout", "tenant"))
-        self.add_origin(Origin(space_id, model, revision, layout[:16], tag, None if tag else ""))
+        fields = ("model", "revision", "layout", "tenant")
+        model, revision, layout, tag = (str(description.get(field)) for field in fields)
+        salt = None if tag else ""
+        self.add_origin(Origin(space_id, model, revision, layout[:16], tag, salt))
 
     def serves(self, fact: Served) -> None:
-        """An engine reports one of its models."""
+        """Record a model that an engine reports."""
         if fact not in self.served:
             self.served[fact] = None
             self._log(fact)
@@ -164,7 +172,8 @@ class Provenance:
 
     def name_of(self, model: str, revision: str) -> str:
         """The latest served model name of a namespace's model; empty if no engine has reported one."""
-        return next((one.name for one in reversed(self.served) if (one.model, one.revision) == (model, revision)), "")
+        names = (fact.name for fact in reversed(self.served) if (fact.model, fact.revision) == (model, revision))
+        return next(names, "")
 
     def forget(self, label: str | None) -> None:
         """Drop a label whose chunks were purged on all nodes. None: all chunks were purged."""
@@ -177,12 +186,12 @@ class Provenance:
         self._rewrite()
 
     def learn(self, lines: Iterable[bytes], *, labels_are_names: bool) -> None:
-        """Take facts in JSON, from a file or from a node that drains."""
+        """Apply facts in JSON, from a file or from a draining node."""
         for fact in _facts(lines):
             self._learn(fact, labels_are_names)
 
     async def open(self, file: FactLog, chunks: Iterable[bytes] | None = None) -> None:
-        """Load a file's facts, and save later ones to it. `chunks`: those of its disk, if it is on one."""
+        """Load a file's facts, and save later ones to it. `chunks`: the keys on its disk, if it is on a cache disk."""
         self.opening.add(str(file.path))
         version, lines = await file.read()
         if version == 1 and chunks is not None:  # version 1 lists all of a disk's labels; its records have none
@@ -196,10 +205,12 @@ class Provenance:
             if learned >= LEARNED_AT_ONCE:
                 learned = 0
                 await asyncio.sleep(0)
+
         self.opening.discard(str(file.path))
-        self.logs[file] = chunks is not None
-        if version or chunks is not None:
-            file.write(self._snapshot(is_disk=chunks is not None), replaces=True)
+        is_disk = chunks is not None
+        self.logs[file] = is_disk
+        if version or is_disk:
+            file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
     def compact(self, now: float) -> None:
         """Rewrite the files if they have been stale for `STALE_S`."""
@@ -209,7 +220,8 @@ class Provenance:
     async def flush(self, within_s: float) -> list[str]:
         """Wait until all facts are saved. Returns the files whose write is unfinished or has failed."""
         self.compact(math.inf)
-        if saving := [file.saving for file in self.logs if file.saving is not None]:
+        saving = [file.saving for file in self.logs if file.saving is not None]
+        if saving:
             await asyncio.wait(saving, timeout=within_s)
         return [str(file.path) for file in self.logs if file.saving is not None or file.has_failed]
 
@@ -238,9 +250,11 @@ class Provenance:
     def _log(self, fact: Fact) -> None:
         self._appended += _weight(fact)
         has_failed = any(file.has_failed for file in self.logs)
-        if self._appended > max(APPENDED_MIN, 0 if has_failed else self._compacted):
+        appended_max = APPENDED_MIN if has_failed else max(APPENDED_MIN, self._compacted)
+        if self._appended > appended_max:
             self._rewrite()
             return
+
         for file, is_disk in self.logs.items():
             if is_disk or isinstance(fact, Labelled | KnownAgent):
                 file.write([fact])
@@ -249,18 +263,20 @@ class Provenance:
         self._rewrite_at = min(self._rewrite_at, time.monotonic() + STALE_S)
 
     def _rewrite(self) -> None:
-        self._appended, self._rewrite_at = 0, math.inf
+        self._appended = 0
+        self._rewrite_at = math.inf
         self._compacted = len(self.origins) + len(self.shown) + self._pairs
         for file, is_disk in self.logs.items():
             file.write(self._snapshot(is_disk=is_disk), replaces=True)
 
     def _snapshot(self, *, is_disk: bool) -> list[Fact]:
-        return [
-            *([self._user, *self.served, *self.origins.values()] if is_disk else ()),
-            *self.known_agents.by_name.values(),
-            *(Labelled(label, list(keys)) for label, keys in self.late_labels.items()),
-            *(Named(label, keys) for label, keys in self.shown.by_label().items()),
-        ]
+        facts: list[Fact] = []
+        if is_disk:
+            facts += [self._user, *self.served, *self.origins.values()]
+        facts += self.known_agents.by_name.values()
+        facts += (Labelled(label, list(keys)) for label, keys in self.late_labels.items())
+        facts += (Named(label, keys) for label, keys in self.shown.by_label().items())
+        return facts
 
 
 def _facts(lines: Iterable[bytes]) -> Iterator[Fact]:

@@ -11,35 +11,38 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 from kvmesh.discovery import Discovery
 from kvmesh.protocol.blobs import pack_keys, unpack_keys
 from kvmesh.protocol.queries import LABELS_FEATURE, Call, LabelsAnswer, LabelsQuery, ask_peer
 from kvmesh.store.label_table import PENDING, UNKNOWN, LabelSet, pack_labels, unpack_labels
 from kvmesh.store.retention import RetentionTable
+from kvmesh.transport.tasks import spawn
 
 ANSWER_S: Final = 1.0
 PAUSES_S: Final = (0.0, 0.05, 0.5)
-"""Before each retry of a label query: a relay reports a chunk's labels only once it has received them itself."""
+"""The pause before each retry of a label query: a relay reports a chunk's labels only once it has received them
+itself."""
 OLD_PEERS_FRESH_S: Final = 1.0
-
-T = TypeVar("T")
 
 
 class PeerLabels:
     """Exchanges the labels of the chunks in `retention` with peers."""
 
     def __init__(self, retention: RetentionTable, discovery: Discovery, call: Call) -> None:
-        self._holds, self._table = retention.holds, retention.labels
-        self._discovery, self._call = discovery, call
+        self._holds = retention.holds
+        self._table = retention.labels
+        self._discovery = discovery
+        self._call = call
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._old_peers = (-OLD_PEERS_FRESH_S, False)
+        self._has_old_peers = False
+        self._peers_checked_at = -OLD_PEERS_FRESH_S
 
     def reading(self, node: str, keys: Sequence[bytes]) -> Callable[[bytes], None]:
         """Query the labels of chunks being fetched from `node`. Call the result for each committed chunk."""
-        first = self._spawn(self._ask(node, keys))
+        first_query = spawn(self._ask(node, keys), self._tasks)
         waiting: list[bytes] = []
 
         def settle(known: dict[bytes, LabelSet]) -> None:
@@ -49,7 +52,7 @@ class PeerLabels:
 
         async def wait() -> None:
             try:
-                settle(await first)
+                settle(await first_query)
                 for pause_s in PAUSES_S:
                     if waiting:
                         await asyncio.sleep(pause_s)
@@ -58,12 +61,15 @@ class PeerLabels:
                 settle(dict.fromkeys(waiting, UNKNOWN))
 
         def committed(key: bytes) -> None:
-            if first.done() and not first.cancelled() and key in (known := first.result()):
-                self._table.add([key], known[key])
-                return
+            if first_query.done() and not first_query.cancelled():
+                known = first_query.result()
+                if key in known:
+                    self._table.add([key], known[key])
+                    return
+
             self._table.add([key], PENDING)
             if not waiting:
-                self._spawn(wait())
+                spawn(wait(), self._tasks)
             waiting.append(key)
 
         return committed
@@ -75,17 +81,21 @@ class PeerLabels:
             for node in self._discovery.map.holders(key):
                 by_node[node].append(key)
         by_node.pop(self._discovery.identity.name, None)
-        for node, theirs in by_node.items():
-            self._spawn(self._ask(node, theirs, pack_labels(labels)))
-        return [key for theirs in by_node.values() for key in theirs]
+
+        for node, held_keys in by_node.items():
+            spawn(self._ask(node, held_keys, pack_labels(labels)), self._tasks)
+        return [key for held_keys in by_node.values() for key in held_keys]
 
     @property
     def has_old_peers(self) -> bool:
         """Whether some agent would fetch chunks without their labels."""
-        if (now := time.monotonic()) - self._old_peers[0] >= OLD_PEERS_FRESH_S:
-            agents = (one for one in self._discovery.members() if one.role == "agent" and one.state != "left")
-            self._old_peers = now, not all(one.has_feature(LABELS_FEATURE) for one in agents)
-        return self._old_peers[1]
+        now = time.monotonic()
+        if now - self._peers_checked_at >= OLD_PEERS_FRESH_S:
+            members = self._discovery.members()
+            agents = (member for member in members if member.role == "agent" and member.state != "left")
+            self._has_old_peers = not all(agent.has_feature(LABELS_FEATURE) for agent in agents)
+            self._peers_checked_at = now
+        return self._has_old_peers
 
     def answer(self, query: LabelsQuery) -> LabelsAnswer:
         """Handle a peer's query: add the labels that it sends, or else report those of its keys."""
@@ -93,11 +103,13 @@ class PeerLabels:
         if query.added:
             self._table.add(keys, unpack_labels(query.added))
             return LabelsAnswer()
-        indexes: defaultdict[LabelSet, list[int]] = defaultdict(list)
+
+        indexes_by_set: defaultdict[LabelSet, list[int]] = defaultdict(list)
         for index, key in enumerate(keys):
-            if self._holds(key) and not (labels := self._table.sets.get(key, 0)) & PENDING:
-                indexes[labels].append(index)
-        return LabelsAnswer([(pack_labels(labels), some) for labels, some in indexes.items()])
+            labels = self._table.sets.get(key, 0)
+            if self._holds(key) and not labels & PENDING:
+                indexes_by_set[labels].append(index)
+        return LabelsAnswer([(pack_labels(labels), indexes) for labels, indexes in indexes_by_set.items()])
 
     async def settle(self) -> None:
         """Wait until no chunk that is here now is `PENDING`, and the labels given so far are sent."""
@@ -114,12 +126,10 @@ class PeerLabels:
         member = self._discovery.member(node)
         if member is None or not member.has_feature(LABELS_FEATURE):
             return dict.fromkeys(keys, UNKNOWN)
-        answer = await ask_peer(self._call, member.address, LabelsQuery(pack_keys(keys), added), LabelsAnswer, ANSWER_S)
-        sets = [(unpack_labels(packed), indexes) for packed, indexes in (answer.sets if answer else ())]
-        return {keys[index]: labels for labels, indexes in sets for index in indexes if 0 <= index < len(keys)}
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        answer = await ask_peer(self._call, member.address, LabelsQuery(pack_keys(keys), added), LabelsAnswer, ANSWER_S)
+        if answer is None:
+            return {}
+
+        sets = [(unpack_labels(packed), indexes) for packed, indexes in answer.sets]
+        return {keys[index]: labels for labels, indexes in sets for index in indexes if 0 <= index < len(keys)}

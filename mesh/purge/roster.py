@@ -33,24 +33,24 @@ SLOW_RETRY_S: Final = 30.0
 
 @dataclass(slots=True)
 class _Peer:
-    """The exchanges with one start of a live agent."""
+    """The state of the exchanges with one live agent, for one epoch."""
 
     member: Member
-    told: set[KnownAgent] = field(default_factory=set)
-    """The last announcement that it has confirmed."""
+    announced: set[KnownAgent] = field(default_factory=set)
+    """The last announcement that the peer has confirmed."""
     failures: int = 0
     retry_at: float = 0.0
 
 
 class Roster:
-    """The agents that one agent knows of."""
+    """Keeps the `KnownAgents` of one agent up to date, and reports them."""
 
     def __init__(self, discovery: Discovery, call: Call, known: KnownAgents) -> None:
         self._discovery = discovery
         self._call = call
         self._known = known
         self._live: dict[tuple[str, int], _Peer] = {}
-        """By name and epoch."""
+        """The live peers, by name and epoch."""
 
     def answer(self, query: RosterQuery) -> RosterAnswer:
         """Report the roster to a purge or a starting peer, after recording the agents that the query lists as gone."""
@@ -79,23 +79,28 @@ class Roster:
 
     def _peers(self) -> list[_Peer]:
         """The live agents that keep a roster. The state of all others is dropped."""
-        before, self._live = self._live, {}
-        for one in self._discovery.members()[1:]:
-            if one.role == "agent" and one.state == "alive" and one.has_feature(LABELS_FEATURE):
-                peer = self._live[one.name, one.epoch] = before.get((one.name, one.epoch)) or _Peer(one)
-                peer.member = one  # its address may have changed
+        before = self._live
+        self._live = {}
+        for member in self._discovery.members()[1:]:
+            if member.role == "agent" and member.state == "alive" and member.has_feature(LABELS_FEATURE):
+                peer = before.get((member.name, member.epoch)) or _Peer(member)
+                peer.member = member  # its address may have changed
+                self._live[member.name, member.epoch] = peer
         return list(self._live.values())
 
     async def _ask(self, peer: _Peer, gone: list[KnownAgent]) -> RosterAnswer | None:
         """The peer's roster, once it has recorded `gone`. None if that fails, or its retry is not due."""
         if time.monotonic() < peer.retry_at:
             return None
-        name, address = peer.member.name, peer.member.address
+
+        name = peer.member.name
+        address = peer.member.address
         answer = await ask_peer(self._call, address, RosterQuery(name, gone), RosterAnswer, ANSWER_S)
         # An agent lists at least itself. An empty answer is from another node that has taken over the address.
         if answer is not None and (answer.agents or answer.members):
             peer.failures = 0
             return answer
+
         peer.failures += 1
         if peer.failures >= QUICK_TRIES:
             peer.retry_at = time.monotonic() + SLOW_RETRY_S
@@ -110,33 +115,43 @@ class Roster:
         return None
 
     async def _learn(self) -> bool:
-        random.shuffle(peers := self._peers())
+        """Merge the rosters of a few peers. Returns whether any has responded."""
+        peers = self._peers()
+        random.shuffle(peers)
         peers.sort(key=lambda peer: (peer.retry_at, peer.failures))
         asked = (self._ask(peer, []) for peer in peers[:ASKED_PEERS])
         answers = [answer for answer in await asyncio.gather(*asked) if answer is not None]
+
         for agent in (agent for answer in answers for agent in answer.agents):
             self._known.add(agent)
-            if (own := self._known.by_name.get(agent.name)) and own.is_gone and own.supersedes(agent):
-                self._known.unannounced.add(own)  # this agent stopped before it could announce it
+            saved = self._known.by_name.get(agent.name)
+            if saved and saved.is_gone and saved.supersedes(agent):
+                self._known.unannounced.add(saved)  # this agent stopped before it could announce it
         return bool(answers)
 
     async def _announce(self) -> None:
-        """Tell each live peer of the agents that are gone. Peers that start later read it from those."""
+        """Announce the agents that are gone to each live peer. Peers that start later learn it from these."""
         gone = set(self._known.unannounced)
+        if not gone:
+            return
 
         async def tell(peer: _Peer) -> bool:
-            if peer.told != gone and await self._ask(peer, list(gone)) is not None:
-                peer.told = gone
-            return peer.told == gone
+            if peer.announced != gone and await self._ask(peer, list(gone)) is not None:
+                peer.announced = gone
+            return peer.announced == gone
 
-        if gone and (peers := self._peers()) and all(await asyncio.gather(*map(tell, peers))):
+        peers = self._peers()
+        if peers and all(await asyncio.gather(*map(tell, peers))):
             self._known.unannounced -= gone
 
     def _note_members(self) -> list[KnownAgent]:
-        found = []
+        """Save the members that have disks, or are saved already. Returns all members that are agents."""
+        agents = []
         for member in self._discovery.members():
-            if member.role == "agent":
-                found.append(agent := KnownAgent.of_member(member.name, member.epoch, member.state, member.meta))
-                if member.meta.get(DISKS_META, "0") != "0" or agent.name in self._known.by_name:
-                    self._known.add(agent)
-        return found
+            if member.role != "agent":
+                continue
+            agent = KnownAgent.of_member(member.name, member.epoch, member.state, member.meta)
+            agents.append(agent)
+            if member.meta.get(DISKS_META, "0") != "0" or agent.name in self._known.by_name:
+                self._known.add(agent)
+        return agents
