@@ -30,7 +30,7 @@ def test_only_live_members_are_asked(agents, monkeypatch, name):
     _, b, gone = nodes(agents, a=16, b=16, gone=16)
     gone.stop()
     agents.wait_for(lambda: b.agent.node.discovery.reach("gone") is None)
-    monkeypatch.setattr(b.agent._directory, "_call", None)
+    monkeypatch.setattr(b.agent.network.directory, "_call", None)
     assert b.mesh.await_chunks(name, chain(1), wait_s=2) is None
 
 
@@ -45,7 +45,7 @@ def test_a_silent_node_is_given_up(agents):
 @pytest.mark.parametrize("is_silent", [True, False], ids=["silent", "slow"])
 def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, monkeypatch, is_silent, is_late):
     a, b = nodes(agents, a=16, b=16)
-    keys, probes, responds = chain(1), [], b.agent._directory.responds
+    keys, probes, responds = chain(1), [], b.agent.network.directory.responds
     if is_late:
         monkeypatch.setattr("kvmesh.fetch.directory.NAMED_S", 0.0)
     else:
@@ -63,7 +63,7 @@ def test_during_a_load_a_silent_node_is_given_up_and_a_slow_one_is_not(agents, m
 
     monkeypatch.setattr("kvmesh.fetch.driver.QUIET_S", 0.01)
     monkeypatch.setattr("kvmesh.fetch.directory.PROBE_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(b.agent._directory, "responds", probe)
+    monkeypatch.setattr(b.agent.network.directory, "responds", probe)
     agents.do(lambda: agents.network.stall("a"))
     with b.mesh.get(SPACE, keys, deadline_s=5) as hit:
         assert (hit.missing, probes[:2]) == ((("holder_gone",) * 4, [False]) if is_silent else ((), [True, True]))

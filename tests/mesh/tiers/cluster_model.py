@@ -322,7 +322,7 @@ class Cluster(RuleBasedStateMachine):
                 node.agent.node.discovery.agents().keys() == names
                 and (node.name in caches or node.agent.spiller._sizes.keys() == caches)
                 and not node.agent.store.stats().leases
-                and not (node.agent._unwritten or node.agent.held.peers._tasks)
+                and not (node.agent.journal_writer.unwritten or node.agent.held.peers._tasks)
                 and not (node.agent.held.provenance.known_agents.unannounced and len(names) > 1)
                 and all(
                     (other.name in node.agent.node.discovery.map.holders(key)) == bool(other.agent.held.get(key))

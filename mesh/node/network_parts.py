@@ -1,0 +1,124 @@
+"""The parts of an agent that need its transport and discovery, and so are built only once the node listens.
+
+They fetch chunks from peers, take the chunks that peers offer, and move this node's chunks to peers. This module only
+builds and connects them. Runs on the agent's loop.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from typing import Any
+
+from kvmesh.discovery.limits import SETS_FEATURE
+from kvmesh.disk import OWN_DISK
+from kvmesh.disk.tier import DiskTier, WithDisk
+from kvmesh.fetch.directory import Directory
+from kvmesh.fetch.fetcher import Fetcher
+from kvmesh.fetch.relay import Referrals
+from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.namespace_set import AttentionWindow
+from kvmesh.limits import PREFETCH_DEADLINE_DEFAULT_S
+from kvmesh.node.adoption import Adopter
+from kvmesh.node.drain import Drain
+from kvmesh.node.leaving import Leaving
+from kvmesh.node.process import MeshProcess
+from kvmesh.node.spill import Spiller
+from kvmesh.node.write_through import WriteThrough
+from kvmesh.protocol.blobs import unpack_keys
+from kvmesh.protocol.queries import PrefetchQuery, PrefetchSetQuery
+from kvmesh.provenance.peer_labels import PeerLabels
+from kvmesh.purge.roster import Roster
+from kvmesh.queries.misses import MissReasons
+from kvmesh.settings import AgentSettings
+from kvmesh.store.arena import Arena
+from kvmesh.store.store import Store
+from kvmesh.tiers.catalog import NamespaceCatalog
+from kvmesh.tiers.held_chunks import HeldChunks
+
+
+class NetworkParts:
+    """The parts of one agent that talk to peers. The constructor also sets the hooks of `held` that need them."""
+
+    def __init__(
+        self,
+        node: MeshProcess,
+        settings: AgentSettings,
+        arena: Arena,
+        store: Store,
+        disk: DiskTier,
+        held: HeldChunks,
+        catalog: NamespaceCatalog,
+    ) -> None:
+        self.node = node
+        self._catalog = catalog
+        discovery = node.discovery
+        transport = node.transport
+
+        self.directory = Directory(discovery, transport.call, disk)
+        self.fetcher = Fetcher(
+            store,
+            arena,
+            WithDisk(disk, transport),
+            self.directory,
+            self._reach,
+            node=settings.name,
+            shuffle=random.shuffle,
+            clock=time.monotonic,
+            referrals=Referrals(discovery, transport.call, transport.backend),
+            named=self.directory,
+        )
+        self.misses = MissReasons(discovery, self.directory.named, catalog.base_of)
+        held.on_delete = self.fetcher.cancel
+
+        held.peers = PeerLabels(store.retention, discovery, transport.call)
+        self.fetcher.reads.on_peer_read = held.peers.reading
+        self.roster = Roster(discovery, transport.call, held.provenance.known_agents)
+
+        write_through = WriteThrough(store, disk, held) if settings.is_cache_node else None
+        self.adopter = Adopter(store, held, self.fetcher, self.directory, catalog.adopt, write_through)
+        # With --disk-write all, second copies would be written to disk.
+        self.adopter.takes_second_copies = not disk.disks or settings.disk_write != "all"
+
+        def new_drain() -> Drain:
+            return Drain(discovery, transport.call, held, catalog.description)
+
+        self.leaving = Leaving(store, self.fetcher, self.adopter, new_drain, held.hottest)
+        self.leaving.on_draining = held.handovers.drain
+        self.spiller = Spiller(store, held, discovery, transport.call, catalog.description)
+
+    def has_old_peers(self) -> bool:
+        """Whether some agent's release does not understand the links of salted namespaces."""
+        discovery = self.node.discovery
+        peers = filter(None, map(discovery.member, discovery.agents()))
+        return not all(peer.has_feature(SETS_FEATURE) for peer in peers)
+
+    def prefetch(self, query: PrefetchQuery | PrefetchSetQuery) -> int:
+        """Start the prefetch that a router requests. Returns how many chunks are on their way."""
+        if isinstance(query, PrefetchSetQuery):
+            chains = [(namespace_from_json(space), unpack_keys(keys), window) for space, keys, window in query.chains]
+        else:
+            space = namespace_from_json(query.space)
+            chains = [(space, unpack_keys(query.keys), AttentionWindow())]
+            if space.shard[1] > 1:
+                return 0  # an older router has estimated the cost of one shard, which is useless alone
+
+        for space, _, _ in chains:
+            self._catalog.add(space)
+        return self.fetcher.prefetch_set(chains, PREFETCH_DEADLINE_DEFAULT_S, query.prefill_tokens_per_s)
+
+    def paths(self) -> list[dict[str, Any]]:
+        """The measured bandwidth of peers and of this node's disks, with the transport backend that really carried the
+        bytes. A read itself is recorded under the backend that was expected."""
+        paths = self.fetcher.reads.rates.document(time.monotonic())
+        for path in paths:
+            reached = self.node.discovery.reach(path["peer"])
+            if reached is not None:
+                path["backend"] = self.node.transport.came_by(reached[0])
+        return paths
+
+    def _reach(self, name: str) -> tuple[str, float | None] | None:
+        """See `kvmesh.fetch.survey.Reach`. This node's own disks count as a holder, too."""
+        if name == OWN_DISK:
+            return OWN_DISK, 0.0
+        return self.node.discovery.reach(name)
