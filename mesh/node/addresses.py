@@ -32,6 +32,7 @@ def bind_address(text: str) -> str:
         return "127.0.0.1"
     with contextlib.suppress(ValueError):
         return str(ip_address(text))
+
     interfaces = psutil.net_if_addrs()
     addresses = _addresses(interfaces.get(text, ()), is_v6=True)
     if not addresses:
@@ -43,12 +44,17 @@ def bind_address(text: str) -> str:
 def advertised_address(join: Sequence[str], *, is_v6: bool) -> str | None:
     """The address from which this host reaches the first peer on another host; else that of the default route, else
     that of any interface; None if there is none. `is_v6`: it may be an IPv6 address."""
-    if (own := address_towards(join, is_v6=is_v6)) is not None:
-        return own
-    for outside in _OUTSIDE if is_v6 else _OUTSIDE[1:]:
-        if (own := _source_address(*outside)) is not None:
-            return own
-    return next((one for one in _own_addresses(is_v6=is_v6) if not is_loopback(one)), None)
+    address = address_towards(join, is_v6=is_v6)
+    if address is not None:
+        return address
+
+    destinations = _OUTSIDE if is_v6 else _OUTSIDE[1:]
+    for family, destination in destinations:
+        address = _source_address(family, destination)
+        if address is not None:
+            return address
+
+    return next((address for address in _own_addresses(is_v6=is_v6) if not is_loopback(address)), None)
 
 
 async def watch_address(
@@ -66,19 +72,21 @@ async def watch_address(
     must_learn = True
     while True:
         await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)
-        if must_learn and (found := reached_at()) is not None:
+        if must_learn and (reached := reached_at()) is not None:
             must_learn = False
-            if found != told:
-                told = found
+            if reached != told:
+                told = reached
                 move(told)
+
         try:
             if told in _own_addresses(is_v6=True):
                 continue
-        except OSError:  # this process has no descriptor left now
+        except OSError:  # this process is out of file descriptors
             continue
-        found = await asyncio.to_thread(address_towards, peers(), is_v6=is_v6)
-        if found is not None:
-            told = found
+
+        address = await asyncio.to_thread(address_towards, peers(), is_v6=is_v6)
+        if address is not None:
+            told = address
             move(told)
 
 
@@ -87,32 +95,37 @@ def address_towards(peers: Sequence[str], *, is_v6: bool) -> str | None:
     for peer in peers:
         with contextlib.suppress(OSError, UnicodeError, SettingsError):  # a member may report any port
             host, port = parse_address(peer, flag="--join")
-            for family, _, _, _, where in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
-                if (family == socket.AF_INET or is_v6) and (own := _source_address(family, where)) is not None:
-                    return own
+            for family, _, _, _, destination in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
+                if family != socket.AF_INET and not is_v6:
+                    continue
+                address = _source_address(family, destination)
+                if address is not None:
+                    return address
     return None
 
 
-def _source_address(family: int, where: Any) -> str | None:
+def _source_address(family: int, destination: Any) -> str | None:
     """The source address of packets to a destination. Sends nothing: a UDP connect only reads the routing table."""
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect(where)
-        own = str(probe.getsockname()[0])
-        if "%" not in own and not is_loopback(own):  # a link-local address can be used on one link only
-            return own
+        probe.connect(destination)
+        address = str(probe.getsockname()[0])
+        if "%" not in address and not is_loopback(address):  # a link-local address can be used on one link only
+            return address
     return None
 
 
 def _own_addresses(*, is_v6: bool) -> list[str]:
     """The addresses of all interfaces."""
-    return [one for interface in psutil.net_if_addrs().values() for one in _addresses(interface, is_v6=is_v6)]
+    interfaces = psutil.net_if_addrs().values()
+    return [address for interface in interfaces for address in _addresses(interface, is_v6=is_v6)]
 
 
 def _addresses(interface: Iterable[Any], *, is_v6: bool) -> list[str]:
     """The addresses of one interface, IPv4 first, without link-local ones."""
     families = (socket.AF_INET, socket.AF_INET6) if is_v6 else (socket.AF_INET,)
-    every = list(interface)
-    return [str(one.address) for f in families for one in every if one.family == f and "%" not in one.address]
+    entries = list(interface)
+    addresses = [str(entry.address) for family in families for entry in entries if entry.family == family]
+    return [address for address in addresses if "%" not in address]
 
 
 def join_host_port(host: str, port: int | str) -> str:

@@ -29,25 +29,27 @@ def run(settings: AgentSettings, on_ready: Ready) -> None:
         async with open_agent(settings) as agent:
             on_ready(agent.facts())
             agent.leaving.on_drained = stopping.set
-            # Huge pages are allocated already.
-            tasks: list[asyncio.Task[Any]] = (
-                [] if settings.huge_pages else [asyncio.create_task(_preallocate(agent.arena))]
-            )
+            tasks: list[asyncio.Task[Any]] = []
+            if not settings.huge_pages:  # those are allocated already
+                tasks.append(asyncio.create_task(_preallocate(agent.arena)))
+
             await stopping.wait()
             stopping.clear()  # a second signal ends the drain
             ends = [asyncio.create_task(agent.leave()), asyncio.create_task(stopping.wait())]
-            for task in (*tasks, *ends):
+            tasks += ends
+            for task in tasks:
                 task.add_done_callback(report_error)
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            for task in (*tasks, *ends):
+
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, *ends, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     run_until_signal(main)
 
 
 async def _preallocate(arena: Arena) -> None:
-    """Returns when the child has exited. Cancelling it kills the child."""
+    """Allocate the arena in a child process, and wait for that to exit. Cancellation kills the child."""
     arguments = map(str, (arena.fileno(), arena.size_bytes, os.getpid()))
     warning = "the host memory cache is not preallocated, so it may be charged to the engines' cgroups: %s"
     try:
@@ -66,6 +68,7 @@ async def _preallocate(arena: Arena) -> None:
     except OSError as error:
         log.warning(warning, error.strerror)
         return
+
     try:
         code = await child.wait()
     except asyncio.CancelledError:
@@ -73,6 +76,7 @@ async def _preallocate(arena: Arena) -> None:
             child.kill()
         await child.wait()
         raise
+
     if code == prefault.SHORT:
         log.warning(
             "--memory %.1fGiB is more than this host or cgroup can spare: %.1f GiB are available; use a smaller "

@@ -47,11 +47,11 @@ class HostFacts:
 
     hostname: str
     boot_id: str
-    """The same for all processes until the next boot, so peers on one host recognize each other. Empty: unknown."""
+    """The kernel's id of this boot, by which peers on one host recognize each other. Empty: unknown."""
     cpus: int
     """The CPUs that this process may use."""
     memory_total_bytes: int
-    """The host's, or the limit of a control group if that is lower."""
+    """The host's memory, or a cgroup's limit if that is lower."""
     memory_available_bytes: int
     driver: str
     """The version of the NVIDIA driver; empty if there is none."""
@@ -96,19 +96,20 @@ def nvidia_gpus(nvml: Any = pynvml) -> tuple[str, tuple[Gpu, ...]]:
         nvml.nvmlInit()
     except nvml.NVMLError:
         return "", ()
+
     try:
         driver = str(nvml.nvmlSystemGetDriverVersion())
-        found = [_gpu(nvml, index) for index in range(nvml.nvmlDeviceGetCount())]
+        gpus = [_gpu(nvml, index) for index in range(nvml.nvmlDeviceGetCount())]
     except nvml.NVMLError:
         return "", ()
     finally:
         # NVML counts its users, so it stays open for an engine in this process.
         nvml.nvmlShutdown()
-    return driver, tuple(gpu for gpu in found if gpu is not None)
+    return driver, tuple(gpu for gpu in gpus if gpu is not None)
 
 
 def _gpu(nvml: Any, index: int) -> Gpu | None:
-    """One GPU; None if it has fallen off the bus or may not be seen."""
+    """One GPU; None if it has fallen off the bus or access is denied."""
     try:
         return Gpu(str(nvml.nvmlDeviceGetName(nvml.nvmlDeviceGetHandleByIndex(index))))
     except nvml.NVMLError:

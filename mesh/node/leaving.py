@@ -24,7 +24,8 @@ log = logging.getLogger(__name__)
 
 
 class Leaving:
-    """`held_chunks()`: all chunks of this node, in memory and on disks, the most valuable first."""
+    """Starts and ends the drain of one agent. `held_chunks()`: all chunks of this node, in memory and on disks, the
+    most valuable first."""
 
     def __init__(
         self,
@@ -35,7 +36,7 @@ class Leaving:
         held_chunks: Callable[[], list[Chunk]],
     ) -> None:
         self.on_drained: Callable[[], None] = lambda: None
-        """Called when ``kvmesh drain`` is done: the process is to end."""
+        """Called when ``kvmesh drain`` is done, so that the process exits."""
         self.on_draining: Callable[[], None] = lambda: None
         """Called when the store begins to refuse chunks."""
         self._store = store
@@ -53,6 +54,7 @@ class Leaving:
             raise CallerError(
                 "no other agent can take this node's chunks: start or upgrade one, or stop this agent with SIGTERM"
             )
+
         drain, task = running
         await asyncio.wait([task], timeout=POLL_S)
         if drain.is_done:
@@ -71,7 +73,8 @@ class Leaving:
             return
 
         deadline = time.monotonic() + within_s
-        if running := await self._begin(within_s):
+        running = await self._begin(within_s)
+        if running is not None:
             _, task = running
             await asyncio.wait([task], timeout=deadline + POLL_S - time.monotonic())
 
@@ -79,8 +82,9 @@ class Leaving:
         """End a drain that is under way."""
         self._adopter.is_stopping = True
         if self._running is not None:
-            self._running[1].cancel()
-            await asyncio.wait([self._running[1]])
+            _, task = self._running
+            task.cancel()
+            await asyncio.wait([task])
 
     async def _begin(self, within_s: float) -> tuple[Drain, asyncio.Task[None]] | None:
         deadline = time.monotonic() + within_s
@@ -117,8 +121,9 @@ def _log_result(document: dict[str, Any]) -> None:
         return
 
     lost = document["lost"]
+    level = logging.WARNING if any(lost.values()) or document["timed_out"] else logging.INFO
     log.log(
-        logging.WARNING if any(lost.values()) or document["timed_out"] else logging.INFO,
+        level,
         "drained%s: %d chunks are on %d peers; %d were lost, and %d pins and %d retentions",
         " at the time limit" if document["timed_out"] else "",
         sum(node["chunks"] for node in document["nodes"]),

@@ -26,10 +26,10 @@ CACHE_FIELDS = ("active_file", "inactive_file")
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """Bytes, at the moment of the call."""
+    """The memory of this process, at the moment of the call."""
 
     total_bytes: int
-    """The host's, or the lowest limit of a control group if that is lower."""
+    """The host's memory, or the lowest cgroup limit if that is lower."""
     available_bytes: int
     host: Memory | None = field(default=None, compare=False)
     """The host's total and available bytes, ignoring the limits of control groups."""
@@ -38,7 +38,8 @@ class Memory:
 def memory_now(cgroups: Path = CGROUPS, own_groups: Path = OWN_GROUPS) -> Memory:
     """Read the total and available memory of this process."""
     host = psutil.virtual_memory()
-    total, available = int(host.total), int(host.available)
+    total = int(host.total)
+    available = int(host.available)
     for folder in _groups(cgroups, read_text(own_groups)):
         for limit, used in _limits(folder):
             total = min(total, limit)
@@ -60,10 +61,10 @@ class HugePages:
 
 def huge_pages_now() -> HugePages:
     """Read the host's huge page counts."""
-    found = {words[0]: int(words[1]) for words in map(str.split, read_text(MEMINFO).splitlines())}
-    total, free, reserved, added = (found.get(f"HugePages_{name}:", 0) for name in ("Total", "Free", "Rsvd", "Surp"))
+    meminfo = {words[0]: int(words[1]) for words in map(str.split, read_text(MEMINFO).splitlines())}
+    total, free, reserved, added = (meminfo.get(f"HugePages_{name}:", 0) for name in ("Total", "Free", "Rsvd", "Surp"))
     on_demand = max(0, int(read_text(HUGE_PAGES_ON_DEMAND) or 0) - added)
-    return HugePages(found.get("Hugepagesize:", 0) * 1024, total - added, free - reserved + on_demand)
+    return HugePages(meminfo.get("Hugepagesize:", 0) * 1024, total - added, free - reserved + on_demand)
 
 
 def read_text(path: Path) -> str:
@@ -84,6 +85,7 @@ def _groups(cgroups: Path, own: str) -> Iterator[Path]:
         _, controllers, path = (*line.split(":", 2), "", "")[:3]
         if controllers and "memory" not in controllers.split(","):
             continue
+
         tree = cgroups / "memory" if controllers else cgroups
         parts = [part for part in path.split("/") if part and part != ".."]
         # A container may see its own group as the root of the tree, but get its path on the host. Then the first
@@ -104,7 +106,9 @@ def _limits(folder: Path) -> Iterator[tuple[int, int]]:
             limit = read_text(folder / name)
             if not limit.isdigit() or int(limit) >= NO_LIMIT_BYTES:
                 continue
-            used = read_text(folder / used_name)
+
+            usage = read_text(folder / used_name)
             stat = dict(line.split(" ", 1) for line in read_text(folder / "memory.stat").splitlines() if " " in line)
-            cached = sum(int(stat.get(prefix + one, 0)) for one in CACHE_FIELDS)
-            yield int(limit), max(0, int(used) - cached) if used.isdigit() else 0
+            cached_bytes = sum(int(stat.get(prefix + cache_field, 0)) for cache_field in CACHE_FIELDS)
+            used_bytes = max(0, int(usage) - cached_bytes) if usage.isdigit() else 0
+            yield int(limit), used_bytes

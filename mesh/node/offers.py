@@ -1,4 +1,4 @@
-"""The two ends of an offer of chunks, as drains and spills share them: the holder offers, and the taker pulls."""
+"""The code that drains and spills share: the holder offers a batch of chunks, and the receiver pulls them."""
 
 from __future__ import annotations
 
@@ -29,23 +29,29 @@ ANSWER_S: Final = 0.25
 
 def continues(batch: Sequence[Chunk], chunk: Chunk, bytes_max: float = BATCH_BYTES) -> bool:
     """Whether `chunk` may be the next one of an offer."""
-    last, count = batch[-1], len(batch)
+    last = batch[-1]
+    count = len(batch)
     is_next = (last.key, last.space_id, last.size_bytes) == (chunk.parent, chunk.space_id, chunk.size_bytes)
     return is_next and count < ADOPTED_CHUNKS_MAX and (count + 1) * chunk.size_bytes <= bytes_max
 
 
 def facts_of(held: HeldChunks, chunks: Sequence[Chunk], receiver: Member | None) -> list[bytes]:
-    """The provenance that the receiver needs to purge these chunks, in the form that its release takes."""
+    """The provenance that the receiver needs to purge these chunks, in the form that its release understands."""
     stores_labels = receiver is not None and receiver.has_feature(LABELS_FEATURE)
     keys = [bytes(chunk.key) for chunk in chunks]
     names = held.provenance.shown.by_label(keys)
-    facts: list[object] = [(Named if stores_labels else Labelled)(*one) for one in names.items()]
+    fact_type = Named if stores_labels else Labelled
+    facts: list[object] = [fact_type(name, named_keys) for name, named_keys in names.items()]
+
     if not stores_labels:  # an older peer takes display names as labels, so mark chunks with more labels as unknown
-        told = {key: label_set(name) for name, named in names.items() for key in named}
-        facts.append(Labelled("", [key for key in keys if held.retention.labels.sets.get(key, 0) & ~told.get(key, 0)]))
-    if (origin := held.provenance.origins.get(chunks[0].space_id)) is not None:
-        takes_links = receiver is not None and receiver.has_feature(SETS_FEATURE)
-        facts.append(origin if takes_links else msgspec.structs.replace(origin, base=b"", tag=""))
+        sent = {key: label_set(name) for name, named_keys in names.items() for key in named_keys}
+        facts.append(Labelled("", [key for key in keys if held.retention.labels.sets.get(key, 0) & ~sent.get(key, 0)]))
+
+    origin = held.provenance.origins.get(chunks[0].space_id)
+    if origin is not None:
+        if receiver is None or not receiver.has_feature(SETS_FEATURE):  # an older peer does not understand links
+            origin = msgspec.structs.replace(origin, base=b"", tag="")
+        facts.append(origin)
     return list(map(msgspec.json.encode, facts))
 
 

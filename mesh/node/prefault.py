@@ -37,11 +37,13 @@ def prefault(arena: int, size_bytes: int, agent: int) -> bool:
             break
         if _spare_bytes(memory_now()) < PREFAULT_STEP_BYTES:
             return False
+
         step_bytes = min(PREFAULT_STEP_BYTES, size_bytes - offset)
         try:
             os.posix_fallocate(arena, offset, step_bytes)
         except OSError:
             return False
+
         # The kernel zeroes a page at its first use. After that it can map many with one fault (`Arena.map_pages`), and
         # engines see the page as allocated (`Arena.allocated_bytes`).
         with contextlib.suppress(OSError), mmap.mmap(arena, step_bytes, offset=offset) as step:
@@ -56,9 +58,12 @@ def _spare_bytes(memory: Memory) -> int:
     """How much may still be allocated."""
     spare = memory.available_bytes - min(memory.total_bytes // PREFAULT_SPARED_SHARE, CGROUP_SPARED_BYTES_MAX)
     host = memory.host
-    return spare if host is None else min(spare, host.available_bytes - host.total_bytes // PREFAULT_SPARED_SHARE)
+    if host is None:
+        return spare
+    return min(spare, host.available_bytes - host.total_bytes // PREFAULT_SPARED_SHARE)
 
 
 if __name__ == "__main__":
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-    sys.exit(0 if prefault(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])) else SHORT)
+    if not prefault(int(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])):
+        sys.exit(SHORT)

@@ -1,7 +1,7 @@
 """The common part of agents, controllers and routers: transport, discovery, queries, and a clean end.
 
 A `MeshProcess` is one process of the mesh. `run_until_signal` runs it until SIGTERM or SIGINT. Then it leaves the mesh,
-so that the others need not find out by themselves. The first byte of a peer's call says whether it is for discovery or
+so that peers need not detect a failure. The first byte of a peer's call says whether it is for discovery or
 a query.
 """
 
@@ -79,7 +79,11 @@ Ready = Callable[[dict[str, Any]], None]
 log = logging.getLogger(__name__)
 
 GC_THRESHOLDS: Final = (50_000, 20, 20)
-"""How many new objects there must be until the collector runs on the young ones, and so on: see `gc.set_threshold`."""
+"""The thresholds of the garbage collector's three generations: see `gc.set_threshold`."""
+READ_ONLY_QUERIES: Final = (
+    NodesQuery, MapQuery, ModelsQuery, LocateQuery, ExplainQuery, LastGetsQuery, LoadQuery, TopQuery, StatsQuery,
+)  # fmt: skip
+"""The queries that a read-only key allows, besides `RouteQuery`."""
 
 
 class MeshProcess:
@@ -96,9 +100,9 @@ class MeshProcess:
         self.queries: QueryHandler
         self.http_address = ""
         self.is_prepared: Callable[[], bool] = lambda: True
-        """Whether it has learned what its role needs to serve requests, beyond the cluster index."""
-        self.fault: Callable[[], str] = str
-        """Why the process should be restarted; empty: it need not be."""
+        """Whether the process has learned what its role needs to serve requests, beyond the cluster index."""
+        self.fault: Callable[[], str] = lambda: ""
+        """Why the process should be restarted; empty if it is healthy."""
         self.is_stopping = False
         self.is_whole = False
         """Discovery and queries are ready. The transport listens earlier, and peers that know the address from a
@@ -114,6 +118,7 @@ class MeshProcess:
         """Answer a peer's call."""
         if not self.is_whole:
             raise ProtocolError("this node is starting")
+
         if request.startswith(discovery.CALL_PREFIX):
             return await self.discovery.handle(request[1:])
         if request.startswith(CALL_PREFIX):
@@ -126,35 +131,27 @@ class MeshProcess:
         query = decode(request[1:]) if request.startswith(CALL_PREFIX) else None
         if isinstance(query, RouteQuery):  # a reader must not influence the routes of others
             return await self.handle(CALL_PREFIX + encode(msgspec.structs.replace(query, will_send=False)))
-        if isinstance(
-            query,
-            NodesQuery
-            | MapQuery
-            | ModelsQuery
-            | LocateQuery
-            | ExplainQuery
-            | LastGetsQuery
-            | LoadQuery
-            | TopQuery
-            | StatsQuery,
-        ):
+        if isinstance(query, READ_ONLY_QUERIES):
             return await self.handle(request)
         raise ProtocolError(
             "this needs the cluster key: a read-only key allows nodes, map, locate, route, explain, top and stats"
         )
 
     def facts(self) -> dict[str, Any]:
-        """What a process prints when it is ready."""
-        return {
+        """The fields that a process prints when it is ready."""
+        facts = {
             "name": self.name,
             "role": self.role,
             "version": __version__,
             "pid": os.getpid(),
             "epoch": self.epoch,
             "mesh_address": self.discovery.identity.address,
-            **({} if self.gossip is None else {"gossip_address": self.gossip.network.address}),
-            **({"http_address": self.http_address} if self.http_address else {}),
         }
+        if self.gossip is not None:
+            facts["gossip_address"] = self.gossip.network.address
+        if self.http_address:
+            facts["http_address"] = self.http_address
+        return facts
 
     def stats(self) -> dict[str, Any]:
         """The counters of transport and discovery."""
@@ -182,49 +179,92 @@ async def open_node(
     open_transport: OpenTransport = open_zmq,
     open_local: Callable[[MeshProcess], LocalNode] | None = None,
 ) -> MeshProcess:
-    """A node whose transport listens. The caller starts its discovery. `stack` closes it. `stats`: the role's own
-    counters. `open_local` makes the parts of an agent, once the node has its transport and its discovery."""
+    """Open a node: its transport listens, and the caller starts its discovery. `stack` closes it. `stats`: the role's
+    own counters. `open_local` builds the parts of an agent, once the node has its transport and its discovery."""
     node = MeshProcess(settings.name, role, epoch)
-    bind, keyring = bind_address(settings.bind), None
+    bind = bind_address(settings.bind)
     if settings.key_file is not None:
-        keyring = node.keyring = Keyring.load(settings.key_file)
-        ring = keyring
-        access = ClusterKeys(lambda: ring.keys, clear_bulk=settings.bulk == "clear")
-        open_transport = functools.partial(open_transport, access=access, for_readers=node.handle_reader)
-    elif not is_loopback(bind):
-        settings.check_bind(bind)
-        log.warning("--insecure: anyone who can reach %s can read and modify this node's KV cache", settings.bind)
-        open_transport = functools.partial(open_transport, insecure=True)
+        node.keyring = Keyring.load(settings.key_file)
+
+    open_transport = _with_access_control(open_transport, node, settings, bind)
     node.transport = await open_transport(bind, settings.mesh_port, source, node.handle)
     stack.push_async_callback(node.transport.close)
-    host = told = _advertised_address(bind, settings)
+
+    host = _advertised_address(bind, settings)
     if settings.membership == "gossip":
-        node.gossip = await _open_gossip(settings, bind, told, keyring)
+        node.gossip = await _open_gossip(settings, bind, host, node.keyring)
         stack.push_async_callback(node.gossip.network.close)
         host = str(ip_address(node.gossip.network.endpoint.ip))
-    own_host, _, own_port = node.transport.address.rpartition(":")
-    host, port = host or own_host.strip("[]"), settings.advertise_mesh_port or own_port
-    meta = host_facts().to_meta() | _way_in(bind, settings) | {"version": __version__, PURGE_FEATURE: "1"}
-    meta[FEATURES] = ",".join(
-        (
-            SLOW_POLL_FEATURE,
-            RELAY_FEATURE,
-            DRAIN_FEATURE,
-            HANDOVER_FEATURE,
-            LABELS_FEATURE,
-            SIGNALS_FEATURE,
-            SETS_FEATURE,
-            PROMPTS_FEATURE,
-        )
+
+    bound_host, _, bound_port = node.transport.address.rpartition(":")
+    host = host or bound_host.strip("[]")
+    address = join_host_port(host, settings.advertise_mesh_port or bound_port)
+    identity = Identity(settings.name, role, epoch, address, meta=_member_meta(bind, settings))
+    _open_discovery(stack, node, settings, identity, journal)
+
+    local = None if open_local is None else open_local(node)
+    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
+    node.is_whole = True
+
+    if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
+        advertise_changes = functools.partial(_advertise_changes, node, host, settings.join, is_v6=":" in bind)
+        stack.callback(supervised_task("the address watch", advertise_changes).cancel)
+
+    await _open_http(stack, node, settings, bind, host)
+    if is_loopback(bind):
+        warning = asyncio.create_task(_warn_of_other_machines(settings.join))
+        stack.callback(warning.cancel)
+    return node
+
+
+def _with_access_control(
+    open_transport: OpenTransport, node: MeshProcess, settings: NodeSettings, bind: str
+) -> OpenTransport:
+    """Make the transport require the node's cluster key. Without a key, only loopback and ``--insecure`` are
+    allowed."""
+    keyring = node.keyring
+    if keyring is not None:
+        access = ClusterKeys(lambda: keyring.keys, clear_bulk=settings.bulk == "clear")
+        return functools.partial(open_transport, access=access, for_readers=node.handle_reader)
+    if is_loopback(bind):
+        return open_transport
+
+    settings.check_bind(bind)
+    log.warning("--insecure: anyone who can reach %s can read and modify this node's KV cache", settings.bind)
+    return functools.partial(open_transport, insecure=True)
+
+
+def _member_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
+    """The metadata that a node advertises: its host, security, version and features, and an agent's capacity."""
+    features = (
+        SLOW_POLL_FEATURE,
+        RELAY_FEATURE,
+        DRAIN_FEATURE,
+        HANDOVER_FEATURE,
+        LABELS_FEATURE,
+        SIGNALS_FEATURE,
+        SETS_FEATURE,
+        PROMPTS_FEATURE,
     )
-    if isinstance(settings, AgentSettings):
-        meta[DISKS_META] = str(len(settings.disks))
-        if (quotas := parse_quotas(settings.quotas, by_salt=settings.quota_by == "salt")) is not None:
-            meta[QUOTAS_META] = tag_of(f"{settings.quota_by} {sorted(quotas.shares.items())} {quotas.other_share}")[:6]
-            log.info("quotas by %s: %s", settings.quota_by, quotas)
-        if settings.is_cache_node:
-            meta[CACHE_META] = str(settings.memory_bytes + sum(parse_disk(disk)[1] for disk in settings.disks))
-    identity = Identity(settings.name, role, epoch, join_host_port(host, port), meta=meta)
+    meta = host_facts().to_meta() | _security_meta(bind, settings)
+    meta |= {"version": __version__, PURGE_FEATURE: "1", FEATURES: ",".join(features)}
+    if not isinstance(settings, AgentSettings):
+        return meta
+
+    meta[DISKS_META] = str(len(settings.disks))
+    quotas = parse_quotas(settings.quotas, by_salt=settings.quota_by == "salt")
+    if quotas is not None:
+        meta[QUOTAS_META] = tag_of(f"{settings.quota_by} {sorted(quotas.shares.items())} {quotas.other_share}")[:6]
+        log.info("quotas by %s: %s", settings.quota_by, quotas)
+    if settings.is_cache_node:
+        meta[CACHE_META] = str(settings.memory_bytes + sum(parse_disk(disk)[1] for disk in settings.disks))
+    return meta
+
+
+def _open_discovery(
+    stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, identity: Identity, journal: Journal | None
+) -> None:
+    """Give the node its discovery, and keep the names of its peers saved for its next start."""
     peers_file = FormerPeersFile(settings.peers_file)
     node.discovery = Discovery(
         identity,
@@ -236,38 +276,28 @@ async def open_node(
         clock=time.monotonic,
         former_peers=peers_file.names,
     )
+
     stack.push_async_callback(peers_file.save, node.discovery)
     stack.callback(supervised_task("saving the peers' names", lambda: peers_file.keep_saved(node.discovery)).cancel)
 
-    local = None if open_local is None else open_local(node)
-    node.queries = QueryHandler(node.discovery, lambda: node.stats() | stats(), node.transport.call, local)
-    node.is_whole = True
-    if node.gossip is not None and ip_address(bind).is_unspecified and not settings.advertise:
-        watching = supervised_task(
-            "the address watch", lambda: _tell_moves(node, host, settings.join, is_v6=":" in bind)
-        )
-        stack.callback(watching.cancel)
-    await _open_http(stack, node, settings, bind, host, keyring)
-    if is_loopback(bind):
-        warning = asyncio.create_task(_warn_of_other_machines(settings.join))
-        stack.callback(warning.cancel)
-    return node
 
-
-async def _open_http(
-    stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, bind: str, host: str, keyring: Keyring | None
-) -> None:
+async def _open_http(stack: AsyncExitStack, node: MeshProcess, settings: NodeSettings, bind: str, host: str) -> None:
     """Serve HTTP at `bind`, and advertise it at the address `host`."""
-    listening = None if settings.http_port == "off" else listen(bind, settings.http_port)
+    if settings.http_port == "off":
+        return
+    listening = listen(bind, settings.http_port)
     if listening is None:
         return
     stack.callback(listening.close)
+
     from kvmesh.web.api import Api  # imported here because aiohttp takes a quarter of a second
     from kvmesh.web.dynamo.selection import SelectionApi
     from kvmesh.web.health import Health
     from kvmesh.web.server import serve
 
-    guard = Guard(None if keyring is None else lambda: keyring.keys, on_loopback=is_loopback(bind))
+    keyring = node.keyring
+    keys = None if keyring is None else lambda: keyring.keys
+    guard = Guard(keys, on_loopback=is_loopback(bind))
     health = Health(
         node.discovery,
         lambda: supervisor.faults.get(asyncio.get_running_loop()) or node.fault(),
@@ -275,17 +305,22 @@ async def _open_http(
         joins=bool(settings.join),
         is_prepared=lambda: node.is_prepared(),
     )
-    api, port = Api(node.queries, node.discovery), listening.getsockname()[1]
+    api = Api(node.queries, node.discovery)
+    port = listening.getsockname()[1]
     routes = [*health.routes(), *api.routes(), *SelectionApi(node.queries.views.route).routes()]
     stack.push_async_callback(await serve(listening, guard, routes))
-    if settings.http_loopback and bind not in ("0.0.0.0", "127.0.0.1", "::") and (local := listen("127.0.0.1", port)):  # noqa: S104
-        stack.callback(local.close)
-        stack.push_async_callback(await serve(local, guard, routes))
+
+    if settings.http_loopback and bind not in ("0.0.0.0", "127.0.0.1", "::"):  # noqa: S104
+        loopback = listen("127.0.0.1", port)
+        if loopback is not None:
+            stack.callback(loopback.close)
+            stack.push_async_callback(await serve(loopback, guard, routes))
+
     stack.callback(supervised_task("the web UI's history", api.overview.record_history).cancel)
     node.http_address = join_host_port(host, port)
 
 
-async def _tell_moves(node: MeshProcess, told: str, join: Sequence[str], *, is_v6: bool) -> None:
+async def _advertise_changes(node: MeshProcess, advertised: str, join: Sequence[str], *, is_v6: bool) -> None:
     """Advertise the new address whenever this host's address changes."""
 
     def peers() -> list[str]:
@@ -296,10 +331,12 @@ async def _tell_moves(node: MeshProcess, told: str, join: Sequence[str], *, is_v
         log.warning("this host's address has changed: now advertising %s", node.discovery.identity.address)
 
     def reached_at() -> str | None:
-        return None if is_known or node.gossip is None else node.gossip.network.reached_at
+        if is_known or node.gossip is None:
+            return None
+        return node.gossip.network.reached_at
 
     is_known = await asyncio.to_thread(address_towards, join, is_v6=is_v6) is not None
-    await watch_address(told, peers, move, is_v6=is_v6, reached_at=reached_at)
+    await watch_address(advertised, peers, move, is_v6=is_v6, reached_at=reached_at)
 
 
 async def _warn_of_other_machines(join: Sequence[str]) -> None:
@@ -307,10 +344,10 @@ async def _warn_of_other_machines(join: Sequence[str]) -> None:
     for address in join:
         host, port = parse_address(address, flag="--join")
         try:
-            found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError:
             continue  # joining reports that the name is unknown
-        if not any(is_loopback(str(place[0])) for *_, place in found):
+        if not any(is_loopback(str(socket_address[0])) for *_, socket_address in resolved):
             log.warning("--join %s is not a loopback address, and %s", address, LOOPBACK_ONLY)
 
 
@@ -320,13 +357,14 @@ def _advertised_address(bind: str, settings: NodeSettings) -> str:
         log.warning("--advertise is an IPv6 address, but this node listens on IPv4 only: use --bind ::")
     if settings.advertise or not ip_address(bind).is_unspecified:
         return settings.advertise
-    found = advertised_address(settings.join, is_v6=":" in bind)
-    if found is None:
+
+    address = advertised_address(settings.join, is_v6=":" in bind)
+    if address is None:
         raise SettingsError(f"--bind {bind}: this host has no address to advertise to peers; set --advertise")
-    return found
+    return address
 
 
-def _way_in(bind: str, settings: NodeSettings) -> dict[str, str]:
+def _security_meta(bind: str, settings: NodeSettings) -> dict[str, str]:
     """Member metadata that shows weakened security: an unencrypted data plane, or ``--insecure``."""
     if settings.key_file is not None:
         return {"bulk": "clear"} if settings.bulk == "clear" else {}
@@ -335,7 +373,11 @@ def _way_in(bind: str, settings: NodeSettings) -> dict[str, str]:
 
 async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyring: Keyring | None) -> Gossip:
     """Open the gossip listener. Raises `SettingsError` if its port is in use."""
-    key_file = settings.key_file
+
+    def save_keys() -> None:
+        if keyring is not None and settings.key_file is not None:
+            keyring.save(settings.key_file)
+
     network = await open_network(
         bind,
         settings.gossip_port,
@@ -352,7 +394,7 @@ async def _open_gossip(settings: NodeSettings, bind: str, advertise: str, keyrin
         # Members exchange a public key. Nothing is encrypted with it, so its private half is not kept.
         public_key=X25519PrivateKey.generate().public_key().public_bytes_raw(),
         keyring=keyring,
-        save_keys=lambda: keyring.save(key_file) if keyring is not None and key_file is not None else None,
+        save_keys=save_keys,
     )
 
 
@@ -367,10 +409,11 @@ def run_until_signal(main: Callable[[asyncio.Event], Awaitable[None]]) -> None:
         await main(stopping)
         log.info("stopped")
 
-    # Shells and containers often start a process with 1,024 open files. It may raise that itself.
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    # Shells and containers often start a process with a soft limit of 1,024 open files, which it may raise itself.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):  # the kernel's own limit may be lower
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
     # A node makes hundreds of thousands of short-lived objects, hardly ever in cycles, and keeps as many for long. With
     # the default thresholds the collector took a fifth of the time of a fetch of small chunks.
     gc.freeze()

@@ -36,6 +36,7 @@ from kvmesh.store.chunk import Chunk
 from kvmesh.store.spill import WINDOW_SHARE, Spill, SpillPlanner
 from kvmesh.store.store import Store
 from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.tiers.peer_reads import Purpose
 
 MEMBERS_FRESH_S: Final = 1.0
 SCAN_PAUSE_PER_CHUNK_S: Final = 4e-5
@@ -58,13 +59,18 @@ class Spiller:
     ) -> None:
         self.counts: Counter[str] = Counter(spilled=0, unspilled=0)
         """Chunks that cache nodes have taken, and last copies that were evicted before that."""
-        self._store, self._held, self._discovery = store, held, discovery
-        self._call, self._description_of = call, description_of
+        self._store = store
+        self._held = held
+        self._discovery = discovery
+        self._call = call
+        self._description_of = description_of
         self._planner = SpillPlanner(store, self._is_safe, self._has)
+
         self._sizes: dict[str, int] = {}
         """The capacity in bytes of each live cache node."""
         self._skipped_until: dict[str, float] = {}
         self._taken: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        """By recently spilled chunk: its cache node, and until when this entry stands in for the cluster index."""
         self._knows_served: dict[str, tuple[int, int]] = {}
         """By cache node: its epoch, and a hash of the served model names that were last sent to it."""
         self._has_admitted = asyncio.Event()
@@ -72,7 +78,8 @@ class Spiller:
 
     def copy_session(self, node: str, chains: Sequence[Sequence[bytes]]) -> None:
         """Queue the offer of a second copy."""
-        if (member := self._discovery.member(node)) and member.has_feature(SETS_FEATURE) and not self._sessions.full():
+        member = self._discovery.member(node)
+        if member and member.has_feature(SETS_FEATURE) and not self._sessions.full():
             self._sessions.put_nowait((node, chains))
 
     async def copy_sessions(self) -> None:
@@ -82,12 +89,13 @@ class Spiller:
             node, chains = await self._sessions.get()
             for chain in chains:
                 lasting = takewhile(lambda key: key not in table.expiring and key not in table.finished, chain)
-                lacking = [chunk for key in lasting if not self._has(node, key) and (chunk := self._store.get(key))]
+                lacking_keys = (key for key in lasting if not self._has(node, key))
+                lacking = list(filter(None, map(self._store.get, lacking_keys)))
                 if lacking and not await self._spill(Spill(node, lacking), SecondCopyQuery):
                     break
 
     def admitted(self, chunk: Chunk) -> None:
-        """A chunk has come into memory."""
+        """Count a chunk that was admitted to memory, and wake `run`."""
         if self._sizes:
             self._planner.admitted(chunk.size_bytes, time.monotonic())
             self._has_admitted.set()
@@ -99,89 +107,126 @@ class Spiller:
 
     async def run(self) -> None:
         """Offer chunks to cache nodes until this node drains."""
-        look_at = 0.0
+        refresh_at = 0.0
         while not self._store.is_draining:
-            if (now := time.monotonic()) >= look_at:
-                look_at, self._sizes = now + MEMBERS_FRESH_S, self._cache_nodes()
+            now = time.monotonic()
+            if now >= refresh_at:
+                refresh_at = now + MEMBERS_FRESH_S
+                self._sizes = self._cache_nodes()
+
             self._has_admitted.clear()
-            is_idle = not await self._spill_window(look_at)
+            has_spilled = await self._spill_window(refresh_at)
+
+            wake_at = now if has_spilled else refresh_at
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(look_at if is_idle else now):
+                async with asyncio.timeout_at(wake_at):
                     await self._has_admitted.wait()
 
     async def _spill_window(self, until: float) -> bool:
         """Offer the chunks that are next to be evicted. Returns whether a cache node took any."""
         while self._taken and next(iter(self._taken.values()))[1] <= time.monotonic():
             self._taken.popitem(last=False)
-        looked_at, has_offered = self._planner.scan(time.monotonic()) if self._willing() else 0, False
-        while time.monotonic() < until and (spill := self._planner.next(self._willing())) is not None:
-            has_offered |= await self._spill(spill)
-        if not has_offered:
-            await asyncio.sleep(looked_at * SCAN_PAUSE_PER_CHUNK_S)
-        return has_offered
+
+        scanned_chunks = 0
+        if self._willing():
+            scanned_chunks = self._planner.scan(time.monotonic())
+
+        has_spilled = False
+        while time.monotonic() < until:
+            spill = self._planner.next(self._willing())
+            if spill is None:
+                break
+            has_spilled |= await self._spill(spill)
+
+        if not has_spilled:
+            await asyncio.sleep(scanned_chunks * SCAN_PAUSE_PER_CHUNK_S)
+        return has_spilled
 
     async def _spill(self, spill: Spill, kind: type[SpillQuery] = SpillQuery) -> bool:
-        """Offer a chain in small batches, since a hung cache node blocks one from eviction. True if any was taken."""
-        bytes_max, start = min(BATCH_BYTES, WINDOW_SHARE * self._store.capacity_bytes), 0
+        """Offer a chain in small batches, since a hung cache node keeps a batch from being evicted. True if any was
+        taken."""
+        bytes_max = min(BATCH_BYTES, WINDOW_SHARE * self._store.capacity_bytes)
+        start = 0
         while start < len(spill.chunks) and not self._store.is_draining:
             batch: list[Chunk] = []
             for chunk in spill.chunks[start:]:
                 if self._store.get(chunk.key) is not chunk or (batch and not continues(batch, chunk, bytes_max)):
                     break
                 batch.append(chunk)
+
             if not batch or not await self._offer(spill.node, batch, kind):
                 break
             start += len(batch)
         return start > 0
 
     async def _offer(self, node: str, chunks: Sequence[Chunk], kind: type[SpillQuery]) -> bool:
-        """Returns whether all chunks were taken. They cannot be evicted meanwhile, so their labels stay readable."""
-        if (member := self._discovery.member(node)) is None:
+        """Offer one batch. Returns whether all its chunks were taken."""
+        member = self._discovery.member(node)
+        if member is None:
             return False
-        now, first, served = time.monotonic(), chunks[0], tuple(self._held.provenance.served)
-        facts, told = facts_of(self._held, chunks, member), (member.epoch, hash(served))
-        if self._knows_served.get(node) != told:
+
+        facts = facts_of(self._held, chunks, member)
+        served = tuple(self._held.provenance.served)
+        served_version = (member.epoch, hash(served))
+        if self._knows_served.get(node) != served_version:
             facts += map(msgspec.json.encode, served)
+
+        taken = await self._send_offer(member.address, chunks, facts, kind)
+        if kind is SecondCopyQuery:
+            return len(taken) == len(chunks)
+
+        now = time.monotonic()
+        self.counts["spilled"] += len(taken)
+        for chunk in taken:
+            self._taken.pop(chunk.key, None)
+            self._taken[chunk.key] = node, now + INDEX_DELAY_S
+
+        if taken:
+            self._knows_served[node] = served_version
+        elif not chunks[0].doomed:  # a deleted chunk is no fault of the cache node
+            self._skipped_until[node] = now + SKIP_S
+            log.info("the cache node %s took nothing of an offer, so it gets none for %g s", node, SKIP_S)
+        return len(taken) == len(chunks)
+
+    async def _send_offer(
+        self, address: str, chunks: Sequence[Chunk], facts: list[bytes], kind: type[SpillQuery]
+    ) -> Sequence[Chunk]:
+        """Returns the chunks that the peer has taken. None is evicted meanwhile, so their labels stay readable."""
+        now = time.monotonic()
+        first = chunks[0]
         query = kind(
             node=self._discovery.identity.name,
             facts=facts,
-            chunks=[OfferedChunk(bytes(one.key), idle_s=min(max(0.0, now - one.used_s), now)) for one in chunks],
+            chunks=[OfferedChunk(bytes(chunk.key), idle_s=min(max(0.0, now - chunk.used_s), now)) for chunk in chunks],
             parent=bytes(first.parent),
             space_id=first.space_id,
             description=self._description_of(first.space_id),
             chunk_bytes=first.size_bytes,
             within_s=OFFER_S - ANSWER_S,
         )
-        self._held.peer_reads.expect(
-            keys := [one.key for one in chunks], "move" if kind is SpillQuery else "second copy"
-        )
-        for chunk in chunks:
-            self._store.begin_copy(chunk.key)
+
+        keys = [chunk.key for chunk in chunks]
+        purpose: Purpose = "move" if kind is SpillQuery else "second copy"
+        self._held.peer_reads.expect(keys, purpose)
+        for key in keys:
+            self._store.begin_copy(key)
         try:
-            answer = await ask_peer(self._call, member.address, query, AdoptAnswer, OFFER_S)
+            answer = await ask_peer(self._call, address, query, AdoptAnswer, OFFER_S)
         finally:
             self._held.peer_reads.expect(keys, "request")
             for chunk in chunks:
                 self._store.end_copy(chunk)
-        taken, now = chunks[: answer.chunks if answer else 0], time.monotonic()
-        if kind is SecondCopyQuery:
-            return len(taken) == len(chunks)
-        self.counts["spilled"] += len(taken)
-        for chunk in taken:
-            self._taken.pop(chunk.key, None)
-            self._taken[chunk.key] = node, now + INDEX_DELAY_S
-        if taken:
-            self._knows_served[node] = told
-        elif not first.doomed:  # a deleted chunk is no fault of the cache node
-            self._skipped_until[node] = now + SKIP_S
-            log.info("the cache node %s took nothing of an offer, so it gets none for %g s", node, SKIP_S)
-        return len(taken) == len(chunks)
+
+        return [] if answer is None else chunks[: answer.chunks]
 
     def _cache_nodes(self) -> dict[str, int]:
-        alive = (one for one in self._discovery.members() if one.role == "agent" and one.state == "alive")
-        return {one.name: size for one in alive if (size := cache_bytes_of(one.meta))}
+        members = self._discovery.members()
+        agents = (member for member in members if member.role == "agent" and member.state == "alive")
+        sizes = {agent.name: cache_bytes_of(agent.meta) for agent in agents}
+        return {name: size for name, size in sizes.items() if size}
 
     def _willing(self) -> dict[str, int]:
+        """The capacities of the cache nodes that are not skipped after a failed offer."""
         now = time.monotonic()
         return {node: size for node, size in self._sizes.items() if self._skipped_until.get(node, now) <= now}
 
