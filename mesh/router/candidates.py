@@ -10,7 +10,7 @@ from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.home import Home, home_of
-from kvmesh.routing.loads import NO_LOAD, NodeLoad
+from kvmesh.routing.node_load import NO_LOAD, NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of
 from kvmesh.routing.prompt_router import Option, PromptRouter, assumed_load
 from kvmesh.routing.shortlist import Shortlist

@@ -27,7 +27,7 @@ from kvmesh.router.stored_responses import StoredResponses
 from kvmesh.routing.account import SentRequest
 from kvmesh.routing.history import History, PromptHistories
 from kvmesh.routing.home import Home
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, space_for
 from kvmesh.routing.prompt_router import Choice, Option, PromptRouter
 from kvmesh.routing.route import prompt_maker, reason

@@ -26,7 +26,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.self_check import SelfCheck
 from kvmesh.routing.account import SentRequest
 from kvmesh.routing.history import KnownPrompt, PromptHistories
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import KEY_BYTES

@@ -32,7 +32,8 @@ from kvmesh.router.refusal import error_text
 from kvmesh.router.response_reader import FAILED
 from kvmesh.router.tagging import TAG_HEADERS
 from kvmesh.routing import parameters
-from kvmesh.routing.loads import NO_LOAD, NO_REPORT, SERVED_KEPT_S, NodeLoad
+from kvmesh.routing.engine_loads import SERVED_KEPT_S
+from kvmesh.routing.node_load import NO_LOAD, NO_REPORT, NodeLoad
 from kvmesh.routing.sleep import SLEEP_FRESH_S, SleepProbe
 
 CHECK_INTERVAL_S: Final = 5.0

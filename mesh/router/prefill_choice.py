@@ -12,7 +12,7 @@ from kvmesh.router.candidates import Candidates
 from kvmesh.router.engine import Engine
 from kvmesh.router.pool import EnginePool
 from kvmesh.routing.account import SentRequest
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.prompt_router import PromptRouter
 from kvmesh.routing.score import Cost

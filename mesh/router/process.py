@@ -33,7 +33,8 @@ from kvmesh.router.headers import LINE_BYTES_MAX
 from kvmesh.router.learner import KeyLearner
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S, MAP_DELAY_S, common_slowdown
+from kvmesh.routing.loads import LOAD_FRESH_S, LOAD_TIMEOUT_S, MAP_DELAY_S
+from kvmesh.routing.node_load import common_slowdown
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.settings import RouterSettings, install_command, parse_backend
 from kvmesh.transport import open_zmq

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvmesh.routing.gpu_cache import GpuCache
 from kvmesh.routing.interleaving import Interleaving, PrefillAhead, interleaving_of
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate
 

@@ -18,7 +18,7 @@ from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.holders import holders_of
 from kvmesh.routing.home import Home, rendezvous_rank
-from kvmesh.routing.loads import NodeLoad, common_link_bytes_per_s, common_slowdown
+from kvmesh.routing.node_load import NodeLoad, common_link_bytes_per_s, common_slowdown
 from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt

@@ -18,7 +18,8 @@ from kvmesh.protocol import queries
 from kvmesh.protocol.blobs import unpack_keys
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.history import EngineId
-from kvmesh.routing.loads import AgentEndpoints, AgentLoads, NodeLoad
+from kvmesh.routing.loads import AgentEndpoints, AgentLoads
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of, with_set
 from kvmesh.routing.prompt_router import Option, PromptRouter, assumed_load
 from kvmesh.routing.score import Cost

@@ -23,7 +23,8 @@ from kvmesh.router.connections import open_session
 from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.engine import stop_sites
 from tests.support.ports import free_port

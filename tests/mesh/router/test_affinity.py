@@ -13,7 +13,8 @@ from kvmesh.router.decision import EngineSelector
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.statistics import Statistics
-from kvmesh.routing.loads import EngineLoads, NodeLoad, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter

@@ -21,7 +21,7 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router.engine import Attempt
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest
 from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE, range_of

@@ -21,7 +21,7 @@ from kvmesh.router.connections import open_session
 from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import StubEngine

@@ -25,7 +25,7 @@ from kvmesh.router.engine_state import FAILURES_MAX
 from kvmesh.router.gateway import EndpointPicker
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.server import Proxy
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt_router import PromptRouter
 from tests.support.chunks import SPACE
 from tests.support.engine import occupy

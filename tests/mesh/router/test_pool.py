@@ -9,7 +9,7 @@ import pytest
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.router import pool
 from kvmesh.router.pool import EnginePool
-from kvmesh.routing.loads import EngineLoads, ProcessId
+from kvmesh.routing.engine_loads import EngineLoads, ProcessId
 
 
 async def turns(count):

@@ -15,7 +15,7 @@ from kvmesh.router.pool import EnginePool
 from kvmesh.router.prompt_reader import PromptReader
 from kvmesh.router.self_check import SelfCheck
 from kvmesh.routing.history import PromptHistories
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import InferenceRequest
 from tests.support.engine import StubEngine, occupy
 from tests.support.ports import free_port

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from kvmesh.router.pool import EnginePool
 from kvmesh.router.process import open_router
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.settings import RouterSettings
 from kvmesh.transport import CallHandler, ChunkSource, MemoryNetwork, Transport
 from kvmesh.transport.errors import SettingsError

@@ -7,7 +7,7 @@ import pytest
 
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.routing.account import EngineAccount, SentRequest
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate

@@ -9,7 +9,7 @@ from kvmesh.discovery.packing import TIER_BITS
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
 from kvmesh.routing.holders import PIECES_MAX, holders_of
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.prompt_router import Option, PromptRouter
 from tests.support.long_prompts import chains

@@ -12,7 +12,7 @@ from kvmesh.fetch.price import PrefillCost
 from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.routing.account import EngineAccount
 from kvmesh.routing.history import EngineId
-from kvmesh.routing.loads import NodeLoad, RelayedReport
+from kvmesh.routing.node_load import NodeLoad, RelayedReport
 from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.prompt_router import Option, PromptRouter
 from tests.support.chunks import SPACE, chain_of, pair, put

@@ -10,7 +10,7 @@ from kvmesh.cli.entry import main
 from kvmesh.engines.vllm.scheduler.chains import chain_of
 from kvmesh.keys.descriptions import namespace_from_json, namespace_to_json
 from kvmesh.keys.namespace import Namespace
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.order import best_order
 from kvmesh.routing.prompt import InferenceRequest, prompt_of
 from kvmesh.transport.errors import NamespaceError

@@ -12,7 +12,7 @@ from kvmesh.discovery import ClusterMap, Journal, Run
 from kvmesh.disk import OWN_DISK
 from kvmesh.routing.account import EngineAccount, SentRequest
 from kvmesh.routing.history import EngineId
-from kvmesh.routing.loads import NodeLoad
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.node_selector import NodeSelector
 from kvmesh.routing.parameters import DEFAULT, RoutingParameters
 from kvmesh.routing.prompt import ChunkedPrompt

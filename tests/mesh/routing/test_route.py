@@ -15,7 +15,9 @@ from kvmesh.disk import OWN_DISK
 from kvmesh.keys import descriptions
 from kvmesh.protocol import queries
 from kvmesh.routing import loads
-from kvmesh.routing.loads import ENGINES_MAX, QUEUE_KEPT_S, SERVED_KEPT_S, AgentLoads, EngineLoads, NodeLoad, ProcessId
+from kvmesh.routing.engine_loads import ENGINES_MAX, QUEUE_KEPT_S, SERVED_KEPT_S, EngineLoads, ProcessId
+from kvmesh.routing.loads import AgentLoads
+from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.parameters import DEFAULT
 from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import CallerError, ProtocolError, UnreachableError
