@@ -1,8 +1,8 @@
 """A router's account of one engine: how long a new prompt would wait there.
 
 The router knows at once what it has sent itself, but not what other routers and direct clients have. The engine's
-report has all of it, but is up to a second old. So each figure is the router's own, plus what the report had beyond the
-router's own figure at the time of that report. No I/O, no clock.
+report has all of it, but is up to a second old. So each value is the router's own, plus what the report had beyond the
+router's own value at the time of that report. No I/O, no clock.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ENDED_KEPT_S: Final = 5.0
 LATE_SHARE: Final = 0.25
 """A stream without a token has at least this share of its prefill left, however late it is."""
 LATE_STREAMS_MIN: Final = 3
-"""So many late streams show a queue. One alone may wait for its own image or grammar."""
+"""This many late streams indicate a queue. A single one may be waiting for its own image or grammar."""
 DECODE_S_ASSUMED: Final = 2.0
 DECODE_NEW_SHARE: Final = 0.05
 PROMPTS_SHARE: Final = 0.95
@@ -40,47 +40,55 @@ class SentRequest:
     prompt: ChunkedPrompt
     prefill_s: float
     is_stream: bool
-    """The router will see its first token. Otherwise that is assumed to come when it is due."""
+    """The router will see its first token. Otherwise that token is assumed to come when it is due."""
     sent_at: float = 0.0
     due_at: float = 0.0
     begun_at: float = inf
     ended_at: float = inf
-    on_served: Callable[[], object] = bool
-    """Called when it ends, if it has had output."""
+    on_served: Callable[[], object] = lambda: None
+    """Called when the request ends, if it has had output."""
 
     def prefill_left_s(self, now: float) -> float:
-        """The engine's time that it still needs before its first token."""
+        """The prefill time that the request still needs before its first token."""
         if now >= self.begun_at:
             return 0.0
-        return min(max(self.due_at - now, LATE_SHARE * self.prefill_s if self.is_stream else 0.0), self.prefill_s)
+
+        left_s_min = LATE_SHARE * self.prefill_s if self.is_stream else 0.0
+        return min(max(self.due_at - now, left_s_min), self.prefill_s)
 
 
 class EngineAccount:
     """The requests of one engine. `has_cache`: it has a prefix cache of its own, as all but those of `replay` do."""
 
     def __init__(self, *, has_cache: bool = True) -> None:
-        self._has_cache = has_cache
         self.open: dict[SentRequest, None] = {}
-        """This router's, the oldest first."""
+        """This router's open requests, the oldest first."""
+        self.gpu = GpuCache()
+        self._has_cache = has_cache
         self._ended: deque[SentRequest] = deque()
+
         self._load = NodeLoad()
         self._reported: list[SentRequest] = []
         """This router's requests that the last report includes."""
         self._reported_prefill_s = 0.0
-        self._rate, self._slowdown = inf, 0.0
-        self.gpu = GpuCache()
         self._foreign_tokens = 0.0
-        """Of the KV cache, in use by other clients' requests."""
-        self._decode_s, self._decoded = DECODE_S_ASSUMED, 0
+        """The KV cache that other clients' requests occupy."""
+
+        self._rate = inf
+        self._slowdown = 0.0
+        self._decode_s = DECODE_S_ASSUMED
+        """A moving average of the time from a request's first token to its end."""
+        self._decoded = 0
 
     def add(self, request: SentRequest, now: float) -> None:
-        """A request is sent."""
-        request.sent_at, request.due_at = now, now + self._prefill_wait_s(now) + request.prefill_s
+        """Record a request that is sent."""
+        request.due_at = now + self._prefill_wait_s(now) + request.prefill_s
+        request.sent_at = now
         self.open[request] = None
         self._add_to_gpu(request.prompt)
 
     def replace_prompt(self, request: SentRequest, prompt: ChunkedPrompt) -> None:
-        """The engine has reported the true keys of a request, which may have ended."""
+        """Replace a request's expected keys by those that the engine has reported. The request may have ended."""
         if request not in self.open:
             self.add_cached(prompt)
             return
@@ -90,57 +98,68 @@ class EngineAccount:
         request.prompt = prompt
 
     def add_cached(self, prompt: ChunkedPrompt) -> None:
-        """The engine has just served this prompt, perhaps for another router."""
+        """Record that the engine has just served this prompt, perhaps for another router."""
         self._add_to_gpu(prompt)
         self.gpu.end(prompt, is_cached=True)
 
     def end(self, request: SentRequest, now: float) -> None:
-        """A request has ended in any way."""
+        """Record the end of a request, successful or not."""
         del self.open[request]
         request.ended_at = now
         self.gpu.end(request.prompt, is_cached=self._has_cache and request.begun_at <= now)
+
         self._ended.append(request)
         while self._ended[0].ended_at < now - ENDED_KEPT_S:
             self._ended.popleft()
+
         if request.begun_at <= now:
-            decode_s = max(now - (request.begun_at if request.is_stream else request.due_at), 0.0)
+            first_token_at = request.begun_at if request.is_stream else request.due_at
+            decode_s = max(now - first_token_at, 0.0)
             request.on_served()
             self._decoded += 1
             self._decode_s += max(DECODE_NEW_SHARE, 1 / self._decoded) * (decode_s - self._decode_s)
 
     def end_overdue(self, now: float) -> None:
-        """For a caller that sees no responses: a request counts as served once its first token was due."""
-        for request in [one for one in self.open if one.due_at <= now]:
+        """End the requests whose first token was due, as if served. This is for a caller that sees no responses."""
+        for request in [sent for sent in self.open if sent.due_at <= now]:
             request.begun_at = request.due_at
             self.end(request, request.due_at)
 
     def correct(self, load: NodeLoad, prefill_tokens_per_s: float, slowdown: float = 0.0) -> None:
-        """Take the engine's latest report, and its `PrefillCost`. Call this before reading a figure."""
-        self._rate, self._slowdown = prefill_tokens_per_s, slowdown
-        if load is not self._load:
-            self._load, at = load, load.reported_at
-            self._reported = [one for one in (*self._ended, *self.open) if one.sent_at <= at < one.ended_at]
-            self._reported_prefill_s = sum(one.prefill_left_s(at) for one in self._reported)
-            used_tokens = (load.report.blocks - load.report.free_blocks) * load.report.block_tokens
-            self._foreign_tokens = max(used_tokens, 0) * self._foreign_requests / max(load.open_requests, 1)
+        """Apply the engine's latest report, and its `PrefillCost`. Call this before reading an estimate."""
+        self._rate = prefill_tokens_per_s
+        self._slowdown = slowdown
+        if load is self._load:
+            return
+
+        self._load = load
+        reported_at = load.reported_at
+        self._reported = [sent for sent in (*self._ended, *self.open) if sent.sent_at <= reported_at < sent.ended_at]
+        self._reported_prefill_s = sum(sent.prefill_left_s(reported_at) for sent in self._reported)
+
+        used_tokens = (load.report.blocks - load.report.free_blocks) * load.report.block_tokens
+        self._foreign_tokens = max(used_tokens, 0) * self._foreign_requests / max(load.open_requests, 1)
 
     @property
     def requests(self) -> float:
-        """The open requests of all clients, for each rank."""
+        """The open requests of all clients, per rank."""
         return len(self.open) / self._load.ranks + self._foreign_requests
 
     def wait_s(self, now: float, prompt: ChunkedPrompt | None = None) -> float:
-        """Until the engine would begin to prefill one more prompt."""
+        """The time until the engine would begin to prefill one more prompt."""
         block_wait_s = 0.0 if prompt is None else self._block_wait_s(prompt)
         return max(self._prefill_wait_s(now) + block_wait_s, self._slot_wait_s(now))
 
     def awaits(self, key: bytes) -> bool:
         """Whether only requests without output have this chunk, so that it may not be computed yet."""
-        has_output = [one.begun_at < inf for one in self.open if key in one.prompt.keys] if key in self.gpu.used else []
+        if key not in self.gpu.used:
+            return False
+
+        has_output = [request.begun_at < inf for request in self.open if key in request.prompt.keys]
         return bool(has_output) and not any(has_output)
 
     def candidate(self, node: str, prompt: ChunkedPrompt, now: float) -> Candidate:
-        """The engine as `NodeSelector` takes it."""
+        """The engine as a candidate for `NodeSelector`."""
         cached_chunks = self.gpu.cached_chunks(prompt.keys)
         return Candidate(
             node,
@@ -155,7 +174,8 @@ class EngineAccount:
         )
 
     def _interleaving(self, prompt: ChunkedPrompt, now: float) -> Interleaving | None:
-        """None also if the prompt would wait for a slot or for blocks: the prefills ahead may be what holds them."""
+        """The delay by sliced prefills. None also if the prompt would wait for a slot or for blocks: the prefills ahead
+        may be what holds them."""
         report = self._load.report
         if not report.prefill_slice_tokens or self._load.ranks > 1:
             return None
@@ -180,14 +200,20 @@ class EngineAccount:
 
     @property
     def _cache_tokens(self) -> float:
-        """0 if unknown."""
+        """The capacity of the engine's KV cache for prompts; 0 if unknown."""
         report = self._load.report
         return min(PROMPTS_SHARE * report.blocks * report.block_tokens * self._load.ranks, CACHE_TOKENS_MAX)
 
     def _block_wait_s(self, prompt: ChunkedPrompt) -> float:
-        """Until enough requests have ended for the prompt to fit. A full cache turns over once in a response's time."""
-        used, capacity = self.gpu.used_tokens + self._foreign_tokens, self._cache_tokens
-        if not capacity or not used or (excess := used + self.gpu.needed_tokens(prompt) - capacity) <= 0:
+        """The time until enough requests have ended for the prompt to fit. A full cache turns over once in a response's
+        time."""
+        used = self.gpu.used_tokens + self._foreign_tokens
+        capacity = self._cache_tokens
+        if not capacity or not used:
+            return 0.0
+
+        excess = used + self.gpu.needed_tokens(prompt) - capacity
+        if excess <= 0:
             return 0.0
         return self._decode_s * (excess + used / max(self.requests, 1) / 2) / capacity
 
@@ -196,18 +222,21 @@ class EngineAccount:
         return max(self._load.open_requests - len(self._reported) / self._load.ranks, 0.0)
 
     def _prefill_wait_s(self, now: float) -> float:
-        own_s = sum(one.prefill_left_s(now) for one in self.open if one.begun_at > now) / self._load.ranks
+        own_s = sum(sent.prefill_left_s(now) for sent in self.open if sent.begun_at > now) / self._load.ranks
         is_all_ours = self._reported_prefill_s and not self._foreign_requests
-        if is_all_ours and all(one.begun_at <= now for one in self._reported):
+        if is_all_ours and all(sent.begun_at <= now for sent in self._reported):
             return own_s  # whatever else the report had, it belonged to requests that have begun since
+
         reported_s = self._load.queue_work(self._slowdown) / self._rate
         return own_s + max(reported_s - self._reported_prefill_s / self._load.ranks, 0.0)
 
     def _slot_wait_s(self, now: float) -> float:
         report = self._load.report
         if not report.slots:
-            late = [now - one.due_at for one in self.open if one.is_stream and one.begun_at > now]
+            late = [now - sent.due_at for sent in self.open if sent.is_stream and sent.begun_at > now]
             return late[LATE_STREAMS_MIN - 1] if len(late) >= LATE_STREAMS_MIN else 0.0
-        if (ahead := self.requests - report.slots + 1) <= 0:
+
+        ahead = self.requests - report.slots + 1
+        if ahead <= 0:
             return 0.0
         return max(report.oldest_wait_s, self._decode_s * ahead / report.slots)

@@ -19,7 +19,7 @@ from kvmesh.routing.memory_pressure import MemoryPressure
 from kvmesh.routing.node_load import NO_REPORT, EngineStatus, NodeLoad, RelayedReport
 
 ENGINES_MAX: Final = 64
-"""Processes whose load an agent remembers: those with the newest reports."""
+"""How many processes an agent tracks. It keeps those with the newest reports."""
 QUEUE_KEPT_S: Final = 10.0
 """An engine that has not reported its queue for this time has most likely ended."""
 RATE_KEPT_S: Final = 600.0
@@ -36,13 +36,13 @@ class ProcessId(NamedTuple):
 
     pid: int
     token: str = ""
-    """Random. Older clients send none."""
+    """A random identifier. Older clients send none."""
     url: str = ""
     """Tells the load reports of older clients apart."""
 
 
 def valid_rate(rate: float | None) -> float | None:
-    """A client's prefill rate, if it is one."""
+    """A client's prefill rate; None unless it is positive and finite."""
     return rate if rate and 0 < rate < math.inf else None  # NaN is neither
 
 
@@ -66,7 +66,7 @@ class _Process:
     report_at: float = -math.inf
     namespaces: NamespaceSet | None = None
     has_ended: bool = False
-    """It has no connection any more."""
+    """The process has closed its last connection."""
 
     def has_queue(self, now: float) -> bool:
         return now - self.queue_at < QUEUE_KEPT_S
@@ -77,10 +77,10 @@ class EngineLoads:
 
     def __init__(self, urls: tuple[str, ...] = ()) -> None:
         self.urls = urls
-        """The URLs at which they take requests (``--engine``)."""
+        """The URLs at which the engines take requests (``--engine``)."""
         self.pressure = MemoryPressure()
         self._processes: dict[ProcessId, _Process] = {}
-        """The one with the newest report comes last."""
+        """The process with the newest report comes last."""
 
     def tell(
         self,
@@ -99,38 +99,49 @@ class EngineLoads:
     ) -> None:
         """Record a report of the process `engine`: its running and waiting tokens, its prefill rate, its models, or
         where it takes requests. None: not in this report. `serves_all`, `role`: see `Mesh.tell_load`."""
-        if queue_tokens is None and not (rate or serves or url or role or namespaces or report):
+        if queue_tokens is None and not any((rate, serves, url, role, namespaces, report)):
             return
         if queue_tokens is not None and read_report(report) is None:
             report = msgspec.json.encode(EngineReport(int(queue_tokens), open_requests))
 
-        process = self._newest(engine if engine.token else engine._replace(url=url))
+        process = self._newest(engine, url)
         process.namespaces = namespaces or process.namespaces
         if queue_tokens is not None:
-            process.queue_tokens, process.open_requests, process.queue_at = queue_tokens, open_requests, now
+            process.queue_tokens = queue_tokens
+            process.open_requests = open_requests
+            process.queue_at = now
         if rate is not None:
-            process.rate, process.rate_at = rate, now
+            process.rate = rate
+            process.rate_at = now
         if serves:
-            process.serves, process.serves_all, process.serves_at = serves, serves_all, now
+            process.serves = serves
+            process.serves_all = serves_all
+            process.serves_at = now
         if url:
-            process.url, process.url_at = url, now
+            process.url = url
+            process.url_at = now
         if role is not None:
-            process.role, process.role_at = role, now
+            process.role = role
+            process.role_at = now
         if report:
-            process.report, process.report_at = report, now
+            process.report = report
+            process.report_at = now
 
-    def _newest(self, engine: ProcessId) -> _Process:
+    def _newest(self, engine: ProcessId, url: str) -> _Process:
         """The record of a process that reports. A full table forgets clients that serve no model first."""
+        if not engine.token:
+            engine = engine._replace(url=url)
+
         process = self._processes.pop(engine, None) or _Process()
         process.has_ended = False
         if len(self._processes) >= ENGINES_MAX:
-            del self._processes[min(self._processes, key=lambda one: bool(self._processes[one].serves))]
+            del self._processes[min(self._processes, key=lambda name: bool(self._processes[name].serves))]
 
         self._processes[engine] = process
         return process
 
     def tell_rate(self, engine: ProcessId, now: float, rate: float | None) -> float | None:
-        """Record the prefill rate that comes with a call, which may be any number. Returns it if it is one."""
+        """Record the prefill rate that comes with a call, which may be any number. Returns the rate if it is valid."""
         rate = valid_rate(rate)
         self.tell(engine, now, rate=rate)
         return rate
@@ -147,11 +158,13 @@ class EngineLoads:
         processes = self._processes.values()
         default_url = self._default_url(now)
         reports = tuple(
-            RelayedReport(one.url or default_url, max(now - one.report_at, 0.0), msgspec.Raw(one.report))
-            for one in processes
-            if one.report and now - one.report_at < QUEUE_KEPT_S
+            RelayedReport(process.url or default_url, max(now - process.report_at, 0.0), msgspec.Raw(process.report))
+            for process in processes
+            if process.report and now - process.report_at < QUEUE_KEPT_S
         )
-        sets = {one.namespaces: None for one in reversed(processes) if one.namespaces and not one.has_ended}
+        sets = {
+            process.namespaces: None for process in reversed(processes) if process.namespaces and not process.has_ended
+        }
 
         return msgspec.structs.replace(
             _mean_load(processes, now),
@@ -178,13 +191,15 @@ class EngineLoads:
 
     def serves(self, now: float) -> dict[str, str]:
         """The namespaces of all models, as JSON, by the models' names in requests."""
-        ended = [one.serves for one in self._serving(now) if one.has_ended]  # they may come back
+        ended = [process.serves for process in self._serving(now) if process.has_ended]  # they may come back
         return {name: space for served in (*ended, *self.served(now)) for name, space in served.items()}
 
     def served(self, now: float) -> list[dict[str, str]]:
-        """The same for each engine, first its own model, then adapters: of those that run, if there are any."""
+        """The namespaces of each engine by model name: first its base model, then its LoRA adapters. Engines that have
+        ended count only if none is running."""
         serving = self._serving(now)
-        return [one.serves for one in serving if not one.has_ended] or [one.serves for one in serving]
+        running = [process for process in serving if not process.has_ended]
+        return [process.serves for process in running or serving]
 
     def served_at(self, url: str, is_loopback: bool, now: float) -> dict[str, str]:
         """The namespaces of the engine at `url`, by model name, where they certainly have all of its chunks.
@@ -192,74 +207,91 @@ class EngineLoads:
         An engine that reports no URL may be the one at ``--engine``, or without that flag at any loopback URL. Then all
         engines that serve a name must agree on its namespace.
         """
-        running = [one for one in self._serving(now) if not one.has_ended]
-        possible = rivals = [one for one in running if one.url.rstrip("/").removesuffix("/v1") == url]
-        if not possible and (url in self.urls if self.urls else is_loopback):
-            possible, rivals = [one for one in running if not one.url], running
+        running = [process for process in self._serving(now) if not process.has_ended]
+        possible = [process for process in running if process.url.rstrip("/").removesuffix("/v1") == url]
+        rivals = possible
+
+        may_be_unreported = url in self.urls if self.urls else is_loopback
+        if not possible and may_be_unreported:
+            possible = [process for process in running if not process.url]
+            rivals = running
 
         return {
             name: space
             for process in possible
             for name, space in process.serves.items()
-            if all(one.serves[name] == space and one.serves_all for one in rivals if name in one.serves)
+            if all(rival.serves[name] == space and rival.serves_all for rival in rivals if name in rival.serves)
         }
 
     def _serving(self, now: float) -> list[_Process]:
-        return [one for one in self._processes.values() if now - one.serves_at < SERVED_KEPT_S]
+        return [process for process in self._processes.values() if now - process.serves_at < SERVED_KEPT_S]
 
     def _fresh_urls(self, now: float) -> list[str]:
-        return [one.url for one in self._processes.values() if now - one.url_at < QUEUE_KEPT_S]
+        return [process.url for process in self._processes.values() if now - process.url_at < QUEUE_KEPT_S]
 
     def _default_url(self, now: float) -> str:
         """The ``--engine`` of processes that report no URL. Empty unless exactly one is left for them, and they all
         serve one model: otherwise some belong to another server."""
-        told = self._fresh_urls(now)
-        untold = [url for url in self.urls if url not in told]
-        running = [one for one in self._serving(now) if not (one.url or one.has_ended)]
-        models = {next(iter(one.serves)) for one in running}
-        return untold[0] if len(untold) == 1 and len(models) <= 1 else ""
+        reported_urls = self._fresh_urls(now)
+        unclaimed_urls = [url for url in self.urls if url not in reported_urls]
+        without_url = [process for process in self._serving(now) if not (process.url or process.has_ended)]
+        models = {next(iter(process.serves)) for process in without_url}
+        if len(unclaimed_urls) == 1 and len(models) <= 1:
+            return unclaimed_urls[0]
+        return ""
 
     def _roles(self, now: float) -> dict[str, str]:
-        """See `NodeLoad.roles`. A router cannot tell apart the processes at one URL."""
+        """The value of `NodeLoad.roles`. A router cannot tell apart the processes at one URL."""
         roles: dict[str, str] = {}
-        for one in self._processes.values():
-            if now - one.role_at < QUEUE_KEPT_S and not one.has_ended:
-                roles[one.url] = one.role if roles.get(one.url, one.role) == one.role else "both"
-        return roles if set(roles.values()) - {"both"} else {}
+        for process in self._processes.values():
+            if now - process.role_at < QUEUE_KEPT_S and not process.has_ended:
+                agrees = roles.get(process.url, process.role) == process.role
+                roles[process.url] = process.role if agrees else "both"
+
+        if all(role == "both" for role in roles.values()):
+            return {}
+        return roles
 
     def _statuses(self, now: float, default_url: str) -> tuple[EngineStatus, ...]:
-        """One for each URL. A running process replaces one that has ended."""
+        """The status of the engine at each URL. A running process replaces one that has ended."""
         serving = self._serving(now)
-        running_models = {model for one in serving if not one.has_ended for model in one.serves}
+        running_models = {model for process in serving if not process.has_ended for model in process.serves}
 
-        found: dict[str, EngineStatus] = {}
-        for process in sorted(serving, key=lambda one: not one.has_ended):
-            url, model = process.url or default_url, next(iter(process.serves))
-            age_s = now - (process.report_at if process.report else process.serves_at)
+        statuses: dict[str, EngineStatus] = {}
+        for process in sorted(serving, key=lambda process: not process.has_ended):
+            url = process.url or default_url
+            model = next(iter(process.serves))
+            reported_at = process.report_at if process.report else process.serves_at
+            age_s = now - reported_at
             if not process.has_ended:
-                found[url or model] = EngineStatus(url, model, _state_of(read_report(process.report), age_s))
+                statuses[url or model] = EngineStatus(url, model, _state_of(read_report(process.report), age_s))
             elif age_s < REPLACED_S or model not in running_models or url in self.urls:
-                found[url or model] = EngineStatus(url, model, "down")
+                statuses[url or model] = EngineStatus(url, model, "down")
 
-        named = self.urls if all(engine.url for engine in found.values()) else ()
-        return (*found.values(), *(EngineStatus(url, "", "absent") for url in named if url not in found))
+        return (*statuses.values(), *self._absent(statuses))
+
+    def _absent(self, statuses: Mapping[str, EngineStatus]) -> list[EngineStatus]:
+        """The engines that ``--engine`` names and that have not reported. One without a URL may be any of them."""
+        if not all(engine.url for engine in statuses.values()):
+            return []
+        return [EngineStatus(url, "", "absent") for url in self.urls if url not in statuses]
 
     def _by_engine(self, now: float) -> dict[str, NodeLoad]:
-        """The ranks of a data-parallel server are processes with one URL."""
+        """The value of `NodeLoad.by_engine`. The ranks of a data-parallel server are processes with one URL."""
         ranks: dict[str, list[_Process]] = {}
         for process in self._processes.values():
             if process.has_queue(now) and not process.has_ended:
                 ranks.setdefault(process.url, []).append(process)
 
         return {
-            url: msgspec.structs.replace(_mean_load(own, now), serves=own[-1].serves)
-            for url, own in ranks.items()
+            url: msgspec.structs.replace(_mean_load(processes, now), serves=processes[-1].serves)
+            for url, processes in ranks.items()
             if url and len(ranks) > 1
         }
 
 
 def _state_of(report: EngineReport | None, age_s: float) -> str:
-    """Of a running process. See `EngineStatus.state`."""
+    """The `EngineStatus.state` of a running process."""
     report = report or NO_REPORT
     if report.since_step_s is not None and report.since_step_s + age_s > STALLED_S:
         return "stalled"
@@ -267,11 +299,16 @@ def _state_of(report: EngineReport | None, age_s: float) -> str:
 
 
 def _mean_load(processes: Collection[_Process], now: float) -> NodeLoad:
-    queues = [one for one in processes if one.has_queue(now)]
-    rates = [one.rate for one in processes if now - one.rate_at < RATE_KEPT_S]
+    rates = [process.rate for process in processes if now - process.rate_at < RATE_KEPT_S]
+    rate = fmean(rates) if rates else None
+
+    with_queue = [process for process in processes if process.has_queue(now)]
+    if not with_queue:
+        return NodeLoad(prefill_tokens_per_s=rate)
+
     return NodeLoad(
-        queue_tokens=fmean(one.queue_tokens for one in queues) if queues else None,
-        prefill_tokens_per_s=fmean(rates) if rates else None,
-        open_requests=round(fmean(one.open_requests for one in queues)) if queues else 0,
-        ranks=max(len(queues), 1),
+        queue_tokens=fmean(process.queue_tokens for process in with_queue),
+        prefill_tokens_per_s=rate,
+        open_requests=round(fmean(process.open_requests for process in with_queue)),
+        ranks=len(with_queue),
     )

@@ -14,30 +14,31 @@ from kvmesh.routing.prompt import ChunkedPrompt
 
 
 class GpuCache:
-    """Knows only this router's requests. No I/O."""
+    """The chunks in one engine's GPU cache, judged by this router's requests alone. No I/O."""
 
     def __init__(self) -> None:
         self.used_tokens = 0
-        """Of the open requests' prompts. A shared prefix counts once."""
+        """The tokens of the open requests' prompts. A shared prefix counts once."""
         self.used: Counter[bytes] = Counter()
-        """By chunk: the open requests that have it."""
+        """The number of open requests that use each chunk."""
         self._unused: OrderedDict[bytes, None] = OrderedDict()
-        """In the order of eviction."""
+        """The cached chunks that no open request uses, in the order of eviction."""
 
     def __contains__(self, key: bytes) -> bool:
         return key in self.used or key in self._unused
 
     def add(self, prompt: ChunkedPrompt, capacity_tokens: float) -> None:
-        """A request begins."""
+        """Add the prompt of a request that begins, and evict what does not fit."""
         self.used_tokens += self.needed_tokens(prompt)
         self.used.update(prompt.keys)
         for key in prompt.keys:
             self._unused.pop(key, None)
+
         while self._unused and self.used_tokens + len(self._unused) * prompt.chunk_tokens > capacity_tokens:
             self._unused.popitem(last=False)
 
     def end(self, prompt: ChunkedPrompt, *, is_cached: bool) -> None:
-        """A request ends. As in vLLM, the end of its prompt is evicted first."""
+        """Release the prompt of a request that ends. As in vLLM, the end of its prompt is evicted first."""
         for key in reversed(prompt.keys):
             if users := self.used.pop(key) - 1:
                 self.used[key] = users
@@ -46,7 +47,7 @@ class GpuCache:
         self.used_tokens -= self.needed_tokens(prompt)
 
     def clear(self) -> None:
-        """The engine may have restarted."""
+        """Forget the unused chunks, since the engine may have restarted."""
         self._unused.clear()
 
     def needed_tokens(self, prompt: ChunkedPrompt) -> int:

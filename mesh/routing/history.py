@@ -1,7 +1,7 @@
 """A router's table of earlier prompts: their chunk keys, and the engines that have served them.
 
 A request is matched by the hashes of its prefixes (`kvmesh.prompts.hashes`), so a later turn needs no tokenizer. An
-entry comes about in one of two ways:
+entry is created in one of two ways:
 
 - This router sends a request. The entry is provisional: it has the keys that the router expected, from a tokenizer or
   from the previous turn. The engine's report replaces them (`report`). If none comes, they stay.
@@ -32,7 +32,7 @@ PREFIX_SPACING: Final = 1.35
 """An entry is also found by some of its prefixes. Their distances from its end grow by this factor."""
 NAMESPACES_MAX: Final = 4
 HOLDERS_MAX: Final = 2
-"""Those of a disaggregated request: its decode and its prefill node."""
+"""A disaggregated request has two holders: its decode node and its prefill node."""
 _ENTRY_BYTES: Final = 700
 _PREFIX_BYTES: Final = 120
 
@@ -52,48 +52,50 @@ class KnownPrompt:
     tag: bytes
     tokens: int
     engine: EngineId
-    """The last one that has served it."""
+    """The last engine that has served the prompt."""
     chains: dict[bytes, bytes] = field(default_factory=dict)
-    """Packed keys, by the id of their namespace: the first of each engine. They may cover only a prefix."""
+    """Packed keys, by the id of their namespace, for the first namespace of each engine. They may cover only a
+    prefix."""
     is_reported: bool = False
     """An engine has confirmed `tokens` and the keys in its namespace."""
     holders: tuple[str, ...] = ()
     """The nodes whose agents have its report, or will get it."""
     foreign_at: float = -inf
-    """When `engine` got it from another router, unless this router has taken that into account."""
+    """When `engine` got the prompt from another router; -inf once this router has accounted for that."""
     size_bytes: int = 0
     prefixes: tuple[bytes, ...] = ()
-    """The hashes by which prompts find it that share only a part of it."""
+    """The prefix hashes under which requests that share only a part of the prompt find it."""
 
 
 class History(NamedTuple):
-    """What earlier prompts tell of a request."""
+    """How a request relates to earlier prompts."""
 
     hashes: PromptHashes
     tokens: int
-    """Its estimated length."""
+    """The request's estimated length."""
     latest: KnownPrompt | None = None
-    """The prompt with which it shares most."""
+    """The earlier prompt with the longest shared prefix."""
     is_continued: bool = False
-    """All of `latest` is a prefix of it."""
+    """All of `latest` is a prefix of the request."""
     is_known: bool = False
-    """It shares enough with `latest` to be routed without a tokenizer."""
+    """The request shares enough with `latest` to be routed without a tokenizer."""
     engine: EngineId | None = None
     """The engine of its conversation, if that is known."""
     served_tokens: int = 0
-    """The prefix that the engine of its conversation has had."""
+    """The length of the prefix that the conversation's engine has served."""
     keyed: KnownPrompt | None = None
-    """The prompt with which it shares most, of those that have keys."""
+    """Like `latest`, but among the prompts that have keys."""
     shared_tokens: int = 0
-    """The tokens that it shares with `keyed`."""
+    """The tokens that the request shares with `keyed`."""
     is_keyed_whole: bool = False
-    """All of `keyed` is a prefix of it."""
+    """All of `keyed` is a prefix of the request."""
 
     @property
     def previous_tag(self) -> bytes:
-        """See `PromptTag.previous`."""
+        """The value of `PromptTag.previous`."""
         if self.latest is not None and self.is_continued:
             return self.latest.tag
+
         is_first_turn = bool(self.hashes.conversation) and not self.hashes.answered_bytes
         return self.hashes.tag if is_first_turn else b""
 
@@ -105,7 +107,8 @@ class _Match(NamedTuple):
 
     @property
     def tokens_per_byte(self) -> float:
-        return self.prompt.tokens / max(self.size_bytes if self.is_whole else self.prompt.size_bytes, 1)
+        prompt_bytes = self.size_bytes if self.is_whole else self.prompt.size_bytes
+        return self.prompt.tokens / max(prompt_bytes, 1)
 
     @property
     def tokens(self) -> int:
@@ -113,7 +116,7 @@ class _Match(NamedTuple):
 
 
 class PromptHistories:
-    """The table."""
+    """The earlier prompts that one router knows, by tag and by prefix."""
 
     def __init__(self) -> None:
         self._table = TurnTable[KnownPrompt](TABLE_BYTES_MAX, self._drop_prefixes)
@@ -124,7 +127,7 @@ class PromptHistories:
         return self._table.get(tag)
 
     def history_of(self, hashes: PromptHashes) -> History:
-        """Match a request."""
+        """Match a request against the earlier prompts."""
         latest, keyed = self._matches(hashes)
         if latest is None:
             tokens = hashes.size_bytes // CHARS_PER_TOKEN
@@ -134,9 +137,12 @@ class PromptHistories:
         tokens_per_byte = latest.tokens_per_byte if is_known else 1 / CHARS_PER_TOKEN
         is_same_conversation = is_known and latest.size_bytes >= hashes.opening_bytes
 
-        served_bytes = hashes.answered_bytes
-        if is_same_conversation:  # other routers may have sent the turns since `latest`
-            served_bytes = max(latest.size_bytes, hashes.answered_bytes if latest.is_whole else 0)
+        if not is_same_conversation:
+            served_bytes = hashes.answered_bytes
+        elif latest.is_whole:  # other routers may have sent the turns since `latest`
+            served_bytes = max(latest.size_bytes, hashes.answered_bytes)
+        else:
+            served_bytes = latest.size_bytes
 
         return History(
             hashes,
@@ -154,12 +160,14 @@ class PromptHistories:
     def sent(
         self, history: History, tokens: int, chains: dict[bytes, bytes], engine: EngineId, holders: tuple[str, ...]
     ) -> KnownPrompt:
-        """A request of about `tokens` tokens goes to `engine`. `chains`: its expected keys. `holders`: the nodes that
-        will get a report of it."""
+        """Record that a request of about `tokens` tokens goes to `engine`. `chains`: its expected keys. `holders`: the
+        nodes that will get a report of it."""
         hashes = history.hashes
         prompt = self._table.get(hashes.tag) or KnownPrompt(hashes.tag, tokens, engine)
         if not prompt.is_reported:
-            inherited = history.keyed.chains if history.keyed is not None and history.is_keyed_whole else {}
+            inherited: dict[bytes, bytes] = {}
+            if history.keyed is not None and history.is_keyed_whole:
+                inherited = history.keyed.chains
             prompt.tokens = tokens
             prompt.chains = _newest(inherited, chains)
 
@@ -167,14 +175,14 @@ class PromptHistories:
         prompt.foreign_at = -inf
         prompt.holders = _joined(holders, prompt.holders)
         prompt.size_bytes = hashes.size_bytes
-        prompt.prefixes = _some_prefixes(hashes)
+        prompt.prefixes = _indexed_prefixes(hashes)
         self._by_prefix.update(dict.fromkeys(prompt.prefixes, prompt))
 
         self._put(prompt, history.previous_tag)
         return prompt
 
     def listed(self, node: str, listed: ListedPrompt, now: float) -> KnownPrompt:
-        """The agent `node` has a report."""
+        """Record that the agent `node` has listed a prompt."""
         engine = EngineId(node, listed.url, listed.rank)
         prompt = self._table.get(listed.tag)
         if prompt is None:
@@ -188,7 +196,7 @@ class PromptHistories:
         return prompt
 
     def report(self, node: str, listed: ListedPrompt, chains: dict[bytes, bytes], now: float) -> None:
-        """The agent `node` has sent the true keys of a prompt."""
+        """Record the true keys of a prompt, which the agent `node` has sent."""
         prompt = self.listed(node, listed, now)
         prompt.tokens = listed.tokens
         prompt.chains = _newest(prompt.chains, chains)
@@ -196,14 +204,15 @@ class PromptHistories:
         self._put(prompt)
 
     def stats(self) -> dict[str, int]:
-        """For *stats*."""
+        """The size of the table, for *stats*."""
         return {"prompts": len(self._table), "bytes": self._table.size_bytes}
 
     def _matches(self, hashes: PromptHashes) -> tuple[_Match | None, _Match | None]:
         """The longest match, and the longest one with keys."""
         latest = None
         for prefix, size_bytes in zip(reversed(hashes.prefixes), reversed(hashes.prefix_bytes), strict=True):
-            whole, part = self._table.get(prefix), self._by_prefix.get(prefix)
+            whole = self._table.get(prefix)
+            part = self._by_prefix.get(prefix)
             for prompt in filter(None, (whole, part)):
                 match = _Match(prompt, size_bytes, is_whole=prompt is whole)
                 latest = latest or match
@@ -221,8 +230,9 @@ class PromptHistories:
                 del self._by_prefix[prefix]
 
 
-def _some_prefixes(hashes: PromptHashes) -> tuple[bytes, ...]:
-    """Dense near the end, where a prompt with another question or a regenerated answer leaves this one."""
+def _indexed_prefixes(hashes: PromptHashes) -> tuple[bytes, ...]:
+    """The prefixes under which a prompt is indexed. They are dense near its end, where a prompt with another question
+    or a regenerated response diverges from it."""
     chosen = []
     distance = 1
     while distance < len(hashes.prefixes):

@@ -13,17 +13,19 @@ from typing import Final
 from kvmesh.discovery import ClusterMap, Run
 
 PIECES_MAX: Final = 8
-"""The pieces of a prompt that are followed. Each costs a search in the index."""
+"""How many pieces of a prompt are followed. Each costs a search in the index."""
 
 
 def holders_of(cluster: ClusterMap, keys: Sequence[bytes], *, in_gpu: bool = False) -> list[Run]:
     """For each node, its part of the longest prefix that the cluster has, as if that part came first. A gap is thus
-    priced like a missing end. `in_gpu`: see `ClusterMap.runs`."""
+    costed like a missing end. `in_gpu`: see `ClusterMap.runs`."""
     runs = cluster.runs(keys, in_gpu=in_gpu)
     end = _longest(runs)
 
     for _ in range(PIECES_MAX - 1):
-        later = cluster.runs(keys, start=end, in_gpu=in_gpu) if 0 < end < len(keys) else []
+        if not 0 < end < len(keys):
+            break
+        later = cluster.runs(keys, start=end, in_gpu=in_gpu)
         if not later:
             break
 
@@ -44,6 +46,9 @@ def _joined(first: Run | None, second: Run) -> Run:
 
     chunks = first.run_chunks + second.run_chunks
     size_bytes = first.size_bytes + second.size_bytes
-    if disk_chunks := first.disk_chunks + second.disk_chunks:
+    disk_chunks = first.disk_chunks + second.disk_chunks
+    if disk_chunks:
         return Run(first.node, chunks, "disk", size_bytes, chunks - disk_chunks)
-    return Run(first.node, chunks, "gpu" if first.tier == second.tier == "gpu" else "ram", size_bytes)
+    if first.tier == second.tier == "gpu":
+        return Run(first.node, chunks, "gpu", size_bytes)
+    return Run(first.node, chunks, "ram", size_bytes)

@@ -22,14 +22,14 @@ later turn through another router would go there, and prefill it again."""
 
 
 class Home(NamedTuple):
-    """Of one request."""
+    """The home of one request's conversation."""
 
     engine: EngineId
     served_tokens: int
-    """The prefix that it has had."""
+    """The length of the prefix that the engine has served."""
     is_guess: bool = False
     slack_tokens: int = 0
-    """The request goes there even if that costs as much as the prefill of so many more tokens."""
+    """The request goes there even if that costs as much as the prefill of this many more tokens."""
 
     def unkeyed_chunks(self, prompt: ChunkedPrompt) -> int:
         """The served chunks, if the keys of `prompt` do not cover them; else 0. A draft model's keys lag by one."""
@@ -40,22 +40,27 @@ class Home(NamedTuple):
         """The chunks that the engine probably has, and that the cluster index cannot show. `real_chunks`: the longest
         prefix that it does show, on any node."""
         chunks = self.unkeyed_chunks(prompt) if has_agent else self.served_tokens // prompt.chunk_tokens
-        return chunks if chunks > (2 * real_chunks if self.is_guess else real_chunks) else 0
+        threshold = 2 * real_chunks if self.is_guess else real_chunks
+        return chunks if chunks > threshold else 0
 
 
 def home_of(history: History, engines: Collection[EngineId], unreporting: Sequence[EngineId]) -> Home | None:
     """The home among the eligible `engines`, of which the `unreporting` ones take no tags."""
-    if (known := history.engine) is not None:
-        on_node = (engine for engine in engines if engine.node == known.node and not known.url)
-        engine = known if known in engines else next(on_node, None)
-        return None if engine is None else Home(engine, history.served_tokens)
+    known = history.engine
+    if known is not None:
+        if known in engines:
+            return Home(known, history.served_tokens)
+        for engine in engines:
+            if engine.node == known.node and not known.url:
+                return Home(engine, history.served_tokens)
+        return None
 
     conversation = history.hashes.conversation
     is_first_turn = not history.hashes.answered_bytes
     if not (conversation and unreporting) or (is_first_turn and len(unreporting) < len(engines)):
         return None
 
-    engine = max(unreporting, key=lambda one: rendezvous_rank(conversation, one))
+    engine = max(unreporting, key=lambda engine: rendezvous_rank(conversation, engine))
     slack_tokens = int(FIRST_TURN_SLACK_SHARE * history.tokens) if is_first_turn else 0
     return Home(engine, history.served_tokens, is_guess=True, slack_tokens=slack_tokens)
 

@@ -22,25 +22,25 @@ class PrefillAhead(NamedTuple):
 
     left_s: float
     token_s: float
-    """What one of its tokens takes."""
+    """The prefill time of one of its tokens."""
 
 
 class Interleaving(NamedTuple):
-    """What the prefills of other requests cost a new prompt."""
+    """The delay that the prefills of other requests cause for a new prompt."""
 
     in_flight_s: float
     step_s: float
-    """Their part of each step in which the new prompt is computed."""
+    """The other prefills' part of each step in which the new prompt is computed."""
     slice_tokens: int
 
     def wait_s(self, tokens: float) -> float:
-        """For a prompt with so many uncached tokens."""
+        """The delay for a prompt with `tokens` uncached tokens."""
         return self.in_flight_s + math.ceil(tokens / self.slice_tokens) * self.step_s
 
 
 def interleaving_of(report: EngineReport, ahead: Sequence[PrefillAhead], open_requests: float) -> Interleaving | None:
-    """None if a new prompt has to wait its turn: the engine does not slice prefills, or those `ahead` fill its
-    steps."""
+    """The delay by the prefills `ahead`. None if a new prompt has to wait its turn: the engine does not slice prefills,
+    or they fill its steps."""
     slice_tokens = report.prefill_slice_tokens
     if not slice_tokens or (len(ahead) + 1) * slice_tokens > report.step_tokens:
         return None

@@ -38,21 +38,21 @@ LOAD_FRESH_S: Final = 0.5
 LOAD_TIMEOUT_S: Final = 0.25
 SILENT_S: Final = 5.0
 MAP_DELAY_S: Final = 1.0
-"""From the end of a prefill until its chunks are in the map: a step of a busy engine, the save and the journal."""
+"""From the end of a prefill until its chunks are in the cluster index: a step of a busy engine, the save and the
+journal."""
 
 
 class AgentEndpoints(NamedTuple):
-    """Where an agent is, and where its engines are."""
+    """The address of an agent, and the URLs and models of its engines."""
 
     address: str
     engines: Collection[str] = ()
-    """URLs."""
     models: Mapping[str, str] = MappingProxyType({})
-    """The namespace of each model that these serve, as JSON, by the model's name in requests."""
+    """The namespace of each model that the engines serve, as JSON, by the model's name in requests."""
 
 
 class AgentLoads:
-    """The loads that agents have reported."""
+    """Queries the loads of agents, and caches them."""
 
     def __init__(self, call: queries.Call, own_name: str, own_load: Callable[[], NodeLoad]) -> None:
         self._call = call
@@ -62,19 +62,26 @@ class AgentLoads:
         self._asking = asyncio.Lock()
 
     async def of(self, agents: Mapping[str, str]) -> dict[str, NodeLoad]:
-        """The loads of the agents that answer, by name. `agents`: addresses by name."""
-        async with self._asking:  # callers that wait here find fresh answers
+        """The loads of the agents that respond, by name. `agents`: addresses by name."""
+        async with self._asking:  # callers that wait here find fresh responses
             now = time.monotonic()
             self._known = {name: entry for name, entry in self._known.items() if entry[1] > now}
             await asyncio.gather(*(self._ask(name, agents[name]) for name in agents.keys() - self._known.keys()))
             known = self._known
-        return {name: load for name in agents if (load := known[name][0]) is not None}
+
+        loads = {name: known[name][0] for name in agents}
+        return {name: load for name, load in loads.items() if load is not None}
 
     async def _ask(self, name: str, address: str) -> None:
         if name == self._own_name:
             load: NodeLoad | None = self._own_load()
         else:
             load = await queries.ask_peer(self._call, address, queries.LoadQuery(), NodeLoad, LOAD_TIMEOUT_S)
-        for own in () if load is None else (load, *load.by_engine.values()):
-            own.reported_at = time.monotonic()
-        self._known[name] = load, time.monotonic() + (SILENT_S if load is None else LOAD_FRESH_S)
+
+        if load is None:
+            self._known[name] = None, time.monotonic() + SILENT_S
+            return
+
+        for part in (load, *load.by_engine.values()):
+            part.reported_at = time.monotonic()
+        self._known[name] = load, time.monotonic() + LOAD_FRESH_S

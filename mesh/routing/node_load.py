@@ -43,35 +43,37 @@ NO_REPORT: Final = EngineReport()
 
 
 class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
-    """What a node reports of its engines: their mean, and each one's own figures (`of`). None: unknown."""
+    """The load of a node's engines: their mean, and the values of each engine (`of`). None means unknown."""
 
     queue_tokens: Annotated[float, msgspec.Meta(ge=0)] | None = None
     prefill_tokens_per_s: Positive | None = None
     paths: dict[str, Positive] = {}
-    """Bytes a second from peers, and from the node's own disks (`OWN_DISK`), as the node measured them."""
+    """The bandwidth that the node has measured, in bytes per second: from peers, and from its own disks
+    (`OWN_DISK`)."""
     serves: dict[str, str] = {}
     """The models of its engines, by their names in requests: the namespace of each, as JSON."""
     engines: tuple[str, ...] = ()
-    """The URLs at which they take requests."""
+    """The URLs at which its engines take requests."""
     open_requests: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Requests that wait, prefill or decode. Older agents neither send nor read it."""
     serves_with_lookahead: dict[str, str] = {}
     """On the wire, the entries of `serves` with `lookahead_tokens`. Older nodes refuse such a namespace, and ignore
     this field."""
     roles: dict[str, str] = {}
-    """The role of its engines by their URLs; under "" that of those which report none. Empty if all are "both"."""
+    """The role of its engines by their URLs; under "" the role of engines without a URL. Empty if all are "both"."""
     by_engine: dict[str, NodeLoad] = {}
-    """By URL, if the node has several engines that report theirs. `serves` is left out where it equals the node's."""
+    """Each engine's load by its URL, if the node has several engines that report a URL. `serves` is left out where it
+    equals the node's."""
     is_draining: bool = False
     """The agent neither stores nor fetches chunks any more."""
     sets: tuple[NamespaceSet, ...] = ()
     """The namespaces of each engine configuration. Older nodes neither send nor read it."""
     reports: tuple[RelayedReport, ...] = ()
-    """One for each running process. Older nodes neither send nor read it."""
+    """The last report of each running process. Older nodes neither send nor read it."""
     statuses: tuple[EngineStatus, ...] = ()
-    """Older nodes neither send nor read it."""
+    """The status of each engine. Older nodes neither send nor read it."""
     ranks: Annotated[int, msgspec.Meta(ge=1)] = 1
-    """The processes of which this is the mean."""
+    """The number of processes over which this load is averaged."""
     prompt_seq: Annotated[int, msgspec.Meta(ge=0)] = 0
     """See `ReportedPrompts.seq`. Older nodes neither send nor read it."""
     evicted_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
@@ -79,7 +81,7 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
     report: EngineReport = NO_REPORT
     """In the result of `of`: that engine's report. Like `reported_at`, it is not sent."""
     reported_at: float = 0.0
-    """On this process's clock."""
+    """When the load was reported, on this process's clock."""
 
     def of(self, url: str, rank: int = 0) -> NodeLoad:
         """The load of the engine at `url`; that of the node, if its engines cannot be told apart."""
@@ -87,51 +89,56 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
     def ranks_at(self, url: str) -> list[int]:
         """The data-parallel ranks of this node that a request to `url` can select."""
-        return [rank for own, rank in self._by_rank if own == url] or [0]
+        return [rank for rank_url, rank in self._by_rank if rank_url == url] or [0]
 
     @functools.cached_property
     def _by_rank(self) -> dict[tuple[str, int], NodeLoad]:
-        """Ranks that cannot be selected, as those of older releases, count as one engine."""
+        """The loads by URL and rank. Ranks that cannot be selected, as in older releases, count as one engine."""
         groups: dict[tuple[str, int], list[tuple[float, EngineReport]]] = {}
-        for one in self.reports:
-            if one.url and (report := read_report(one.report)) is not None:
-                groups.setdefault((one.url, report.rank), []).append((one.age_s, report))
-        found = {}
-        for (url, rank), own in groups.items():
-            (age_s, newest), shared = min(own, key=lambda one: one[0]), self.by_engine.get(url, self)
+        for relayed in self.reports:
+            if relayed.url and (report := read_report(relayed.report)) is not None:
+                groups.setdefault((relayed.url, report.rank), []).append((relayed.age_s, report))
+
+        loads = {}
+        for (url, rank), aged_reports in groups.items():
+            age_s, newest = min(aged_reports, key=lambda aged: aged[0])
+            shared = self.by_engine.get(url, self)
             older_rate = shared.prefill_tokens_per_s if newest.measured_tokens is None else None
-            found[url, rank] = msgspec.structs.replace(
+            loads[url, rank] = msgspec.structs.replace(
                 shared,
-                queue_tokens=fmean(report.queue_tokens for _, report in own),
-                open_requests=round(fmean(report.open_requests for _, report in own)),
+                queue_tokens=fmean(report.queue_tokens for _, report in aged_reports),
+                open_requests=round(fmean(report.open_requests for _, report in aged_reports)),
                 prefill_tokens_per_s=newest.prefill_tokens_per_s or older_rate,
                 by_engine={},
-                ranks=len(own),
+                ranks=len(aged_reports),
                 report=newest,
                 reported_at=self.reported_at - age_s,
             )
-        return found
+        return loads
 
     @functools.cached_property
     def newest_report(self) -> EngineReport:
-        """That of this engine; for a node, the newest of its engines."""
+        """This engine's report; for a node, the newest report of any of its engines."""
         if self.report is not NO_REPORT or not self.reports:
             return self.report
-        return read_report(min(self.reports, key=lambda one: one.age_s).report) or NO_REPORT
+
+        newest = min(self.reports, key=lambda relayed: relayed.age_s)
+        return read_report(newest.report) or NO_REPORT
 
     @functools.cached_property
     def link_bytes_per_s(self) -> float:
-        """The median of its measured paths from peers; 0 if it has measured none."""
+        """The median bandwidth from peers; 0 if the node has measured none."""
         rates = [rate for source, rate in self.paths.items() if source != OWN_DISK]
         return median(rates) if rates else 0.0
 
     def prefill_cost(self, slowdown: float | None = None) -> PrefillCost | None:
-        """None if it has reported no rate. `slowdown`: by default its own."""
+        """The cost model of prefill; None if no rate was reported. `slowdown` defaults to the reported value."""
         if not self.prefill_tokens_per_s:
             return None
 
         report = self.newest_report
-        slowdown = (report.prefill_slowdown or 0.0) if slowdown is None else slowdown
+        if slowdown is None:
+            slowdown = report.prefill_slowdown or 0.0
         return PrefillCost.measured_at(report.measured_position, self.prefill_tokens_per_s, slowdown)
 
     def queue_work(self, slowdown: float) -> float:
@@ -140,7 +147,9 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
     def role_of(self, url: str) -> str | None:
         """The role of the engine at `url`. None: no engine has reported lately."""
-        return None if self.queue_tokens is None else self.roles.get(url, self.roles.get("", "both"))
+        if self.queue_tokens is None:
+            return None
+        return self.roles.get(url, self.roles.get("", "both"))
 
     @property
     def is_down(self) -> bool:
@@ -154,22 +163,28 @@ class NodeLoad(msgspec.Struct, omit_defaults=True, dict=True):
 
     def __post_init__(self) -> None:
         if self.serves_with_lookahead:
-            self.serves, self.serves_with_lookahead = self.serves | self.serves_with_lookahead, {}
-        for own in self.by_engine.values():
-            own.paths, own.is_draining, own.serves = self.paths, self.is_draining, own.serves or self.serves
-            own.sets, own.evicted_share = self.sets, self.evicted_share
-            own.prefill_tokens_per_s = own.prefill_tokens_per_s or self.prefill_tokens_per_s
+            self.serves = self.serves | self.serves_with_lookahead
+            self.serves_with_lookahead = {}
+
+        for engine in self.by_engine.values():
+            engine.paths = self.paths
+            engine.is_draining = self.is_draining
+            engine.serves = engine.serves or self.serves
+            engine.sets = self.sets
+            engine.evicted_share = self.evicted_share
+            engine.prefill_tokens_per_s = engine.prefill_tokens_per_s or self.prefill_tokens_per_s
 
     def encode(self) -> bytes:
-        """As JSON, for other processes."""
+        """The load as JSON, for other processes."""
         sent = copy.copy(self)
-        newer = {name: one for name, one in self.serves.items() if '"lookahead_tokens"' in one}
-        sent.serves = {name: one for name, one in self.serves.items() if name not in newer}
-        sent.serves_with_lookahead = newer
-        sent.by_engine = {
-            url: msgspec.structs.replace(own, paths={}, sets=(), serves={} if own.serves == self.serves else own.serves)
-            for url, own in self.by_engine.items()
-        }
+        with_lookahead = {name: space for name, space in self.serves.items() if '"lookahead_tokens"' in space}
+        sent.serves = {name: space for name, space in self.serves.items() if name not in with_lookahead}
+        sent.serves_with_lookahead = with_lookahead
+
+        sent.by_engine = {}
+        for url, engine in self.by_engine.items():
+            serves = {} if engine.serves == self.serves else engine.serves
+            sent.by_engine[url] = msgspec.structs.replace(engine, paths={}, sets=(), serves=serves)
         return msgspec.json.encode(sent)
 
 
@@ -177,8 +192,9 @@ NO_LOAD: Final = NodeLoad()
 
 
 def common_slowdown(loads: Iterable[NodeLoad]) -> float:
-    """The `PrefillCost.slowdown` of engines that serve one model. Those that have prefilled long prompts know it."""
-    known = [slowdown for load in loads if (slowdown := load.newest_report.prefill_slowdown) is not None]
+    """The `PrefillCost.slowdown` of engines that serve one model. An engine knows it only after long prompts."""
+    reported = (load.newest_report.prefill_slowdown for load in loads)
+    known = [slowdown for slowdown in reported if slowdown is not None]
     return median(known) if known else 0.0
 
 

@@ -1,14 +1,14 @@
-"""Prices a prompt on each engine, and chooses among the scores (`score`).
+"""Computes the cost of a prompt on each engine, and chooses among the scores (`score`).
 
-Each chunk has the price of its fastest source: the node's memory, its disk, a peer's memory or a peer's disk. A node
-fetches or reads only chunks that it could not compute sooner (`kvmesh.fetch.price`). So a popular prefix spreads as
+Each chunk has the cost of its fastest source: the node's memory, its disk, a peer's memory or a peer's disk. A node
+fetches or reads only chunks that it could not prefill sooner (`kvmesh.fetch.price`). So a popular prefix spreads as
 soon as waiting for its holder takes longer than copying it to another node, long before the holder is full. The other
 node is then a holder, too. No I/O, no clock; the random source is an argument.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from random import Random
 from typing import Final
@@ -21,15 +21,15 @@ from kvmesh.routing.prompt import ChunkedPrompt
 from kvmesh.routing.score import Candidate, Cost, LoadPlan, Situation, cost_of
 
 SOURCES_MAX: Final = 4
-"""Holders of the longest run whose paths are compared."""
+"""How many holders of the longest prefix are compared by their bandwidth."""
 
 _NO_LOAD: Final = LoadPlan()
 Sources = dict[int, list[tuple[str, float]]]
-"""By the end of a prefix, the shorter first: the nodes that hold it, each with the rate of its tier there."""
+"""By the end of a prefix, the shorter first: the nodes that hold it, each with the bandwidth of its storage tier."""
 
 
 class NodeSelector:
-    """For the engines of one namespace."""
+    """Costs and compares the engines of one namespace."""
 
     def __init__(self, random: Random, parameters: RoutingParameters = DEFAULT) -> None:
         self._random = random
@@ -53,26 +53,31 @@ class NodeSelector:
         costs = []
         for engine in candidates:
             run = held.get(engine.node)
-            disk_end = 0 if run is None else run.run_chunks
-            in_memory = 0 if run is None else disk_end - run.disk_chunks
+            disk_end = memory_end = 0
+            if run is not None:
+                disk_end = run.run_chunks
+                memory_end = disk_end - run.disk_chunks
 
             assumed = max(engine.assumed_chunks - disk_end, 0)
-            have = engine.assumed_chunks if assumed else in_memory
+            have = engine.assumed_chunks if assumed else memory_end
 
             plan = _NO_LOAD
             if have < max(situation.cached_chunks, disk_end):
-                plan = self.plan(prompt, engine, have, disk_end, sources if engine.has_agent else {})
+                reachable = sources if engine.has_agent else {}
+                plan = self.plan(prompt, engine, have, disk_end, reachable)
             costs.append(cost_of(prompt, engine, have, assumed, plan, situation, self._parameters))
         return costs
 
     def _situation(
         self, prompt: ChunkedPrompt, candidates: Sequence[Candidate], cached_chunks: int, *, is_memory_short: bool
     ) -> Situation:
-        """The cluster index shows a chunk only when it is computed, but prompts with a new prefix come in bursts."""
+        """Detect a burst of prompts with a new prefix, whose chunks the cluster index shows only after their
+        prefill."""
         expected = min(max((engine.assumed_chunks for engine in candidates), default=0), len(prompt.keys))
         is_burst = expected - cached_chunks > self._parameters.burst_share * len(prompt.keys)
+        burst_chunks = expected if is_burst else 0
         fewest_requests = min((engine.open_requests for engine in candidates), default=0)
-        return Situation(cached_chunks, expected if is_burst else 0, fewest_requests, is_memory_short)
+        return Situation(cached_chunks, burst_chunks, fewest_requests, is_memory_short)
 
     def choose(self, costs: Sequence[Cost]) -> Cost:
         """The lowest score, or a random one of those that are as low."""
@@ -80,7 +85,8 @@ class NodeSelector:
 
     def ties(self, costs: Sequence[Cost]) -> list[Cost]:
         """The costs that count as the lowest. A conversation does not move for so small a gain."""
-        limit_s, fetch_share = self.tie_limit_s(costs), self._parameters.tie_fetch_share
+        limit_s = self.tie_limit_s(costs)
+        fetch_share = self._parameters.tie_fetch_share
         equal = [cost for cost in costs if cost.score.total_s <= limit_s]
         staying = [cost for cost in equal if cost.fetch_chunks <= fetch_share * cost.chunks]
         return staying or [min(equal, key=lambda cost: cost.score.total_s)]
@@ -93,43 +99,67 @@ class NodeSelector:
     def sources(self, runs: Sequence[Run], candidates: Sequence[Candidate] = ()) -> Sources:
         """The holders of the longest prefix in memory, and of the longest with disks. `candidates` have disk rates."""
         in_memory = max((run.run_chunks - run.disk_chunks for run in runs), default=0)
+        sources = {in_memory: [(run.node, inf) for run in runs if run.run_chunks - run.disk_chunks == in_memory]}
+
         longest = max((run.run_chunks for run in runs), default=0)
-        found = {in_memory: [(run.node, inf) for run in runs if run.run_chunks - run.disk_chunks == in_memory]}
         if longest > in_memory:
-            rates = {
-                engine.node: engine.paths.get(OWN_DISK, self._parameters.disk_bytes_per_s) for engine in candidates
-            }
-            names = [run.node for run in runs if run.run_chunks == longest]
-            found[longest] = [(name, rates.get(name, self._parameters.disk_bytes_per_s)) for name in names]
-        return {
-            end: self._random.sample(some, SOURCES_MAX) if len(some) > SOURCES_MAX else some
-            for end, some in found.items()
-        }
+            default_rate = self._parameters.disk_bytes_per_s
+            disk_rates = {engine.node: engine.paths.get(OWN_DISK, default_rate) for engine in candidates}
+            nodes = [run.node for run in runs if run.run_chunks == longest]
+            sources[longest] = [(node, disk_rates.get(node, default_rate)) for node in nodes]
+
+        for end, holders in sources.items():
+            if len(holders) > SOURCES_MAX:
+                sources[end] = self._random.sample(holders, SOURCES_MAX)
+        return sources
 
     def plan(self, prompt: ChunkedPrompt, engine: Candidate, have: int, disk_end: int, sources: Sources) -> LoadPlan:
-        """What saves most time for a node that has `have` chunks in memory, and those up to `disk_end` on disk."""
+        """The loads that save most time for a node with `have` chunks in memory, and those up to `disk_end` on disk."""
         if disk_end <= have and len(sources) == 1:
             return _fetch_plan(prompt, engine, have, sources, self._parameters)
-        best, best_saved_s, paths = _NO_LOAD, 0.0, engine.paths
-        read, reading_s, fetched, fetching_s, measured = best
-        disk_rate = paths.get(OWN_DISK, self._parameters.disk_bytes_per_s)
+
+        disk_rate = engine.paths.get(OWN_DISK, self._parameters.disk_bytes_per_s)
         link_rate = engine.assumed_bytes_per_s(self._parameters)
+        best = _NO_LOAD
+        best_saved_s = 0.0
+        read, reading_s, fetched, fetching_s, is_measured = _NO_LOAD
+
         for end in sorted((disk_end, *sources)):
-            if (chunks := end - have - read - fetched) <= 0:
+            chunks = end - have - read - fetched
+            if chunks <= 0:
                 continue
-            holders = sources.get(end) or next((some for stop, some in sources.items() if stop > end), [])
-            rates = [min(paths[name], rate_max) for name, rate_max in holders if name in paths]
-            rate = max(rates or [min(link_rate, rate_max) for _, rate_max in holders] or [0.0])
-            size_bytes = chunks * prompt.chunk_bytes + (0 if read or fetched else prompt.window_bytes)
+
+            size_bytes = chunks * prompt.chunk_bytes
+            if not (read or fetched):
+                size_bytes += prompt.window_bytes
+
+            rate, is_rate_measured = _fetch_rate(sources, end, engine.paths, link_rate)
             if end <= disk_end and disk_rate >= rate:
-                read, reading_s = read + chunks, reading_s + size_bytes / disk_rate
+                read += chunks
+                reading_s += size_bytes / disk_rate
             else:
-                fetching_s += fetch_s(size_bytes, rate, 0.0 if fetched else self._parameters.rtt_s)
-                fetched, measured = fetched + chunks, measured and bool(rates)
+                rtt_s = 0.0 if fetched else self._parameters.rtt_s
+                fetched += chunks
+                fetching_s += fetch_s(size_bytes, rate, rtt_s)
+                is_measured = is_measured and is_rate_measured
+
             computing_s = engine.prefill_s(have * prompt.chunk_tokens, end * prompt.chunk_tokens)
-            if (saved_s := PRICE_SHARE * computing_s - reading_s - fetching_s) > best_saved_s:
-                best, best_saved_s = LoadPlan(read, reading_s, fetched, fetching_s, measured), saved_s
+            saved_s = PRICE_SHARE * computing_s - reading_s - fetching_s
+            if saved_s > best_saved_s:
+                best = LoadPlan(read, reading_s, fetched, fetching_s, is_measured)
+                best_saved_s = saved_s
         return best
+
+
+def _fetch_rate(sources: Sources, end: int, paths: Mapping[str, float], link_rate: float) -> tuple[float, bool]:
+    """The bandwidth from the best peer that holds the first `end` chunks, and whether that path was measured."""
+    holders = sources.get(end) or next((longer for stop, longer in sources.items() if stop > end), [])
+    measured = [min(paths[name], rate_max) for name, rate_max in holders if name in paths]
+    if measured:
+        return max(measured), True
+
+    assumed = [min(link_rate, rate_max) for _, rate_max in holders]
+    return max(assumed, default=0.0), False
 
 
 def _fetch_plan(
@@ -137,12 +167,15 @@ def _fetch_plan(
 ) -> LoadPlan:
     """`NodeSelector.plan` where no disk has anything to add. A router does this for each node and request."""
     ((end, holders),) = sources.items()
-    rate, chunks = 0.0, end - have
-    for name, _ in holders:
-        if (measured := engine.paths.get(name, 0.0)) > rate:
-            rate = measured
+    chunks = end - have
     if chunks <= 0 or not holders:
         return _NO_LOAD
+
+    rate = 0.0
+    for name, _ in holders:
+        measured = engine.paths.get(name, 0.0)
+        if measured > rate:
+            rate = measured
 
     expected_rate = rate or engine.assumed_bytes_per_s(assumed)
     fetching_s = fetch_s(chunks * prompt.chunk_bytes + prompt.window_bytes, expected_rate, assumed.rtt_s)

@@ -1,8 +1,8 @@
-"""The order of documents in a prompt in which most of its beginning is cached.
+"""Finds the order of a prompt's documents that has the longest cached prefix.
 
-A cache of prefixes finds a document only behind what stood before it the last time. Retrievers return documents in
-changing order, so the beginnings of such prompts rarely match. Where the order does not matter, this finds one that
-does. The engine computes the prompt as any other one: nothing is approximate.
+A prefix cache finds a document only after the text that preceded it the last time. Retrievers return documents in
+changing order, so the prefixes of such prompts rarely match. Where the order does not matter, this finds one that
+does. The engine prefills the prompt like any other: nothing is approximate.
 
 Pure functions.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvmesh.keys.namespace import ROOT_KEY, Namespace
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kvmesh.keys.namespace import Tokens
 
 LOOKAHEAD_TRIES_MAX: Final = 2048
-"""Documents that one search tries behind others that complete no chunk. Such sequences grow exponentially in number,
+"""How many documents one search tries after others that complete no chunk. Such sequences grow exponentially in number,
 and the search runs on the agent's loop."""
 
 
@@ -31,37 +31,93 @@ def best_order(
     *,
     keep_last: int = 0,
 ) -> tuple[list[int], int]:
-    """The indexes of `documents` in the best order behind `front`, and how many chunks are cached then. Documents that
-    continue no cached beginning stay in their order, and the last `keep_last` at the end.
+    """The indexes of `documents` in the best order after the prefix `front`, and how many chunks are cached then.
+    Documents that continue no cached prefix stay in their order, and the last `keep_last` at the end.
 
-    `run_of` returns how many chunks of a chain are cached, from its front.
+    `run_of` returns how many leading chunks of a chain are cached.
     """
-    left = list(range(len(documents) - keep_last))
-    placed: list[int] = []
-    chain = list(space.chain(front))
-    tail = list(front[len(chain) * space.chunk_tokens :])
-    """The tokens behind the last whole chunk."""
-    held, tries, size = run_of(chain), 0, space.chunk_tokens
-    needed = size + space.lookahead_tokens
-    while left and held == len(chain):
-        found: list[tuple[int, list[int], list[bytes], list[int]]] = []
-        parent = chain[-1] if chain else ROOT_KEY
-        starts: deque[tuple[list[int], list[int]]] = deque([([], tail)])  # documents that complete no chunk, and tokens
-        while starts and not found and (not starts[0][0] or tries < LOOKAHEAD_TRIES_MAX):
-            before, tokens = starts.popleft()
-            for index in (index for index in left if index not in before):
-                tries += bool(before)
-                start = [*tokens, *documents[index][: needed - len(tokens)]]
-                if len(start) < needed:
-                    starts.append(([*before, index], start))
-                elif run_of(space.extend(parent, start)):
-                    more = space.extend(parent, whole := [*tokens, *documents[index]])
-                    if (run := run_of([*chain, *more])) > held:
-                        found.append((run, [*before, index], more, whole[len(more) * size :]))
-        if not found:
+    movable = len(documents) - keep_last
+    search = _Search(space, front, documents, run_of, movable)
+    while search.unplaced and search.cached_chunks == len(search.chain):
+        extensions = search.extensions()
+        if not extensions:
             break
-        held, best, more, tail = max(found, key=lambda one: one[0])
-        chain += more
-        placed += best
-        left = [index for index in left if index not in best]
-    return [*placed, *left, *range(len(documents) - keep_last, len(documents))], held
+        search.place(max(extensions, key=lambda extension: extension.cached_chunks))
+
+    return [*search.placed, *search.unplaced, *range(movable, len(documents))], search.cached_chunks
+
+
+class _Extension(NamedTuple):
+    """Documents that make the cached prefix longer if they come next."""
+
+    cached_chunks: int
+    indexes: list[int]
+    keys: list[bytes]
+    """The keys of the chunks that they complete."""
+    tail: list[int]
+
+
+class _Search:
+    """A prompt that grows by the best documents, among the first `movable` ones."""
+
+    def __init__(
+        self,
+        space: Namespace,
+        front: Tokens,
+        documents: Sequence[Tokens],
+        run_of: Callable[[Sequence[bytes]], int],
+        movable: int,
+    ) -> None:
+        self._space = space
+        self._documents = documents
+        self._run_of = run_of
+        self._tries = 0
+
+        self.placed: list[int] = []
+        self.unplaced = list(range(movable))
+        self.chain = list(space.chain(front))
+        self._tail = list(front[len(self.chain) * space.chunk_tokens :])
+        """The tokens after the last whole chunk."""
+        self.cached_chunks = run_of(self.chain)
+
+    def extensions(self) -> list[_Extension]:
+        """Search breadth first for the next documents: a short one may complete no chunk without others after it."""
+        space = self._space
+        needed_tokens = space.chunk_tokens + space.lookahead_tokens
+        parent = self.chain[-1] if self.chain else ROOT_KEY
+        extensions: list[_Extension] = []
+        # Each entry has documents that complete no chunk, and the tail with their tokens.
+        queue: deque[tuple[list[int], list[int]]] = deque([([], self._tail)])
+
+        while queue and not extensions:
+            before, tail = queue.popleft()
+            if before and self._tries >= LOOKAHEAD_TRIES_MAX:
+                break
+
+            for index in self.unplaced:
+                if index in before:
+                    continue
+                if before:
+                    self._tries += 1
+
+                first_chunk = [*tail, *self._documents[index][: needed_tokens - len(tail)]]
+                if len(first_chunk) < needed_tokens:
+                    queue.append(([*before, index], first_chunk))
+                elif self._run_of(space.extend(parent, first_chunk)):
+                    extension = self._extension(parent, [*before, index], [*tail, *self._documents[index]])
+                    if extension.cached_chunks > self.cached_chunks:
+                        extensions.append(extension)
+        return extensions
+
+    def place(self, extension: _Extension) -> None:
+        """Append the documents of `extension` to the prompt."""
+        self.cached_chunks = extension.cached_chunks
+        self.chain += extension.keys
+        self._tail = extension.tail
+        self.placed += extension.indexes
+        self.unplaced = [index for index in self.unplaced if index not in extension.indexes]
+
+    def _extension(self, parent: bytes, indexes: list[int], tokens: list[int]) -> _Extension:
+        keys = self._space.extend(parent, tokens)
+        cached_chunks = self._run_of([*self.chain, *keys])
+        return _Extension(cached_chunks, indexes, keys, tokens[len(keys) * self._space.chunk_tokens :])

@@ -1,6 +1,6 @@
 """The parameters of the routing rule (`score`), each with the evidence for it.
 
-The figures are TTFT in `kvmesh replay` without the term, divided by TTFT with it, in the case where it matters most:
+The numbers are TTFT in `kvmesh replay` without the term, divided by TTFT with it, in the case where it matters most:
 ``python -m benchmarks.routing_terms``. Terms that a replay does not simulate name the test that fails without them.
 """
 
@@ -18,19 +18,19 @@ class RoutingParameters:
     prefill_weight: float = 3.0
     """A prefill also delays the prompts after it. p90 1.07 (coding, 8 nodes, ample memory)."""
     moving_queue_weight: float = 3.0
-    """For the queue of an engine that would have to fetch: a session gains from an idle engine, but not from changing
-    one queue for another. Mean 1.24, p90 1.50 (coding, 8, ample)."""
+    """Weighs the queue of an engine that would have to fetch: a session gains from an idle engine, but not from
+    changing one queue for another. Mean 1.24, p90 1.50 (coding, 8, ample)."""
     scarce_fetch_weight: float = 3.0
-    """For a fetch while memory is short, since its copy evicts other sessions. Mean 1.04 (coding, 8, short)."""
+    """Weighs a fetch while memory is short, since its copy evicts other sessions. Mean 1.04 (coding, 8, short)."""
     evicted_share_max: float = 0.25
     """Memory is short if the agents report that more than this share of the prefilled chunks had been evicted.
     If it always counts as short: mean 1.13, p90 1.18 (coding, 64, short)."""
     gpu_copy_weight: float = 3.0
-    """For a load from the host's memory, which also evicts other prompts from that GPU
+    """Weighs a load from the host's memory, which also evicts other prompts from that GPU
     (``test_a_conversation_stays_in_its_gpu_though_its_host_has_it``)."""
     decode_tokens: float = 256
-    """An open request counts as so many queued tokens, about one response: it slows all others, and will be followed by
-    its next turn. Mean 1.17, p90 1.25 (coding, 64, short)."""
+    """An open request counts as this many queued tokens, about one response: it slows all others, and will be followed
+    by its next turn. Mean 1.17, p90 1.25 (coding, 64, short)."""
 
     # --- bursts and ties ---------------------------------------------------------------------------------------------
     burst_share: float = 0.5
@@ -39,12 +39,12 @@ class RoutingParameters:
     tie_share: float = 0.01
     tie_s: float = 0.001
     """Scores that differ by less than one of these are equal: no measured rate is more exact. A random one is chosen,
-    or prompts that arrive together would all go to the first (``test_a_cold_start_is_spread_by_chance``)."""
+    or prompts that arrive together would all go to the first (``test_cold_start_is_spread_randomly_over_engines``)."""
     tie_fetch_share: float = 0.5
     """A tie goes to no engine that would fetch more of the prompt than this
     (``test_a_conversation_stays_though_fetching_it_would_cost_next_to_nothing``)."""
     rate_noise_share: float = 0.25
-    """Equal engines measure prefill rates this far apart, so these count as the best one
+    """Identical engines measure prefill rates this far apart, so a rate within this share of the best counts as equal
     (``test_a_prompt_leaves_its_holder_only_for_a_clearly_faster_engine``)."""
 
     # --- what is assumed until it is measured -------------------------------------------------------------------------
@@ -57,11 +57,11 @@ class RoutingParameters:
     bus_bytes_per_s: float = 25e9
     """From a host's memory to one GPU: PCIe 4."""
     rtt_s: float = 0.001
-    """Before a fetch, within one site."""
+    """The round trip before a fetch, within one site."""
 
     # --- large fleets (`shortlist`) ----------------------------------------------------------------------------------
     compared_engines_max: int = 32
-    """Of more engines than this, only a shortlist is scored."""
+    """In a fleet with more engines than this, only a shortlist is scored."""
     holders_compared: int = 4
     idlest_compared: int = 6
     random_compared: int = 4

@@ -23,9 +23,9 @@ from kvmesh.transport.errors import NamespaceError
 from kvmesh.transport.limits import KEY_BYTES
 
 SPACES_KEPT: Final = 4096
-"""Namespaces in the cache: one for each model and salt."""
+"""The size of the cache of namespaces, which has one entry for each model and salt."""
 SALT_CHARS_KEPT: Final = 256
-"""The namespace of a longer salt is made anew for each request."""
+"""The namespace of a longer salt is not cached, but built for each request."""
 
 
 class InferenceRequest(NamedTuple):
@@ -35,30 +35,34 @@ class InferenceRequest(NamedTuple):
     """The name of a model or an adapter. Empty: the only one that the engine has."""
     salt: str = ""
     tokens: Sequence[int] | None = None
-    """None: unknown."""
+    """The token ids of the prompt; None if they are unknown."""
     is_stream: bool = False
-    """The answer is to begin with its first token."""
+    """The response is streamed, so it begins with its first token."""
     more_tokens: int = 0
-    """About how many follow `tokens`, from the first image on; without `tokens`, the estimated length."""
+    """The estimated tokens after `tokens`, from the first image on; without `tokens`, the estimated length."""
     has_transfer_params: bool = False
     """The client has set ``kv_transfer_params``."""
     may_disaggregate: bool = False
-    """It has one prompt, whose cache an engine could take from another one."""
+    """The request has one prompt, whose KV cache an engine could take from another engine."""
     is_inference: bool = True
-    """The model has to run for it."""
+    """The request needs the model to run."""
     fallback: str = ""
     """Why `tokens` are unknown: see `kvmesh.router.statistics.FALLBACKS`."""
     response_id: str = ""
-    """The stored response that it continues, or asks for."""
+    """The stored response that the request continues or retrieves."""
     history: History | None = None
-    """None: it has no hashes."""
+    """How the request relates to earlier prompts; None if it has no hashes."""
     is_estimated: bool = False
-    """It was not tokenized, because `history` says enough."""
+    """The prompt was not tokenized, because `history` suffices to route it."""
 
     @property
     def is_blind(self) -> bool:
         """Whether nothing is known of its prompt."""
         return self.tokens is None and not self.is_estimated
+
+
+def _no_chains() -> list[tuple[Namespace, Sequence[bytes], AttentionWindow]]:
+    return []
 
 
 class ChunkedPrompt(NamedTuple):
@@ -68,21 +72,21 @@ class ChunkedPrompt(NamedTuple):
     tokens: int
     chunk_tokens: int = CHUNK_TOKENS_DEFAULT
     chunk_bytes: int = 1
-    """Of one chunk, in all namespaces that a hit needs from its first chunk on."""
+    """The size of one chunk, summed over all namespaces that a hit needs from its first chunk on."""
     space: Namespace | None = None
     """The namespace of the keys, if it is known."""
     window_bytes: int = 0
-    """What a hit needs beyond that, for sliding windows and recurrent states."""
+    """The further bytes that a hit needs, for sliding windows and recurrent states."""
     is_local: bool = False
     """The engine loads all chunks of a hit through its own agent, which can thus prefetch them."""
-    chains: Callable[[], list[tuple[Namespace, Sequence[bytes], AttentionWindow]]] = list
+    chains: Callable[[], list[tuple[Namespace, Sequence[bytes], AttentionWindow]]] = _no_chains
     """Returns the keys in all namespaces of the engine; none unless `is_local`. With `earlier`, a chain is empty if
     only an agent has it."""
     earlier: KnownPrompt | None = None
     """The prompt whose keys these are, if they are an estimate."""
 
     def for_account(self) -> ChunkedPrompt:
-        """What is kept while the response lasts: plain keys, and neither the tokens nor the salt."""
+        """A copy to keep while the response lasts: plain keys, and neither the tokens nor the salt."""
         return ChunkedPrompt([bytes(key) for key in self.keys], self.tokens, self.chunk_tokens)
 
 
@@ -95,8 +99,11 @@ def description_of(model: str, serves: Mapping[str, str]) -> str:
 
 def space_for(request: InferenceRequest, description: str) -> Namespace | None:
     """The namespace `description` with the salt of a request; None if it is empty or invalid."""
-    find = _space_of if len(request.salt) <= SALT_CHARS_KEPT else _space_of.__wrapped__
-    return find(description, request.salt) if description else None
+    if not description:
+        return None
+    if len(request.salt) > SALT_CHARS_KEPT:
+        return _space_of.__wrapped__(description, request.salt)
+    return _space_of(description, request.salt)
 
 
 def prompt_of(
@@ -125,14 +132,16 @@ def with_set(
     prompt: ChunkedPrompt, base: bytes, description: str, sets: tuple[NamespaceSet, ...]
 ) -> ChunkedPrompt | None:
     """`prompt` with the bytes of its whole set, if `description` is its namespace, whose unsalted id is `base`."""
-    if (space := _space_of(description, "")) is None or space.id_bytes != base:
+    space = _space_of(description, "")
+    if space is None or space.id_bytes != base:
         return None
+
     chunk_bytes, window_bytes = _set_of(description, sets).hit_bytes(len(prompt.keys))
     return prompt._replace(chunk_bytes=chunk_bytes, window_bytes=window_bytes)
 
 
 def _keys_in(space: Namespace, request: InferenceRequest) -> Sequence[bytes]:
-    """`space` has the request's salt."""
+    """The keys of a request in `space`, which has the request's salt."""
     if request.tokens is not None:
         return salted_chain(space, request.tokens, request.salt)
     if request.history is None or request.history.keyed is None:
@@ -158,7 +167,7 @@ def _set_of(description: str, sets: tuple[NamespaceSet, ...]) -> NamespaceSet:
 
 @functools.lru_cache(SPACES_KEPT)
 def _space_of(description: str, salt: str) -> Namespace | None:
-    """`description`: comes from an agent, so it may be anything."""
+    """Parse and salt a namespace. `description` comes from an agent, so it may be invalid."""
     try:
         return with_salt(descriptions.namespace_from_json(description.encode()), salt)
     except NamespaceError:

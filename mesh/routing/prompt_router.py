@@ -1,4 +1,4 @@
-"""Compares engines for a prompt: the one way, for the proxy, the endpoint picker, `route`, ``/select`` and `replay`.
+"""Compares engines for a prompt. The proxy, the endpoint picker, `route`, ``/select`` and `replay` all use this.
 
 The cluster index has the holders of the prompt's first chunks, agents report the load and the rates of their engines
 (`loads`), and each engine's account adds what was sent there since (`account`). `score` has the rule. Values that were
@@ -26,7 +26,7 @@ from kvmesh.routing.score import Candidate, Cost
 
 
 class AssumedLoad(NodeLoad):
-    """The load of a node whose agent does not answer. Its engines work without it."""
+    """The load of a node whose agent does not respond. Its engines work without it."""
 
 
 class Option(NamedTuple):
@@ -36,7 +36,7 @@ class Option(NamedTuple):
     load: NodeLoad
     account: EngineAccount
     prompt: ChunkedPrompt
-    """In this engine's namespace. Engines of one namespace have the same object."""
+    """The prompt in this engine's namespace. Engines of one namespace share the same object."""
     runs: Sequence[Run] | None = None
     """`PromptRouter.runs` of the prompt, if the caller has them already."""
 
@@ -45,9 +45,9 @@ class Choice(NamedTuple):
     """The result of a comparison."""
 
     index: int  # type: ignore[assignment]  # it hides `tuple.index`
-    """Of the best option."""
+    """The index of the best option."""
     costs: list[Cost]
-    """Of all options, in their order."""
+    """The costs of all options, in their order."""
 
     @property
     def best(self) -> Cost:
@@ -56,7 +56,7 @@ class Choice(NamedTuple):
 
 
 class PromptRouter:
-    """It has no state of its own: the caller adds the request to the account of the chosen engine."""
+    """Chooses engines. It has no state of its own: the caller adds the request to the account of the chosen engine."""
 
     def __init__(
         self, cluster: ClusterMap, parameters: RoutingParameters = DEFAULT, random: Random | None = None
@@ -75,23 +75,14 @@ class PromptRouter:
         home: Home | None = None,
         conversation: bytes = b"",
     ) -> Choice:
-        """An engine whose queue takes longer than `max_wait_s` is chosen only if all do. `home`: where the prompt's
-        conversation is. `conversation`: its hash, by which all routers break a tie within a host alike."""
+        """Choose the best option. An engine whose queue takes longer than `max_wait_s` is chosen only if all do.
+        `home`: where the prompt's conversation is. `conversation`: its hash, by which all routers break a tie within a
+        host alike."""
         candidates = self._candidates(options, now)
-        is_memory_short = fmean(option.load.evicted_share for option in options) > self.parameters.evicted_share_max
-
-        by_namespace: dict[int, list[int]] = {}
-        for index, option in enumerate(options):
-            by_namespace.setdefault(id(option.prompt), []).append(index)
-
-        by_index: dict[int, Cost] = {}
-        for indexes in by_namespace.values():
-            group = [(options[index], candidates[index]) for index in indexes]
-            by_index.update(zip(indexes, self._costs(group, home, is_memory_short=is_memory_short), strict=True))
-        costs = [by_index[index] for index in range(len(options))]
+        costs = self._all_costs(options, candidates, home)
 
         in_time = [cost for cost in costs if cost.queue_s <= max_wait_s] or costs
-        at_home = next((index for index, one in enumerate(options) if home and one.engine == home.engine), None)
+        at_home = _index_of_home(options, home)
         if home is not None and at_home is not None and costs[at_home] in in_time:
             slack_s = home.slack_tokens / candidates[at_home].prefill_tokens_per_s
             if costs[at_home].score.total_s <= self.selector.tie_limit_s(in_time) + slack_s:
@@ -102,7 +93,8 @@ class PromptRouter:
             return Choice(costs.index(best), costs)
 
         on_node = [costs.index(cost) for cost in self.selector.ties(in_time) if cost.node == best.node]
-        return Choice(max(on_node, key=lambda index: rendezvous_rank(conversation, options[index].engine)), costs)
+        preferred = max(on_node, key=lambda index: rendezvous_rank(conversation, options[index].engine))
+        return Choice(preferred, costs)
 
     def runs(self, prompt: ChunkedPrompt) -> Sequence[Run]:
         """The nodes from which others can read chunks of a prompt: see `holders_of`."""
@@ -113,8 +105,10 @@ class PromptRouter:
         return max((run.run_chunks for run in self.runs(prompt)), default=0) * prompt.chunk_tokens
 
     def uncached_tokens(self, option: Option, cost: Cost) -> int:
-        """The tokens of a prompt that no agent has, nor the engine. What the engine still waits for does not count."""
-        prompt, held_chunks = option.prompt, cost.held_chunks
+        """The tokens of a prompt that no agent has, nor the engine. Chunks that the engine has yet to prefill count as
+        uncached."""
+        prompt = option.prompt
+        held_chunks = cost.held_chunks
         if 0 < held_chunks <= len(prompt.keys) and option.account.awaits(bytes(prompt.keys[held_chunks - 1])):
             held_chunks -= cost.assumed_chunks
         return prompt.tokens - max(held_chunks * prompt.chunk_tokens, self.cached_tokens(prompt))
@@ -135,10 +129,24 @@ class PromptRouter:
             candidates.append(candidate)
         return candidates
 
+    def _all_costs(self, options: Sequence[Option], candidates: Sequence[Candidate], home: Home | None) -> list[Cost]:
+        """The cost of each option. Each namespace has other keys, so its engines are costed as a group."""
+        is_memory_short = fmean(option.load.evicted_share for option in options) > self.parameters.evicted_share_max
+
+        by_namespace: dict[int, list[int]] = {}
+        for index, option in enumerate(options):
+            by_namespace.setdefault(id(option.prompt), []).append(index)
+
+        by_index: dict[int, Cost] = {}
+        for indexes in by_namespace.values():
+            group = [(options[index], candidates[index]) for index in indexes]
+            by_index.update(zip(indexes, self._costs(group, home, is_memory_short=is_memory_short), strict=True))
+        return [by_index[index] for index in range(len(options))]
+
     def _costs(
         self, group: Sequence[tuple[Option, Candidate]], home: Home | None, *, is_memory_short: bool
     ) -> list[Cost]:
-        """For the engines of one namespace."""
+        """The costs on the engines of one namespace."""
         first, _ = group[0]
         prompt = first.prompt
         runs = self.runs(prompt) if first.runs is None else first.runs
@@ -159,19 +167,32 @@ class PromptRouter:
         return self.selector.costs(prompt, candidates, runs, in_gpu=in_gpu, is_memory_short=is_memory_short)
 
     def _prefill_rates(self, loads: Sequence[NodeLoad], slowdown: float) -> list[float]:
-        """The throughput to expect of each at the start of a prompt, so that an engine with long prompts does not look
-        slow. One that is poorly measured or old moves towards the best one. So an engine that looked slow, and was thus
-        avoided, gets a prompt again, which measures it. One that is close to the best counts as equal."""
+        """The expected prefill throughput of each engine at the start of a prompt, so that an engine with long prompts
+        does not look slow.
+
+        A rate that is poorly measured or old moves towards the best one. So an engine that looked slow, and was thus
+        avoided, gets a prompt again, which measures it. A rate close to the best counts as equal.
+        """
         costs = [load.prefill_cost(slowdown) for load in loads]
         known = [cost.tokens_per_s for cost in costs if cost is not None] or [self.parameters.prefill_tokens_per_s]
-        mean, best = fmean(known), max(known)
+        mean = fmean(known)
+        best = max(known)
+        equal_rate_min = (1 - self.parameters.rate_noise_share) * best
 
         rates = []
         for load, cost in zip(loads, costs, strict=True):
             weight = load.report.rate_weight
             rate = mean if cost is None else weight * cost.tokens_per_s + (1 - weight) * best
-            rates.append(best if rate >= (1 - self.parameters.rate_noise_share) * best else rate)
+            if rate >= equal_rate_min:
+                rate = best
+            rates.append(rate)
         return rates
+
+
+def _index_of_home(options: Sequence[Option], home: Home | None) -> int | None:
+    if home is None:
+        return None
+    return next((index for index, option in enumerate(options) if option.engine == home.engine), None)
 
 
 def assumed_load(reported: Sequence[NodeLoad]) -> AssumedLoad:

@@ -21,9 +21,9 @@ from kvmesh.transport.limits import KEY_BYTES, MIB
 TABLE_BYTES_MAX: Final = 64 * MIB
 """About 580 conversations of 100,000 tokens at TP 8. A host of the largest deployment has 30 live ones."""
 LISTED_MAX: Final = 2048
-"""A router that starts, or has fallen behind, learns so many of the newest tags."""
+"""A router that starts, or has fallen behind, learns this many of the newest tags."""
 LOSSES_MAX: Final = 4096
-"""More than the requests that ``explain --last`` shows."""
+"""How many prefix losses are kept: more than the requests that ``explain --last`` shows."""
 _ENTRY_BYTES: Final = 600
 _CHAIN_BYTES: Final = 150
 
@@ -56,18 +56,18 @@ class _Reported:
 
 
 class ReportedPrompts:
-    """`epoch`: the agent's. Sequence numbers begin with it, so that they grow across restarts."""
+    """The prompts of one agent. Sequence numbers begin with its `epoch`, so that they grow across restarts."""
 
     def __init__(self, epoch: int) -> None:
         self._table = TurnTable[_Reported](TABLE_BYTES_MAX)
         self._losses: OrderedDict[bytes, PrefixLoss] = OrderedDict()
-        """By the last key of a prompt's first chain."""
+        """The losses by the last key of a prompt's first chain."""
         self._first_seq = 1000 * epoch
         self.seq = 0
-        """Of the newest prompt; 0 before the first. Load reports have it, so routers know when to list."""
+        """The number of the newest prompt; 0 before the first. Load reports have it, so routers know when to list."""
 
     def add(self, report: PromptReport, url: str, rank: int, now: float) -> None:
-        """Take the report of the engine at `url`. It has at least one chain."""
+        """Record a report of the engine at `url`. The report has at least one chain."""
         self.seq = (self.seq or self._first_seq) + 1
         chains = dict(report.chains)
         routed_by = dict.fromkeys(islice(chains, 1))
@@ -78,7 +78,9 @@ class ReportedPrompts:
         earlier = self._table.get(report.tag)
         if earlier is not None and earlier.is_prefill != new.is_prefill:  # both engines of a handover are here
             decoder = earlier if new.is_prefill else new
-            new.url, new.rank, new.is_prefill = decoder.url, decoder.rank, False
+            new.url = decoder.url
+            new.rank = decoder.rank
+            new.is_prefill = False
             new.chains = earlier.chains | new.chains
             new.routed_by = earlier.routed_by | new.routed_by
 
@@ -88,8 +90,9 @@ class ReportedPrompts:
             self.note_break(new.tag, PrefixLoss())
 
     def note_break(self, tag: bytes, loss: PrefixLoss) -> None:
-        """A router has compared a prompt with its previous turn."""
-        if (prompt := self._table.get(tag)) is None:
+        """Record the loss that a router has found by comparing a prompt with its previous turn."""
+        prompt = self._table.get(tag)
+        if prompt is None:
             return
 
         for space_id in prompt.routed_by:
@@ -98,23 +101,26 @@ class ReportedPrompts:
             self._losses.popitem(last=False)
 
     def loss_of(self, last_key: bytes) -> PrefixLoss | None:
-        """For the prompt whose first chain ends so; None unless a router knows its previous turn."""
+        """The loss of the prompt whose first chain ends with `last_key`; None unless a router knows its previous
+        turn."""
         return self._losses.get(last_key) if last_key else None
 
     def listed_since(self, seq: int, now: float) -> PromptList:
-        """The prompts after the one with this number that no later turn has continued."""
+        """The prompts with a sequence number above `seq` that no later turn has continued."""
         newer = takewhile(lambda prompt: prompt.seq > seq, self._table.latest_turns())
         newest = list(islice(newer, LISTED_MAX))
         return PromptList(self.seq, [prompt.listed(now) for prompt in reversed(newest)])
 
     def keys(self, query: PromptKeysQuery, now: float) -> PromptKeys | None:
-        """The answer to a router; None if no engine has reported the prompt."""
-        if (prompt := self._table.get(query.tag)) is None:
+        """The response to a router's query; None if no engine has reported the prompt."""
+        prompt = self._table.get(query.tag)
+        if prompt is None:
             return None
 
         space_ids = prompt.chains if query.all_chains else prompt.routed_by
         bytes_max = CHAINS_BYTES_MAX // len(space_ids) // KEY_BYTES * KEY_BYTES
         known_bytes = query.known_chunks * KEY_BYTES
+
         chains = []
         for space_id in space_ids:
             keys = prompt.chains[space_id][:bytes_max]
@@ -126,7 +132,9 @@ class ReportedPrompts:
     def chains(self, tag: bytes) -> list[Sequence[bytes]]:
         """The keys of a prompt in all of its namespaces; none if it is unknown."""
         prompt = self._table.get(tag)
-        return [] if prompt is None else [unpack_keys(keys) for keys in prompt.chains.values()]
+        if prompt is None:
+            return []
+        return [unpack_keys(keys) for keys in prompt.chains.values()]
 
     def tags(self) -> list[bytes]:
         """All tags."""
@@ -134,11 +142,12 @@ class ReportedPrompts:
 
     def forget_if(self, tag: bytes, is_purged: Callable[[bytes, Sequence[bytes]], bool]) -> None:
         """Delete a prompt if `is_purged` holds for a namespace's id and its keys there."""
-        if (prompt := self._table.get(tag)) is None:
+        prompt = self._table.get(tag)
+        if prompt is None:
             return
         if any(is_purged(space_id, unpack_keys(prompt.chains[space_id])) for space_id in prompt.routed_by):
             self._table.remove(tag)
 
     def stats(self) -> dict[str, int]:
-        """For *stats*."""
+        """The size of the table, for *stats*."""
         return {"prompts": len(self._table), "bytes": self._table.size_bytes}

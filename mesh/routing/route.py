@@ -1,7 +1,7 @@
-"""Answers *route* and ``/select``: which node gives a prompt's first token soonest.
+"""Answers *route* and ``/select``: which node has the lowest TTFT for a prompt.
 
 The caller sends the request itself, so this process sees no response. It compares hosts, each as the mean of its
-engines, by the same rule as a router (`prompt_router`). The answer names the values that were assumed. Runs on the
+engines, by the same rule as a router (`prompt_router`). The response names the values that were assumed. Runs on the
 loop.
 """
 
@@ -23,20 +23,22 @@ from kvmesh.routing.node_load import NodeLoad
 from kvmesh.routing.prompt import ChunkedPrompt, InferenceRequest, description_of, prompt_of, with_set
 from kvmesh.routing.prompt_router import Option, PromptRouter, assumed_load
 from kvmesh.routing.score import Cost
+from kvmesh.transport.bounded import BoundedDict
 
 ACCOUNTS_MAX: Final = 1024
-"""The nodes whose accounts are kept: those that were compared last."""
+"""How many nodes' accounts are kept: those that were compared last."""
 NOBODY: Final[dict[str, Any]] = {"node": None, "reason": "no candidate agent responds", "candidates": []}
 
 
 def prompt_maker(request: InferenceRequest, length: int) -> Callable[[NodeLoad], ChunkedPrompt]:
-    """A function that gives the prompt of a request in the namespace of an engine. It hashes once for each."""
-    made: dict[str, ChunkedPrompt] = {}
+    """A function that gives the prompt of a request in the namespace of an engine. It hashes once per namespace."""
+    prompts: dict[str, ChunkedPrompt] = {}
 
     def prompt_for(load: NodeLoad) -> ChunkedPrompt:
-        if (description := description_of(request.model, load.serves)) not in made:
-            made[description] = prompt_of(request, description, length, load.sets)
-        return made[description]
+        description = description_of(request.model, load.serves)
+        if description not in prompts:
+            prompts[description] = prompt_of(request, description, length, load.sets)
+        return prompts[description]
 
     return prompt_for
 
@@ -46,43 +48,42 @@ class RouteQueryHandler:
 
     def __init__(self, discovery: Discovery, own_load: Callable[[], NodeLoad], call: queries.Call) -> None:
         self.routes = PromptRouter(discovery.map)
-        self._accounts: dict[str, EngineAccount] = {}
-        """By node: the prompts of all clients of this process."""
+        self._accounts = BoundedDict[str, EngineAccount](ACCOUNTS_MAX)
+        """The prompts that all clients of this process have sent, by node."""
         self._discovery = discovery
         self._loads = AgentLoads(call, discovery.identity.name, own_load)
 
     async def agents(self) -> dict[str, AgentEndpoints]:
-        """The agents that answer, by name, without cache nodes."""
+        """The agents that respond, by name, without cache nodes."""
         addresses = self.engine_nodes()
         loads = await self._loads.of(addresses)
         return {name: AgentEndpoints(addresses[name], load.engines, load.serves) for name, load in loads.items()}
 
     async def loads(self, nodes: Collection[str] = ()) -> dict[str, NodeLoad]:
-        """The loads of the agents that answer: all, or those in `nodes`."""
+        """The loads of the agents that respond: all, or those in `nodes`."""
         addresses = self.engine_nodes().items()
         return await self._loads.of({name: address for name, address in addresses if not nodes or name in nodes})
 
     def engine_nodes(self) -> dict[str, str]:
         """The addresses of the live agents, without cache nodes, by name."""
-        caches = {one.name for one in self._discovery.members() if queries.cache_bytes_of(one.meta)}
+        caches = {member.name for member in self._discovery.members() if queries.cache_bytes_of(member.meta)}
         return {name: address for name, address in self._discovery.agents().items() if name not in caches}
 
     async def answer(self, query: queries.RouteQuery) -> dict[str, Any]:
         """The document of *route*: the selected node first, then the others by their cost."""
-        keys = unpack_keys(query.keys)
-        prompt = ChunkedPrompt(keys, query.tokens, query.chunk_tokens, query.chunk_bytes)
+        prompt = ChunkedPrompt(unpack_keys(query.keys), query.tokens, query.chunk_tokens, query.chunk_bytes)
         reported = await self.loads(query.nodes)
-        loads = {name: load for name, load in reported.items() if not load.is_down}
-        # A client without a URL may be a script that calls `tell_load` for its engine, and then disconnects.
-        loads = loads or {name: load for name, load in reported.items() if not any(one.url for one in load.statuses)}
-        if reported and not loads:
+        if not reported:
+            return NOBODY
+
+        loads = _with_live_engines(reported)
+        if not loads:
             return NOBODY | {"reason": "all engines are down: see `kvmesh nodes`"}
+
         loads = {name: loads[name] for name in _decoding(loads, loads)}
-        if keys and (held := next(iter(self._discovery.map.holders(keys[0]).values()), None)):
-            base = self._discovery.map.base_of(held.namespace_id)
-            whole = (with_set(prompt, base, one, load.sets) for load in loads.values() for one in load.serves.values())
-            prompt = next(filter(None, whole), prompt)
-        return self._document(lambda _: prompt, loads, will_send=query.will_send)[1] if loads else NOBODY
+        prompt = self._with_set_bytes(prompt, loads)
+        _, document = self._document(lambda _: prompt, loads, will_send=query.will_send)
+        return document
 
     async def select(
         self,
@@ -106,6 +107,21 @@ class RouteQueryHandler:
         }
         return self._document(prompt_maker(request, length), booked, will_send=will_send, reported=loads)
 
+    def _with_set_bytes(self, prompt: ChunkedPrompt, loads: Mapping[str, NodeLoad]) -> ChunkedPrompt:
+        """`prompt` with the chunk size of its whole namespace set, if the cluster index shows its namespace."""
+        if not prompt.keys:
+            return prompt
+        held = next(iter(self._discovery.map.holders(prompt.keys[0]).values()), None)
+        if not held:
+            return prompt
+
+        base = self._discovery.map.base_of(held.namespace_id)
+        for load in loads.values():
+            for description in load.serves.values():
+                if sized := with_set(prompt, base, description, load.sets):
+                    return sized
+        return prompt
+
     def _document(
         self,
         prompt_for: Callable[[NodeLoad], ChunkedPrompt],
@@ -114,7 +130,7 @@ class RouteQueryHandler:
         will_send: bool,
         reported: Mapping[str, NodeLoad] | None = None,
     ) -> tuple[ChunkedPrompt, dict[str, Any]]:
-        """`reported`: the loads without bookings."""
+        """Select a node. Returns the prompt in its namespace, and the response. `reported`: loads without bookings."""
         now = time.monotonic()
         options = [
             Option(EngineId(node, "", 0), load, self._account_of(node, now), prompt_for(load))
@@ -122,11 +138,13 @@ class RouteQueryHandler:
         ]
         choice = self.routes.weigh(options, now)
 
-        chosen, best = options[choice.index], choice.best
+        chosen = options[choice.index]
+        best = choice.best
         if will_send:
             chosen.account.add(SentRequest(chosen.prompt.for_account(), best.prefill_s, is_stream=False), now)
 
-        reported = loads if reported is None else reported
+        if reported is None:
+            reported = loads
         costs = sorted(choice.costs, key=lambda cost: (cost is not best, cost.score.total_s))
         return chosen.prompt, {
             "node": best.node,
@@ -135,13 +153,20 @@ class RouteQueryHandler:
         }
 
     def _account_of(self, node: str, now: float) -> EngineAccount:
-        account = self._accounts.pop(node) if node in self._accounts else EngineAccount()
-        self._accounts[node] = account
-        if len(self._accounts) > ACCOUNTS_MAX:
-            del self._accounts[next(iter(self._accounts))]
-
+        account = self._accounts.get(node) or EngineAccount()
+        self._accounts.put(node, account)
         account.end_overdue(now)
         return account
+
+
+def _with_live_engines(loads: Mapping[str, NodeLoad]) -> dict[str, NodeLoad]:
+    """The nodes whose engines are not all down; if there are none, the nodes whose engines have no URL."""
+    live = {name: load for name, load in loads.items() if not load.is_down}
+    if live:
+        return live
+
+    # A client without a URL may be a script that calls `tell_load` for its engine, and then disconnects.
+    return {name: load for name, load in loads.items() if not any(engine.url for engine in load.statuses)}
 
 
 def _decoding(nodes: Collection[str], loads: Mapping[str, NodeLoad]) -> Collection[str]:
@@ -150,7 +175,7 @@ def _decoding(nodes: Collection[str], loads: Mapping[str, NodeLoad]) -> Collecti
 
 
 def _with_bookings(load: NodeLoad, reserved_tokens: float, running: int) -> NodeLoad:
-    """A caller's bookings stand in for the report of engines that make none."""
+    """`load` with a caller's bookings, which stand in for the report of engines that make none."""
     if load.queue_tokens is None:
         return msgspec.structs.replace(
             load, queue_tokens=reserved_tokens, open_requests=running, reported_at=time.monotonic()
@@ -159,12 +184,13 @@ def _with_bookings(load: NodeLoad, reserved_tokens: float, running: int) -> Node
 
 
 def reason(cost: Cost, chunks: int = 0) -> str:
-    """Why a node was chosen, for people. `chunks`: those of the prompt, if `cost` knows only a prefix."""
+    """Why a node was chosen, as text. `chunks`: the number of chunks in the prompt, if `cost` knows only a prefix."""
     chunks = max(chunks, cost.chunks)
     if cost.fetch_chunks or cost.held_chunks:
         assumed = f", {cost.assumed_chunks} assumed from earlier requests" if cost.assumed_chunks else ""
         fetched = f", {cost.fetch_chunks} to fetch from peers" if cost.fetch_chunks else ""
         return f"{cost.held_chunks - cost.assumed_chunks} of {chunks} chunks cached{assumed}{fetched}"
+
     if not chunks:
         return "no full chunk to look up; lowest expected TTFT"
     return "no useful cache hit; lowest expected TTFT"

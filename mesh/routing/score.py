@@ -26,30 +26,30 @@ class Candidate(msgspec.Struct, gc=False):
     node: str
     queue_tokens: float
     prefill_tokens_per_s: float
-    """Both for tokens at the start of a prompt."""
+    """This rate and `queue_tokens` refer to tokens at the start of a prompt."""
     paths: Mapping[str, float]
-    """Bytes a second from peers, by name, and from its own disks (`OWN_DISK`), as its node measured them."""
+    """Bytes per second from peers, by name, and from its own disks (`OWN_DISK`), as its node measured them."""
     open_requests: float = 0
     """Requests that wait, prefill or decode there."""
     has_agent: bool = True
-    """Without one it fetches nothing."""
+    """Without an agent the engine fetches nothing."""
     assumed_chunks: int = 0
-    """The prefix that it probably has or is about to compute, whether or not the cluster index shows that."""
+    """The prefix that the engine probably has or is about to prefill, whether or not the cluster index shows that."""
     gpu_chunks: int | None = None
     """The prefix that is probably still in its own cache. None: unknown."""
     slowdown: float = 0.0
     """See `PrefillCost`."""
     link_bytes_per_s: float = 0.0
-    """What other paths suggest for one that it has not measured; 0: nothing."""
+    """The bandwidth that other paths suggest for an unmeasured one; 0 if there is no estimate."""
     interleaving: Interleaving | None = None
     """Set if a prompt need not wait for all of `queue_tokens`."""
 
     def assumed_bytes_per_s(self, parameters: RoutingParameters) -> float:
-        """For a path that it has not measured. Other paths only raise the default: one stalled peer makes them slow."""
+        """The bandwidth of an unmeasured path. Other paths only raise the default: one stalled peer makes them slow."""
         return max(self.link_bytes_per_s, parameters.link_bytes_per_s)
 
     def prefill_s(self, first: float, end: float) -> float:
-        """How long it prefills the tokens from position `first` up to `end`."""
+        """The time to prefill the tokens from position `first` up to `end`."""
         return prefill_s(prefill_work(first, end, self.slowdown), self.prefill_tokens_per_s)
 
 
@@ -57,7 +57,7 @@ class LoadPlan(NamedTuple):
     """The chunks that a node would load beyond those in its memory."""
 
     read_chunks: int = 0
-    """From its own disk."""
+    """The chunks to read from its own disk."""
     read_s: float = 0.0
     fetch_chunks: int = 0
     fetch_s: float = 0.0
@@ -65,7 +65,7 @@ class LoadPlan(NamedTuple):
 
 
 class Situation(NamedTuple):
-    """What is the same for all engines of one decision."""
+    """The inputs that are the same for all engines of one decision."""
 
     cached_chunks: int
     """The longest prefix that the cluster index shows, on any node."""
@@ -87,7 +87,7 @@ class Score(msgspec.Struct, frozen=True, gc=False):
 
 
 class Cost(msgspec.Struct, frozen=True, gc=False, eq=False):
-    """What a prompt is expected to take on one engine."""
+    """The expected times of a prompt on one engine, and its score."""
 
     node: str
     queue_s: float
@@ -97,15 +97,15 @@ class Cost(msgspec.Struct, frozen=True, gc=False, eq=False):
     chunks: int
     """All chunks of the prompt."""
     held_chunks: int
-    """Those that the node has, or will have when it computes the prompt."""
+    """The chunks that the node has, or will have when it prefills the prompt."""
     fetch_chunks: int
     is_path_measured: bool
     assumed_chunks: int
-    """Those of `held_chunks` that the cluster index does not show."""
+    """The part of `held_chunks` that the cluster index does not show."""
 
     @property
     def total_s(self) -> float:
-        """Until the first token."""
+        """The expected TTFT."""
         return self.queue_s + self.fetch_s + self.prefill_s
 
 
@@ -129,9 +129,11 @@ def cost_of(
     if engine.interleaving is not None:
         queue_s = min(queue_s, engine.interleaving.wait_s(prompt.tokens - hit_tokens))
 
+    queue_weight = weights.moving_queue_weight if plan.fetch_chunks else 1
+    fetch_weight = weights.scarce_fetch_weight if situation.is_memory_short else 1
     terms = (
-        queue_s * (weights.moving_queue_weight if plan.fetch_chunks else 1),
-        plan.read_s + plan.fetch_s * (weights.scarce_fetch_weight if situation.is_memory_short else 1),
+        queue_s * queue_weight,
+        plan.read_s + plan.fetch_s * fetch_weight,
         _prefill_term(prompt, engine, held_chunks, computing_s, situation, weights),
         _gpu_copy_term(prompt, engine, hit_chunks, weights),
         _decode_term(prompt, engine, held_chunks, situation, weights),
@@ -158,8 +160,8 @@ def _prefill_term(
     situation: Situation,
     weights: RoutingParameters,
 ) -> float:
-    """Without an agent, a prefill is an engine's only way to what others have. That part counts once, like a fetch, or
-    the engine would get no requests."""
+    """The weighted prefill time. An engine without an agent can get chunks that peers have only by prefilling them.
+    That part counts once, like a fetch, or the engine would get no requests."""
     if engine.has_agent or held_chunks >= situation.cached_chunks:
         return weights.prefill_weight * computing_s
 
@@ -169,7 +171,7 @@ def _prefill_term(
 
 
 def _gpu_copy_term(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, weights: RoutingParameters) -> float:
-    """The copy of the hit from the host's memory. Each shard has its own bus."""
+    """The weighted time to copy the hit from the host's memory. Each shard has its own bus."""
     if engine.gpu_chunks is None or hit_chunks <= engine.gpu_chunks:
         return 0.0
 
@@ -181,9 +183,10 @@ def _gpu_copy_term(prompt: ChunkedPrompt, engine: Candidate, hit_chunks: int, we
 def _decode_term(
     prompt: ChunkedPrompt, engine: Candidate, held_chunks: int, situation: Situation, weights: RoutingParameters
 ) -> float:
-    """The open requests. In a burst with a new prefix they do not count against the engine that prefills it, and a
-    second prefill elsewhere counts once more for each request that it would stall."""
-    requests, tokens = engine.open_requests, weights.decode_tokens
+    """The cost of the open requests. In a burst with a new prefix they do not count against the engine that prefills
+    it, and a second prefill elsewhere counts once more for each request that it would stall."""
+    requests = engine.open_requests
+    tokens = weights.decode_tokens
     if held_chunks >= situation.burst_chunks > 0:
         requests = situation.fewest_requests
     elif situation.burst_chunks:

@@ -56,16 +56,17 @@ class Shortlist(Generic[EngineT]):
         holders = [run for run in runs if run.node in self._by_node]
         first = self._random.randrange(len(holders) or 1)  # so that equal holders take turns
         holders = nlargest(counts.holders_compared, holders[first:] + holders[:first], key=attrgetter("run_chunks"))
+        cached_chunks = holders[0].run_chunks if holders else 0
 
         return [
             *(self._by_node[run.node][0] for run in holders),
-            *self._ahead_of_index(keys, holders[0].run_chunks if holders else 0),
+            *self._ahead_of_index(keys, cached_chunks),
             *islice(self._idlest_first, counts.idlest_compared),
             *self._random.sample(self.engines, min(counts.random_compared, len(self.engines))),
         ]
 
     def taken(self, engine: EngineT) -> None:
-        """An engine gets a request, so the next decision looks at others."""
+        """Record that an engine gets a request, so that the next decision looks at others."""
         if engine in self._idlest_first:
             self._idlest_first.move_to_end(engine)
             on_node = self._by_node[self._node_of(engine)]
@@ -79,4 +80,6 @@ class Shortlist(Generic[EngineT]):
 
         key = keys[cached_chunks]
         ahead = [engine for engine in self.engines if key in engine.account.gpu]
-        return nlargest(self._parameters.holders_compared, ahead, key=lambda one: one.account.gpu.cached_chunks(keys))
+        return nlargest(
+            self._parameters.holders_compared, ahead, key=lambda engine: engine.account.gpu.cached_chunks(keys)
+        )

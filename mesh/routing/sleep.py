@@ -1,7 +1,7 @@
 """Whether an engine sleeps or is paused. Such an engine answers ``/v1/models``, and queues requests until it is woken.
 
-vLLM says so at ``/is_sleeping`` and ``/is_paused``, which exist wherever ``/sleep`` and ``/pause`` do. SGLang answers
-``/ready`` with 503. A path that an engine lacks is not asked again for a while. Runs on the loop.
+vLLM reports it at ``/is_sleeping`` and ``/is_paused``, which exist wherever ``/sleep`` and ``/pause`` do. SGLang
+answers ``/ready`` with 503. A path that an engine lacks is not queried again for a while. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 
@@ -21,47 +21,61 @@ SLEEP_FRESH_S: Final = 1.0
 SLEEP_TIMEOUT: Final = aiohttp.ClientTimeout(total=0.5)
 
 
+class _PathState(NamedTuple):
+    """The last response at one path of an engine, and when to query it again."""
+
+    is_asleep: bool = False
+    due_at: float = 0.0
+
+
+_UNKNOWN: Final = _PathState()
+
+
 class SleepProbe:
-    """Asks engines, by their URLs."""
+    """Polls the sleep state of engines, which it knows by their URLs."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[bool, float]] = {}
-        """By the URL of a path: what it said last, and when to ask again."""
+        self._known: dict[str, _PathState] = {}
+        """The states by the URL of their path."""
 
     def is_asleep(self, engine: str) -> bool:
-        """As it said last."""
-        return any(self._known.get(engine + path, (False,))[0] for path in SLEEP_PATHS)
+        """Whether the engine was asleep by its last responses."""
+        return any(self._known.get(engine + path, _UNKNOWN).is_asleep for path in SLEEP_PATHS)
 
     def due(self, engines: Iterable[str]) -> list[str]:
-        """Those that `ask` would ask something."""
+        """The engines that are due for a query."""
         return [engine for engine in engines if self._due(engine)]
 
     def keep_only(self, engines: Iterable[str]) -> None:
-        """Forget all others."""
+        """Forget all engines but these."""
         urls = {engine + path for engine in engines for path in SLEEP_PATHS}
-        self._known = {url: known for url, known in self._known.items() if url in urls}
+        self._known = {url: state for url, state in self._known.items() if url in urls}
 
     def expire(self, engine: str) -> None:
-        """It may have changed, or started again with other paths."""
-        for url in (engine + path for path in SLEEP_PATHS):
-            self._known[url] = self._known.get(url, (False,))[0], 0.0
+        """Make an engine due: its state may have changed, or it may have restarted with other paths."""
+        for path in SLEEP_PATHS:
+            self._set_due_at(engine + path, 0.0)
 
     async def ask(self, session: aiohttp.ClientSession, engine: str) -> None:
-        """Ask what is due. If the engine is silent, its last answer holds."""
+        """Query the paths that are due. If the engine does not respond, its last state holds."""
+        await asyncio.gather(*(self._query(session, engine, path) for path in self._due(engine)))
 
-        async def one(path: str) -> None:
-            url = engine + path
-            self._known[url] = self._known.get(url, (False,))[0], time.monotonic() + SLEEP_FRESH_S
-            try:
-                async with session.get(url, timeout=SLEEP_TIMEOUT, allow_redirects=False) as answer:
-                    said = says_asleep(path, answer.status, await answer.content.read(256))
-            except (aiohttp.ClientError, TimeoutError, ValueError):
-                self._known[url] = self._known.get(url, (False,))[0], time.monotonic() + SILENT_S
-                return
-            self._known[url] = bool(said), time.monotonic() + (MISSING_ROUTE_S if said is None else SLEEP_FRESH_S)
+    async def _query(self, session: aiohttp.ClientSession, engine: str, path: str) -> None:
+        url = engine + path
+        self._set_due_at(url, time.monotonic() + SLEEP_FRESH_S)
+        try:
+            async with session.get(url, timeout=SLEEP_TIMEOUT, allow_redirects=False) as response:
+                is_asleep = says_asleep(path, response.status, await response.content.read(256))
+        except (aiohttp.ClientError, TimeoutError, ValueError):
+            self._set_due_at(url, time.monotonic() + SILENT_S)
+            return
 
-        await asyncio.gather(*map(one, self._due(engine)))
+        valid_s = MISSING_ROUTE_S if is_asleep is None else SLEEP_FRESH_S
+        self._known[url] = _PathState(bool(is_asleep), time.monotonic() + valid_s)
+
+    def _set_due_at(self, url: str, due_at: float) -> None:
+        self._known[url] = _PathState(self._known.get(url, _UNKNOWN).is_asleep, due_at)
 
     def _due(self, engine: str) -> list[str]:
         now = time.monotonic()
-        return [path for path in SLEEP_PATHS if self._known.get(engine + path, (False, 0.0))[1] <= now]
+        return [path for path in SLEEP_PATHS if self._known.get(engine + path, _UNKNOWN).due_at <= now]

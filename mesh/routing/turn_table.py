@@ -31,9 +31,9 @@ class _Queue(Generic[T]):
 
 
 class TurnTable(Generic[T]):
-    """`on_evict` gets each value that leaves for lack of room."""
+    """Values by tag, within `bytes_max`. `on_evict` gets each value that is evicted."""
 
-    def __init__(self, bytes_max: int, on_evict: Callable[[T], object] = bool) -> None:
+    def __init__(self, bytes_max: int, on_evict: Callable[[T], object] = lambda _: None) -> None:
         self._latest = _Queue[T]((1 - CONTINUED_SHARE) * bytes_max)
         self._continued = _Queue[T](CONTINUED_SHARE * bytes_max)
         self._on_evict = on_evict
@@ -47,7 +47,7 @@ class TurnTable(Generic[T]):
 
     @property
     def size_bytes(self) -> int:
-        """Of all values."""
+        """The total size of all values."""
         return self._latest.size_bytes + self._continued.size_bytes
 
     def get(self, tag: bytes) -> T | None:

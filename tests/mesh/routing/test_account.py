@@ -36,11 +36,11 @@ def test_a_prompt_waits_for_blocks_unless_it_shares_them(is_stream):
     assert one.wait_s(3.0, prompt("b", 10)) == one.gpu.used_tokens == 0
 
 
-def test_the_blocks_of_other_routers_count():
+def test_kv_blocks_used_by_other_routers_add_to_the_wait():
     assert account(2, free_blocks=20).wait_s(1.0, prompt("a", 4)) > 0 == account(2, 60).wait_s(1.0, prompt("a", 4))
 
 
-def test_the_gpu_cache_loses_the_end_of_the_oldest_prompt():
+def test_gpu_cache_evicts_the_end_of_the_oldest_prompt_first():
     one = account()
     for name in "abc":
         one.end(send(one, name, 4), 2.0)

@@ -34,7 +34,7 @@ def cluster_with(**pieces):
     [[(36, 390, "ram")], [(0, 28, "ram"), (36, 390, "ram")], [(0, 35, "ram"), (36, 390, "ram")]],
     ids=["without the system prompt", "with a part of it", "without one chunk"],
 )
-def test_a_conversation_goes_to_its_node_though_a_peer_has_its_beginning(own):
+def test_conversation_goes_to_its_node_though_a_peer_holds_its_prefix(own):
     cluster = cluster_with(peer=[(0, 36, "ram")], home=own)
     prompt = ChunkedPrompt(KEYS, TOKENS, 256, CHUNK_BYTES)
     options = [Option(EngineId(node, "", 0), NodeLoad(), EngineAccount(), prompt) for node in ("peer", "home", "new")]
@@ -43,14 +43,14 @@ def test_a_conversation_goes_to_its_node_though_a_peer_has_its_beginning(own):
     assert (best.node, best.held_chunks) == ("home", sum(end - first for first, end, _ in own))
 
 
-def test_chunks_after_one_that_nobody_has_do_not_count():
+def test_chunks_after_an_uncached_chunk_do_not_count_as_held():
     cluster = cluster_with(a=[(0, 36, "ram")], b=[(37, 390, "ram")])
     assert [(run.node, run.run_chunks) for run in holders_of(cluster, KEYS)] == [("a", 36)]
     assert holders_of(cluster_with(b=[(1, 390, "ram")]), KEYS) == []
 
 
 @pytest.mark.parametrize(("in_gpu", "expected"), [(False, (30, 20)), (True, (70, 20))])
-def test_pieces_keep_their_tiers(in_gpu, expected):
+def test_joined_runs_keep_their_storage_tiers(in_gpu, expected):
     own = [(0, 10, "ram"), (20, 40, "disk"), (50, 90, "gpu")]
     cluster = cluster_with(a=own, b=[(0, 20, "ram"), (40, 50, "ram")])
 
@@ -58,6 +58,6 @@ def test_pieces_keep_their_tiers(in_gpu, expected):
     assert (run.run_chunks, run.disk_chunks) == expected
 
 
-def test_the_pieces_that_are_followed_are_bounded():
+def test_holder_search_follows_a_bounded_number_of_pieces():
     even, odd = ([(index, index + 1, "ram") for index in range(first, 390, 2)] for first in (0, 1))
     assert sum(run.run_chunks for run in holders_of(cluster_with(a=even, b=odd), KEYS)) == PIECES_MAX

@@ -68,7 +68,7 @@ def test_the_end_of_a_long_prompt_in_the_queue_takes_longer_than_as_many_early_t
     assert found["early"].queue_s == pytest.approx(100 * COST.seconds(0, 1000))
 
 
-def test_a_new_engine_learns_the_cost_of_its_peers(agents):
+def test_new_engine_adopts_the_prefill_cost_of_its_peers(agents):
     pair(agents)
     own, peer = report(500_000), agents.mesh("a")
     put(peer, SPACE, chain_of(SPACE, 1))
@@ -91,7 +91,7 @@ def test_a_new_engine_learns_the_cost_of_its_peers(agents):
     ids=["a new node", "its other paths", "a disk is no path", "measured", "a stalled peer"],
 )
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_a_path_that_was_not_measured_is_expected_to_be_like_the_others(own, others, expected, tier):
+def test_unmeasured_path_gets_the_bandwidth_of_measured_paths(own, others, expected, tier):
     cluster = ClusterMap(random=Random(1))
     cluster.open("holder").admit(KEYS, bytes(16), PROMPT.chunk_bytes, TIER_BITS[tier])
     paths = {"new": own, "other": others, "holder": {OWN_DISK: 100e9}}

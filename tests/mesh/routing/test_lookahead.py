@@ -26,7 +26,7 @@ CHAIN = DRAFTED.chain(TOKENS)
     [(1, (), "ae419dcd98f928e7"), (1, [(5, 7, b"cat")], "eddba269e5642c30"), (3, (), "c2f3de4a3bf25f6c"),
      (3, [(5, 7, b"cat")], "b0b0a631ed9aeda0")],
 )  # fmt: skip
-def test_the_keys_are_those_on_users_disks(ahead, media, last):
+def test_lookahead_keys_stay_compatible_with_existing_disks(ahead, media, last):
     space = Namespace("m", "r", "float32", 1, 1, 1, chunk_tokens=4, lookahead_tokens=ahead)
     chain = chain_of(space, list(range(13)), media)
     assert chain[-1].hex().startswith(last)
@@ -51,14 +51,14 @@ def test_lookahead_reaches_routers_but_not_older_nodes():
     assert prompt_of(InferenceRequest("drafted", "", TOKENS), serves["drafted"], len(TOKENS)).keys == CHAIN
 
 
-def test_the_chunks_in_a_gpu_have_these_keys():
+def test_gpu_chunks_use_lookahead_keys():
     engine = Engine({"": DRAFTED})
     assert engine.tell(prompt(0, 4)) == set()
     assert engine.tell(prompt(4, 9)) == set(CHAIN[:2])
     assert engine.tell(prompt(9, 16)) == set(CHAIN)
 
 
-def test_documents_are_ordered_by_these_keys():
+def test_document_order_uses_lookahead_keys():
     documents = [TOKENS[32:], TOKENS[16:32], TOKENS[:16]]
 
     def run_of(chain):
@@ -67,7 +67,7 @@ def test_documents_are_ordered_by_these_keys():
     assert best_order(DRAFTED, [], documents, run_of) == ([2, 1, 0], 3)
 
 
-def test_route_and_explain_find_the_chunks(agents, tmp_path, capsys):
+def test_route_and_explain_find_chunks_with_lookahead(agents, tmp_path, capsys):
     _, b = pair(agents)
     put(agents.mesh("a"), DRAFTED, CHAIN)
     for name in "ab":

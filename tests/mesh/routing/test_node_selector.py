@@ -36,7 +36,7 @@ def chosen(choice: NodeSelector, candidates: list[Candidate], runs: list[Run], p
     return choice.choose(choice.costs(prompt, candidates, runs)).node
 
 
-def test_the_parts_of_a_cost() -> None:
+def test_cost_has_queue_fetch_and_prefill_time() -> None:
     a, b = NodeSelector(Random(1)).costs(PROMPT, [node("a", 500, a=FAST), node("b", b=FAST, a=1e8)], [run("a", 8)])
     assert (a.queue_s, a.fetch_s, a.prefill_s, a.total_s) == pytest.approx((0.5, 0.0, 0.2, 0.7))
     assert (b.queue_s, b.fetch_s, b.prefill_s) == pytest.approx((0.0, DEFAULT.rtt_s + 8e6 / 1e8, 0.2))
@@ -112,12 +112,12 @@ def test_cost_skips_fetch_if_computing_is_faster() -> None:
     assert (cost.fetch_s, cost.fetch_chunks, cost.prefill_s) == (0.0, 0, 1.0)
 
 
-def test_a_whole_hit_still_computes_a_token() -> None:
+def test_full_cache_hit_still_prefills_one_token() -> None:
     (cost,) = NodeSelector(Random(1)).costs(PROMPT, [node("a")], [run("a", 10)])
     assert cost.prefill_s == 0.001
 
 
-def test_the_holder_gets_the_prompt_until_bringing_it_elsewhere_is_sooner() -> None:
+def test_holder_gets_the_prompt_until_fetching_elsewhere_is_faster() -> None:
     choice, others = NodeSelector(Random(1)), [node(name, a=1e9) for name in "bcd"]
     assert chosen(choice, [node("a"), *others], [run("a", 10)]) == "a"
     assert chosen(choice, [node("a", 10), *others], [run("a", 10)]) == "a"
@@ -130,7 +130,7 @@ def test_a_conversation_stays_though_fetching_it_would_cost_next_to_nothing() ->
     assert {chosen(choice, slow, [run("a", 2)]) for _ in range(30)} == {"a", "b"}
 
 
-def test_a_cold_start_is_spread_by_chance() -> None:
+def test_cold_start_is_spread_randomly_over_engines() -> None:
     choice = NodeSelector(Random(1))
     names = "abcdefgh"
     found = Counter(chosen(choice, [node(name) for name in names], []) for _ in range(800))
@@ -205,7 +205,7 @@ def test_sessions_move_less_while_memory_is_short():
     assert (choice(False), choice(True)) == ("b", "a")
 
 
-def test_the_example_in_the_manual():
+def test_scores_match_the_example_in_the_routing_docs():
     manual = (Path(__file__).parents[3] / "docs/routing.md").read_text()
     prompt = ChunkedPrompt([bytes([at]) * 32 for at in range(200)], 51_200, 256, 80 << 20)
     a = Candidate("a", 24_000, 12_000.0, {}, open_requests=12, gpu_chunks=190)

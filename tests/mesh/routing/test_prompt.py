@@ -23,11 +23,13 @@ KEYS = SPACE.chain(TOKENS)
      ("", {"chat": CHAT, "alias": CHAT}, KEYS), ("", {"chat": CHAT, "tuned": TUNED}, []), ("", {}, []),
      ("unknown", {"chat": CHAT}, [])],
 )  # fmt: skip
-def test_a_model_is_known_by_its_name_or_as_the_only_one(model: str, serves: dict[str, str], keys: list[bytes]) -> None:
+def test_namespace_is_found_by_model_name_or_as_the_only_one(
+    model: str, serves: dict[str, str], keys: list[bytes]
+) -> None:
     request = InferenceRequest(model, "", TOKENS)
     assert list(prompt_of(request, description_of(model, serves), len(TOKENS)).keys) == keys
 
 
-def test_a_salt_is_a_tenant() -> None:
+def test_cache_salt_selects_a_tenant_namespace() -> None:
     prompt = prompt_of(InferenceRequest("chat", "s", TOKENS), CHAT, len(TOKENS))
     assert prompt.keys == replace(SPACE, tenant=salted("", "s")).chain(TOKENS)

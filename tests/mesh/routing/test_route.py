@@ -127,7 +127,7 @@ def test_route_assumes_unreported_load_and_counts_sent_prompts(
     }  # fmt: skip
 
 
-def test_routers_hear_what_an_engine_serves(agents: LocalAgents) -> None:
+def test_routers_learn_the_models_that_an_engine_serves(agents: LocalAgents) -> None:
     a = agents.start("a")
     agents.mesh("a").tell_load(7, serves={"chat": SPACE})
     agents.wait_for(lambda: a.node.queries.reports.load().queue_tokens == 7)
@@ -137,7 +137,7 @@ def test_routers_hear_what_an_engine_serves(agents: LocalAgents) -> None:
     assert a.engines.serves(time.monotonic() + SERVED_KEPT_S + 1) == {}
 
 
-def test_an_engine_that_has_ended_counts_only_without_another() -> None:
+def test_models_of_an_exited_engine_count_only_if_no_other_runs() -> None:
     engines = EngineLoads()
     engines.tell(ProcessId(1, "id"), 0.0, serves={"chat": "old"})
     engines.ended(ProcessId(1, "id"))
@@ -152,7 +152,7 @@ def test_an_engine_that_has_ended_counts_only_without_another() -> None:
     assert len(engines.served(4.0)) == 2
 
 
-def test_a_controller_tells_the_models_of_all_engines(agents: LocalAgents) -> None:
+def test_controller_reports_the_models_of_all_engines(agents: LocalAgents) -> None:
     agents.start("a")
     agents.mesh("a").tell_load(7, serves={"chat": SPACE})
     controller = agents.start_controller("c", join=("a",))
@@ -161,7 +161,7 @@ def test_a_controller_tells_the_models_of_all_engines(agents: LocalAgents) -> No
     assert descriptions.namespace_from_json(told["serves"]["chat"].encode()) == SPACE
 
 
-def test_an_engine_may_tell_where_it_is(agents: LocalAgents) -> None:
+def test_engine_can_report_its_url(agents: LocalAgents) -> None:
     a = agents.start("a")
     a.engines.urls = ("http://x:1",)
     for url in ("http://pod:1", ""):
@@ -171,14 +171,14 @@ def test_an_engine_may_tell_where_it_is(agents: LocalAgents) -> None:
     assert a.engines.load(later, {}).engines == ("http://x:1",)
 
 
-def test_the_rate_comes_with_a_get(agents: LocalAgents) -> None:
+def test_get_reports_the_prefill_rate(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     mesh.get(SPACE, chain_of(SPACE, 1), prefill_tokens_per_s=123.0, deadline_s=0).close()
     assert agents.do(a.node.queries.reports.load) == NodeLoad(None, 123.0)
 
 
-def test_a_reader_may_ask(agents: LocalAgents) -> None:
+def test_read_only_node_can_query_routes(agents: LocalAgents) -> None:
     a = agents.start("a")
     ask = queries.CALL_PREFIX + queries.encode(queries.RouteQuery(b"", 1, 16, 4096))
     assert b'"node":"a"' in agents.run(a.node.handle_reader(ask))
@@ -197,7 +197,7 @@ def test_route_and_tell_load_reject_invalid_arguments(agents: LocalAgents) -> No
         mesh.tell_load(-1)
 
 
-def test_asyncio_client_tells_load_and_routes(agents: LocalAgents, tmp_path: Path) -> None:
+def test_asyncio_client_reports_load_and_routes(agents: LocalAgents, tmp_path: Path) -> None:
     agents.start("a")
 
     async def ask() -> str | None:
@@ -241,7 +241,7 @@ def test_the_rate_of_a_peers_disk_is_not_reported_as_that_of_its_memory(
         ((), [("new", "http://it/v1/"), ("old", "")], False, "new"),
     ],
 )
-def test_the_engine_at_a_url_is_known_for_certain_or_not_at_all(
+def test_served_at_returns_only_unambiguous_namespaces(
     flag: tuple[str, ...], engines: list[tuple[str, str]], is_loopback: bool, found: str | None
 ) -> None:
     loads = EngineLoads(flag)
