@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from kvmesh.client import mesh as client
-from kvmesh.client.engine_client import check_terms
+from kvmesh.client.arguments import check_terms
 from kvmesh.client.hit import Hit
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.parts import Part

@@ -1,18 +1,17 @@
-"""The calls of a `Mesh` that only engines make: what they report to their agent, and pinning the arena for a GPU."""
+"""The calls of a `Mesh` that only engines make: reports to their agent, and queries for scheduling and handovers."""
 
 from __future__ import annotations
 
 import functools
 import logging
-from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from kvmesh.client.cluster import ClusterClient
-from kvmesh.client.connection import AgentSocket, Mappings
+from kvmesh.client.agent_client import AgentClient
+from kvmesh.client.arguments import check_terms, slice_numbers
+from kvmesh.client.connection import AgentSocket
 from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
@@ -24,29 +23,22 @@ from kvmesh.protocol.engine_report import EngineReport
 from kvmesh.protocol.handover import ROLES, PrefillEnd, Role
 from kvmesh.protocol.prompt_tags import CHAINS_BYTES_MAX, PromptTag
 from kvmesh.transport.errors import (
-    AgentUnavailableError,
     CallerError,
-    KVMeshError,
 )
-from kvmesh.transport.interface import Slice
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, DEADLINE_MAX_S, KEY_BYTES
 
 if TYPE_CHECKING:
-    from kvmesh.client.cuda import CopyPath
     from kvmesh.protocol.reasons import Reason
 
 REPORT_KEYS_MAX: Final = 120_000
 """The chunk keys in one message of a request's report: nearly all that a frame holds."""
 
-ReplyT = TypeVar("ReplyT", bound=protocol.Message)
-
 log = logging.getLogger(__name__)
 
 
-class EngineClient(ClusterClient):
-    """A client of the agent on this host, without its connections."""
+class EngineClient(AgentClient):
+    """The part of `Mesh` that engines use beside put and get. It has no state of its own."""
 
-    # --- reports ---------------------------------------------------------------------------------------------------
     def tell_load(
         self,
         queue_tokens: int,
@@ -187,92 +179,11 @@ class EngineClient(ClusterClient):
         query = queries.ModelSpacesQuery(model, revision) if self._speaks(protocol.SETS_VERSION) else queries.MapQuery()
         return list(self._ask(query)["namespaces"])
 
-    def _speaks(self, version: int) -> bool:
-        with self._connection() as connection:
-            return connection.welcome.version >= version
-
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",
         "held", "evicted"}`. `since`: the epoch and seq of the previous result. `evicted` is None if the agent has
         restarted or too much has changed."""
         return self._ask(queries.ChangesQuery(pack_keys(keys), *since))
-
-    # --- GPUs ------------------------------------------------------------------------------------------------------
-    def pin_memory(self) -> bool:
-        """Page-lock the whole host memory cache and register it with CUDA, so that GPU copies need no bounce buffer.
-        Call it once. It waits while the agent allocates that memory. Returns whether it is registered for both reading
-        and writing.
-
-        Copies with `non_blocking=True` are then asynchronous: synchronize before the hit's `with` block ends.
-        """
-        from kvmesh.client import cuda
-
-        with self._connection() as connection:
-            mappings = connection.arenas
-        return cuda.register_views(mappings)
-
-    def start_pinning(self, *paths: CopyPath, wait: bool = False, whole: bool = False) -> None:
-        """Like `pin_memory`, but in the background, with a self-test of the copy `paths` (default: that of `put`, on
-        the current GPU). It registers what the agent has allocated so far, so repeat it: that is cheap. Do not call it
-        during CUDA graph capture. `wait`: block until done. `whole`: first wait while the agent allocates."""
-        import torch
-
-        from kvmesh.client import cuda
-
-        with self._connection() as connection:
-            mappings = connection.arenas
-        if whole:
-            cuda.wait_until_allocated(mappings)
-        if not paths and torch.cuda.is_available():
-            paths = (cuda.default_path(torch.device("cuda", torch.cuda.current_device())),)
-        for path in paths:
-            thread = path.start(mappings, self._scratch, self._report_pinning)
-            if wait and thread is not None:
-                thread.join()
-        self._report_fallback()
-
-    @contextmanager
-    def _scratch(self, mappings: Mappings, size_bytes: int) -> Iterator[int]:
-        """See `kvmesh.client.cuda.Reserve`."""
-        with self._connection() as connection:
-            if connection.arenas is not mappings:
-                raise AgentUnavailableError("the agent was restarted")
-            request = protocol.ScratchRequest(connection.next_id(), size_bytes)
-            [offset] = self._call(connection, request, protocol.ReserveReply).offsets
-            if offset < 0:
-                raise KVMeshError(f"the host memory cache has no free space for {size_bytes} bytes")
-            try:
-                yield offset
-            finally:
-                connection.notify(protocol.ScratchRequest(0, 0))
-
-    def _report_pinning(self) -> None:
-        """Tell the agent how much of its memory this process has registered, for its metrics and `kvmesh doctor`."""
-        from kvmesh.client import cuda, registration
-
-        self._report_fallback()
-        with suppress(KVMeshError), self._connection() as connection:
-            pinned = connection.arenas.pinned
-            if connection.welcome.version >= protocol.REGISTERED_VERSION and registration.has_begun(pinned):
-                share = 0.0 if cuda.fallback_error() else pinned.registered_bytes / pinned.size_bytes
-                connection.send(protocol.RegisteredReport(0, share, registration.has_ended(pinned)))
-
-    def _report_fallback(self) -> None:
-        """Tell the agent if a GPU of this process copies as pageable."""
-        from kvmesh.client import cuda
-
-        if error := cuda.fallback_error():
-            with suppress(KVMeshError), self._connection() as connection:
-                connection.send(protocol.FallbackReport(0, error[: protocol.ERROR_CHARS_MAX]))
-
-    # --- from `Mesh` -----------------------------------------------------------------------------------------------
-    @abstractmethod
-    def _connection(self, space: Namespace | None = None) -> AbstractContextManager[AgentSocket]:
-        """A connection for one call, on which `space` is open."""
-
-    @abstractmethod
-    def _call(self, connection: AgentSocket, request: protocol.Message, kind: type[ReplyT]) -> ReplyT:
-        """The agent's reply."""
 
 
 def checked_label(connection: AgentSocket, label: str) -> str:
@@ -309,19 +220,3 @@ def _in_frames(chains: Sequence[bytes]) -> list[list[bytes]]:
             groups.append([])
         groups[-1].append(chain)
     return groups
-
-
-def check_terms(deadline_s: float, prefill_tokens_per_s: float | None, stall_s: float | None = None) -> None:
-    """Raises `CallerError` if these are no terms of a get."""
-    if not isinstance(deadline_s, (int, float)) or not 0 <= deadline_s <= DEADLINE_MAX_S:
-        raise CallerError(f"deadline_s is {deadline_s!r}: use seconds, from 0 to {DEADLINE_MAX_S:g}")
-    if stall_s is not None and not (isinstance(stall_s, (int, float)) and stall_s > 0):
-        raise CallerError(f"stall_s is {stall_s!r}: use seconds, more than 0")
-    rate = prefill_tokens_per_s
-    if rate is not None and (not isinstance(rate, (int, float)) or not rate > 0):
-        raise CallerError(f"prefill_tokens_per_s is {rate!r}: use tokens per second, more than 0")
-
-
-def slice_numbers(part: Slice) -> tuple[int, int, int, int]:
-    """A slice as messages have it."""
-    return part.offset_bytes, part.run_bytes, part.stride_bytes, part.count

@@ -12,14 +12,17 @@ so it never waits for a get.
 from __future__ import annotations
 
 import functools
+import os
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Protocol
 
 from kvmesh.client.connection import AgentSocket
+from kvmesh.limits import CLIENT_REPLY_GRACE_S, RENEWALS_PER_MESSAGE_MAX
 from kvmesh.protocol import messages as protocol
-from kvmesh.transport.errors import AgentUnavailableError, LeaseError
+from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, LeaseError
 from kvmesh.transport.supervisor import supervised_thread
 
 RENEWALS_PER_LEASE = 3
@@ -44,6 +47,48 @@ class Renewable(Protocol):
 Exchange = Callable[[list[tuple[int, int]]], tuple[int, list[bool]] | None]
 """Asks the agent to renew gets, (session, get) each. Returns its epoch, and whether each lease goes on; None if the
 agent did not answer."""
+
+
+class RenewalConnection:
+    """The connection of the thread that renews leases. Only that thread uses it."""
+
+    def __init__(
+        self,
+        path: Path,
+        timeout_s: float,
+        call: Callable[[AgentSocket, protocol.Message, type[protocol.RenewReply]], protocol.RenewReply],
+    ) -> None:
+        """`call` sends a request and returns its reply."""
+        self._path = path
+        self._timeout_s = timeout_s
+        self._call = call
+        self._connection: AgentSocket | None = None
+
+    def renew(self, gets: list[tuple[int, int]]) -> tuple[int, list[bool]] | None:
+        """Ask the agent to renew leases, connecting first if necessary. See `Exchange`."""
+        try:
+            connection = self._connected()
+            lasting: list[bool] = []
+            for start in range(0, len(gets), RENEWALS_PER_MESSAGE_MAX):
+                batch = gets[start : start + RENEWALS_PER_MESSAGE_MAX]
+                request = protocol.RenewLeasesRequest(connection.next_id(), batch)
+                lasting += self._call(connection, request, protocol.RenewReply).lasting
+        except (KVMeshError, OSError):
+            return None
+        return connection.welcome.epoch, lasting
+
+    def close(self) -> None:
+        """Disconnect. The next renewal connects again."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _connected(self) -> AgentSocket:
+        if self._connection is None or self._connection.gone():
+            self.close()
+            self._connection = AgentSocket(self._path, timeout_s=max(self._timeout_s, CLIENT_REPLY_GRACE_S))
+            os.close(self._connection.arena_fd)
+        return self._connection
 
 
 class LeaseRenewer:

@@ -7,6 +7,14 @@
 Any number of threads may use a `Mesh`. Each call has a connection of its own (`kvmesh.client.pool`), and a hit keeps
 its connection until the agent's last report. For asyncio there is `kvmesh.aio`. The bytes of chunks are not sent over
 the socket: a put copies them into the arena, and a get returns views of it.
+
+| class | owns | its calls |
+|---|---|---|
+| `ClusterClient` | nothing | queries about the cluster, which a controller answers too |
+| `AgentClient` | the pool of connections | one request or query to the agent |
+| `EngineClient` | nothing | an engine's reports and queries |
+| `PinningClient` | nothing | registering the arena with CUDA |
+| `Mesh` | the renewal of leases | put, get, and the other calls on chunks |
 """
 
 from __future__ import annotations
@@ -16,33 +24,29 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
+from kvmesh.client.arguments import check_keep, check_label, check_terms, slice_numbers
 from kvmesh.client.checksums import start_checksum
 from kvmesh.client.connection import AgentSocket
-from kvmesh.client.engine_client import EngineClient, ReplyT, check_terms, checked_label, slice_numbers
+from kvmesh.client.engine_client import EngineClient, checked_label
 from kvmesh.client.hit import Hit
-from kvmesh.client.leases import HitLeases, LeaseRenewer
-from kvmesh.client.pool import Pool
+from kvmesh.client.leases import HitLeases, LeaseRenewer, RenewalConnection
+from kvmesh.client.pinning_client import PinningClient
 from kvmesh.client.results import Lookup, PutResult
-from kvmesh.keys import descriptions as spaces
 from kvmesh.keys.namespace import ROOT_KEY, Namespace, parent_of
 from kvmesh.keys.parts import Part
 from kvmesh.limits import (
     AGENT_HELLO_TIMEOUT_S,
-    CLIENT_REPLY_GRACE_S,
     GET_DEADLINE_DEFAULT_S,
     LEASE_S_DEFAULT,
     LEASE_S_MAX,
     LEASE_S_MIN,
     PREFETCH_DEADLINE_DEFAULT_S,
-    RENEWALS_PER_MESSAGE_MAX,
 )
 from kvmesh.protocol import messages as protocol
 from kvmesh.protocol import queries
@@ -52,9 +56,7 @@ from kvmesh.store.chunk import ReserveRefusal
 from kvmesh.transport.errors import (
     CallerError,
     ChunkTooLargeError,
-    KVMeshError,
     NamespaceError,
-    ProtocolError,
 )
 
 if TYPE_CHECKING:
@@ -81,27 +83,15 @@ def connect(
     return Mesh(Path(socket) if socket is not None else socket_default(), timeout_s=timeout_s, lease_s=lease_s)
 
 
-class Mesh(EngineClient):
+class Mesh(EngineClient, PinningClient):
     """A client of the local agent, and through it of the cluster's KV cache. Thread-safe. Close it, or use `with`."""
 
     def __init__(self, path: Path, *, timeout_s: float, lease_s: float = LEASE_S_DEFAULT) -> None:
-        self.socket = path
-        """The path of the agent's socket."""
-        self._timeout_s = timeout_s
+        super().__init__(path, timeout_s=timeout_s)
         self._lease_s = lease_s
-        self._renewals = LeaseRenewer(lease_s, self._renew, self._end_renewing)
-        self._renewing: AgentSocket | None = None  # the connection of the thread that renews leases
-        self._pool = Pool(path, timeout_s=timeout_s)
+        self._renewal_connection = RenewalConnection(path, timeout_s, self._call)
+        self._renewals = LeaseRenewer(lease_s, self._renewal_connection.renew, self._renewal_connection.close)
         self._closed: Future[None] = Future()
-        connection = self._pool.take()
-        self.node = connection.welcome.node
-        """The name of the agent's node."""
-        self._pool.put_back(connection)
-
-    @property
-    def arena_bytes(self) -> int:
-        """The size of the agent's host memory cache, in bytes."""
-        return self._pool.arena_bytes
 
     # --- chunks ----------------------------------------------------------------------------------------------------
     def put(
@@ -136,7 +126,7 @@ class Mesh(EngineClient):
             tensors.check(space, value)
         if ttl_s is not None and not ttl_s > 0:
             raise CallerError(f"ttl_s is {ttl_s}: use the seconds until the chunks expire, more than 0")
-        _check_label(label)
+        check_label(label)
         keys = list(chunks)
         paths = [cuda.default_path(gpu) for gpu in set().union(*map(tensors.gpus_of, values.values()))]
         if paths:
@@ -341,8 +331,8 @@ class Mesh(EngineClient):
         `keep_s=0` evicts them first; `keep_s=None` only sets `label`, for display and for `purge`.
         `until_used`: end the hint early when a chunk is next requested, as by the next turn of a conversation.
         """
-        _check_keep(keep_s)
-        _check_label(label)
+        check_keep(keep_s)
+        check_label(label)
         return self._count(lambda id_, keys: protocol.KeepRequest(id_, keys, keep_s, until_used, label), chain)
 
     def unpin(self, chain: Sequence[bytes]) -> int:
@@ -374,8 +364,8 @@ class Mesh(EngineClient):
         from kvmesh.client.engine_api import Engine
         from kvmesh.client.warm import Warmer
 
-        _check_keep(keep_s)
-        _check_label(label)
+        check_keep(keep_s)
+        check_label(label)
         api = Engine(engine, api_key)
         warmer = Warmer(
             self,
@@ -410,7 +400,7 @@ class Mesh(EngineClient):
         """Disconnect, and stop a running `warm`. Views of chunks that are still referenced stay valid."""
         with suppress(InvalidStateError):  # it is closed already
             self._closed.set_result(None)
-        self._pool.close()
+        super().close()
         self._renewals.close()
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -423,80 +413,10 @@ class Mesh(EngineClient):
                 f"has {self.arena_bytes}: start the agent with more --memory, or use fewer chunk_tokens"
             )
 
-    def _open(self, connection: AgentSocket, space: Namespace) -> None:
-        if space.id_bytes not in connection.spaces:
-            request = protocol.OpenSpaceRequest(connection.next_id(), spaces.namespace_to_json(space))
-            self._call(connection, request, protocol.OpenSpaceReply)
-            connection.spaces.add(space)
-
-    @contextmanager
-    def _connection(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
-        connection = self._pool.take()
-        self.node = connection.welcome.node  # a restarted agent may have another name
-        connection.retain()  # if another thread closes it, the extents must stay reserved while this one writes
-        try:
-            if space is not None:
-                self._open(connection, space)
-            yield connection
-        finally:
-            connection.release()
-            self._pool.put_back(connection)
-
-    def _renew(self, gets: list[tuple[int, int]]) -> tuple[int, list[bool]] | None:
-        """Ask the agent to renew leases. Called in the thread of the renewals."""
-        try:
-            if self._renewing is None or self._renewing.gone():
-                self._end_renewing()
-                self._renewing = AgentSocket(self.socket, timeout_s=max(self._timeout_s, CLIENT_REPLY_GRACE_S))
-                os.close(self._renewing.arena_fd)
-            connection = self._renewing
-            lasting: list[bool] = []
-            for start in range(0, len(gets), RENEWALS_PER_MESSAGE_MAX):
-                request = protocol.RenewLeasesRequest(
-                    connection.next_id(), gets[start : start + RENEWALS_PER_MESSAGE_MAX]
-                )
-                lasting += self._call(connection, request, protocol.RenewReply).lasting
-        except (KVMeshError, OSError):
-            return None
-        return connection.welcome.epoch, lasting
-
-    def _end_renewing(self) -> None:
-        connection, self._renewing = self._renewing, None
-        if connection is not None:
-            connection.close()
-
-    def _call(self, connection: AgentSocket, request: protocol.Message, kind: type[ReplyT]) -> ReplyT:
-        try:
-            reply = connection.call(request, timeout_s=self._timeout_s + CLIENT_REPLY_GRACE_S)
-        except CallerError:
-            raise  # the agent's answer: the connection still works
-        except BaseException:
-            connection.close()  # the reply may still come, and would be taken for that to the next request
-            raise
-        if not isinstance(reply, kind):
-            connection.close()
-            raise ProtocolError("unexpected reply from the agent: it runs another version of kvmesh")
-        return reply
-
     def _count(self, make: Any, chain: Sequence[bytes]) -> int:
         with self._connection() as connection:
             request = make(connection.next_id(), pack_keys(chain))
             return self._call(connection, request, protocol.CountReply).chunks
-
-    def drain(self, *, timeout_s: float = 600.0, progress: Callable[[int, int], None] | None = None) -> dict[str, Any]:
-        """Hand the agent's chunks to its peers and end it, like `kvmesh drain --json`. `progress(bytes, total_bytes)`
-        is called meanwhile. Raises `CallerError` if no peer can take any: then the agent stays."""
-        while not (document := self._ask(queries.DrainQuery(timeout_s)))["done"]:
-            if progress is not None:
-                progress(document["settled_bytes"], document["bytes"])
-        return document
-
-    def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
-        with self._connection() as connection:
-            request = protocol.QueryRequest(connection.next_id(), queries.encode_checked(query))
-            answer = self._call(connection, request, protocol.QueryReply)
-        document: dict[str, Any] = msgspec.json.decode(answer.body)
-        return document
 
 
 def _times_for(connection: AgentSocket, deadline_s: float, stall_s: float | None) -> tuple[float, float | None]:
@@ -504,17 +424,3 @@ def _times_for(connection: AgentSocket, deadline_s: float, stall_s: float | None
     if stall_s is None or stall_s >= deadline_s:
         return deadline_s, None
     return (deadline_s, stall_s) if connection.welcome.version >= protocol.STREAMS_VERSION else (stall_s, None)
-
-
-def _check_keep(keep_s: float | None) -> None:
-    if keep_s is not None and not (isinstance(keep_s, (int, float)) and 0 <= keep_s <= protocol.KEEP_S_MAX):
-        raise CallerError(f"keep_s is {keep_s!r}: use seconds, from 0 to {protocol.KEEP_S_MAX:.0f}")
-
-
-def _check_label(label: str) -> None:
-    if not isinstance(label, str) or len(label) > protocol.LABEL_CHARS_MAX:
-        raise CallerError(f"label is {label!r}: use a string of at most {protocol.LABEL_CHARS_MAX} characters")
-    try:
-        label.encode()
-    except UnicodeEncodeError:
-        raise CallerError(f"label is {label!r}: it is not valid Unicode") from None

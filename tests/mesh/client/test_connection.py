@@ -18,8 +18,7 @@ import torch
 
 import kvmesh
 from kvmesh import aio
-from kvmesh.client import connection
-from kvmesh.client import mesh as client
+from kvmesh.client import agent_client, connection
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.leases import HitLeases
 from kvmesh.limits import CLIENT_CONNECTIONS_MAX
@@ -92,7 +91,7 @@ def test_an_agent_that_does_not_answer_in_time_takes_no_lease_from_under_a_view(
 
         agents._loop.call_soon_threadsafe(stop)
         stopped.wait(10)
-        monkeypatch.setattr(client, "CLIENT_REPLY_GRACE_S", 0.0)
+        monkeypatch.setattr(agent_client, "CLIENT_REPLY_GRACE_S", 0.0)
         monkeypatch.setattr(mesh, "_timeout_s", 0.05)
         with pytest.raises(kvmesh.AgentUnavailableError, match="did not respond"):
             mesh.nodes()

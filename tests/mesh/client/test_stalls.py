@@ -123,8 +123,8 @@ def test_a_further_connection_waits_for_a_busy_agent(reader, agents):
 def test_the_connection_for_renewals_waits_for_a_busy_agent(reader, agents):
     with kvmesh.connect(reader.socket, timeout_s=0.5) as mesh:
         busy_for(agents, 1.0)
-        assert mesh._renew([]) is not None
-        mesh._end_renewing()
+        assert mesh._renewal_connection.renew([]) is not None
+        mesh._renewal_connection.close()
 
 
 def test_a_renewal_without_an_answer_is_repeated_sooner(monkeypatch):

@@ -1,0 +1,98 @@
+"""The base of `Mesh`: owns the pool of connections to the local agent, and sends requests and queries over them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from kvmesh.client.cluster import ClusterClient
+from kvmesh.client.connection import AgentSocket
+from kvmesh.client.pool import Pool
+from kvmesh.keys import descriptions as spaces
+from kvmesh.keys.namespace import Namespace
+from kvmesh.limits import CLIENT_REPLY_GRACE_S
+from kvmesh.protocol import messages as protocol
+from kvmesh.protocol import queries
+from kvmesh.transport.errors import CallerError, ProtocolError
+
+ReplyT = TypeVar("ReplyT", bound=protocol.Message)
+
+
+class AgentClient(ClusterClient):
+    """A client of the agent on this host. Thread-safe: each call takes a connection for itself."""
+
+    def __init__(self, path: Path, *, timeout_s: float) -> None:
+        self.socket = path
+        """The path of the agent's socket."""
+        self._timeout_s = timeout_s
+        self._pool = Pool(path, timeout_s=timeout_s)
+
+        connection = self._pool.take()
+        self.node = connection.welcome.node
+        """The name of the agent's node."""
+        self._pool.put_back(connection)
+
+    @property
+    def arena_bytes(self) -> int:
+        """The size of the agent's host memory cache, in bytes."""
+        return self._pool.arena_bytes
+
+    def drain(self, *, timeout_s: float = 600.0, progress: Callable[[int, int], None] | None = None) -> dict[str, Any]:
+        """Hand the agent's chunks to its peers and end it, like `kvmesh drain --json`. `progress(bytes, total_bytes)`
+        is called meanwhile. Raises `CallerError` if no peer can take any: then the agent stays."""
+        while not (document := self._ask(queries.DrainQuery(timeout_s)))["done"]:
+            if progress is not None:
+                progress(document["settled_bytes"], document["bytes"])
+        return document
+
+    def close(self) -> None:
+        """Disconnect."""
+        self._pool.close()
+
+    # --- inside ----------------------------------------------------------------------------------------------------
+    def _open(self, connection: AgentSocket, space: Namespace) -> None:
+        if space.id_bytes not in connection.spaces:
+            request = protocol.OpenSpaceRequest(connection.next_id(), spaces.namespace_to_json(space))
+            self._call(connection, request, protocol.OpenSpaceReply)
+            connection.spaces.add(space)
+
+    @contextmanager
+    def _connection(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
+        connection = self._pool.take()
+        self.node = connection.welcome.node  # a restarted agent may have another name
+        connection.retain()  # if another thread closes it, the extents must stay reserved while this one writes
+        try:
+            if space is not None:
+                self._open(connection, space)
+            yield connection
+        finally:
+            connection.release()
+            self._pool.put_back(connection)
+
+    def _call(self, connection: AgentSocket, request: protocol.Message, kind: type[ReplyT]) -> ReplyT:
+        try:
+            reply = connection.call(request, timeout_s=self._timeout_s + CLIENT_REPLY_GRACE_S)
+        except CallerError:
+            raise  # the agent's answer: the connection still works
+        except BaseException:
+            connection.close()  # the reply may still come, and would be taken for that to the next request
+            raise
+        if not isinstance(reply, kind):
+            connection.close()
+            raise ProtocolError("unexpected reply from the agent: it runs another version of kvmesh")
+        return reply
+
+    def _speaks(self, version: int) -> bool:
+        with self._connection() as connection:
+            return connection.welcome.version >= version
+
+    def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
+        with self._connection() as connection:
+            request = protocol.QueryRequest(connection.next_id(), queries.encode_checked(query))
+            answer = self._call(connection, request, protocol.QueryReply)
+        document: dict[str, Any] = msgspec.json.decode(answer.body)
+        return document
