@@ -42,12 +42,15 @@ class AgentClient(ClusterClient):
         return self._pool.arena_bytes
 
     def drain(self, *, timeout_s: float = 600.0, progress: Callable[[int, int], None] | None = None) -> dict[str, Any]:
-        """Hand the agent's chunks to its peers and end it, like `kvmesh drain --json`. `progress(bytes, total_bytes)`
-        is called meanwhile. Raises `CallerError` if no peer can take any: then the agent stays."""
-        while not (document := self._ask(queries.DrainQuery(timeout_s)))["done"]:
+        """Hand the agent's chunks to its peers and shut it down, like `kvmesh drain --json`. `progress(bytes,
+        total_bytes)` is called meanwhile. Raises `CallerError` if no peer can take any: then the agent keeps
+        running."""
+        while True:
+            document = self._ask(queries.DrainQuery(timeout_s))
+            if document["done"]:
+                return document
             if progress is not None:
                 progress(document["settled_bytes"], document["bytes"])
-        return document
 
     def close(self) -> None:
         """Disconnect."""
@@ -55,13 +58,25 @@ class AgentClient(ClusterClient):
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _open(self, connection: AgentSocket, space: Namespace) -> None:
+        """Open `space` on the connection, unless it is open already."""
         if space.id_bytes not in connection.spaces:
             request = protocol.OpenSpaceRequest(connection.next_id(), spaces.namespace_to_json(space))
             self._call(connection, request, protocol.OpenSpaceReply)
             connection.spaces.add(space)
 
+    def _take_connection(self, space: Namespace) -> AgentSocket:
+        """A connection on which `space` is open, for a get. The caller puts it back into the pool."""
+        connection = self._pool.take()
+        try:
+            self._open(connection, space)
+        except BaseException:
+            self._pool.put_back(connection)
+            raise
+        return connection
+
     @contextmanager
     def _connection(self, space: Namespace | None = None) -> Iterator[AgentSocket]:
+        """A connection for one call, on which `space` is open."""
         connection = self._pool.take()
         self.node = connection.welcome.node  # a restarted agent may have another name
         connection.retain()  # if another thread closes it, the extents must stay reserved while this one writes
@@ -74,25 +89,28 @@ class AgentClient(ClusterClient):
             self._pool.put_back(connection)
 
     def _call(self, connection: AgentSocket, request: protocol.Message, kind: type[ReplyT]) -> ReplyT:
+        """Send `request`, and return the agent's reply, which must be of the type `kind`."""
         try:
             reply = connection.call(request, timeout_s=self._timeout_s + CLIENT_REPLY_GRACE_S)
         except CallerError:
-            raise  # the agent's answer: the connection still works
+            raise  # the agent has replied with this error, so the connection still works
         except BaseException:
-            connection.close()  # the reply may still come, and would be taken for that to the next request
+            connection.close()  # the reply may still come, and would be mistaken for the reply to the next request
             raise
+
         if not isinstance(reply, kind):
             connection.close()
             raise ProtocolError("unexpected reply from the agent: it runs another version of kvmesh")
         return reply
 
     def _speaks(self, version: int) -> bool:
+        """Whether the agent speaks this protocol version, or a later one."""
         with self._connection() as connection:
             return connection.welcome.version >= version
 
     def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
         with self._connection() as connection:
             request = protocol.QueryRequest(connection.next_id(), queries.encode_checked(query))
-            answer = self._call(connection, request, protocol.QueryReply)
-        document: dict[str, Any] = msgspec.json.decode(answer.body)
+            reply = self._call(connection, request, protocol.QueryReply)
+        document: dict[str, Any] = msgspec.json.decode(reply.body)
         return document

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from kvmesh.keys.parts import Part
 from kvmesh.protocol import messages as protocol
 from kvmesh.transport.errors import CallerError
-from kvmesh.transport.interface import Slice
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 
 def check_terms(deadline_s: float, prefill_tokens_per_s: float | None, stall_s: float | None = None) -> None:
-    """Raises `CallerError` if these are no terms of a get."""
+    """Raises `CallerError` if the deadline, prefill throughput or stall time of a get is invalid."""
     if not isinstance(deadline_s, (int, float)) or not 0 <= deadline_s <= DEADLINE_MAX_S:
         raise CallerError(f"deadline_s is {deadline_s!r}: use seconds, from 0 to {DEADLINE_MAX_S:g}")
     if stall_s is not None and not (isinstance(stall_s, (int, float)) and stall_s > 0):
@@ -19,20 +19,31 @@ def check_terms(deadline_s: float, prefill_tokens_per_s: float | None, stall_s: 
         raise CallerError(f"prefill_tokens_per_s is {rate!r}: use tokens per second, more than 0")
 
 
-def slice_numbers(part: Slice) -> tuple[int, int, int, int]:
-    """A slice as messages have it."""
-    return part.offset_bytes, part.run_bytes, part.stride_bytes, part.count
+def check_ttl(ttl_s: float | None) -> None:
+    """Raises `CallerError` if the time to live of a put is invalid."""
+    if ttl_s is not None and not ttl_s > 0:
+        raise CallerError(f"ttl_s is {ttl_s}: use the seconds until the chunks expire, more than 0")
 
 
 def check_keep(keep_s: float | None) -> None:
+    """Raises `CallerError` if the duration of a retention hint is invalid."""
     if keep_s is not None and not (isinstance(keep_s, (int, float)) and 0 <= keep_s <= protocol.KEEP_S_MAX):
         raise CallerError(f"keep_s is {keep_s!r}: use seconds, from 0 to {protocol.KEEP_S_MAX:.0f}")
 
 
 def check_label(label: str) -> None:
+    """Raises `CallerError` if a label is too long, or is not valid text."""
     if not isinstance(label, str) or len(label) > protocol.LABEL_CHARS_MAX:
         raise CallerError(f"label is {label!r}: use a string of at most {protocol.LABEL_CHARS_MAX} characters")
     try:
         label.encode()
     except UnicodeEncodeError:
         raise CallerError(f"label is {label!r}: it is not valid Unicode") from None
+
+
+def slice_numbers(part: Part | None) -> tuple[int, int, int, int] | None:
+    """The slice of `part` as messages encode it; None for whole chunks."""
+    if part is None:
+        return None
+    byte_slice = part.slice
+    return byte_slice.offset_bytes, byte_slice.run_bytes, byte_slice.stride_bytes, byte_slice.count

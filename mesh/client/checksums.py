@@ -1,7 +1,7 @@
-"""Checksums of several chunks at once, while others are copied.
+"""Computes the checksums of several chunks in parallel, while other chunks are copied.
 
 One core computes about 10 GB/s from memory, a fifth of what the bus of a GPU moves. So where there are cores to spare,
-other threads do this. The lock of the interpreter is free meanwhile.
+other threads do this. The GIL is released meanwhile.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final
 from kvmesh.transport.checksum import checksum
 
 CHECKSUM_THREADS: Final = min(8, (os.cpu_count() or 1) // 4)
-"""Beside the thread that copies."""
+"""Threads for checksums, in addition to the thread that copies."""
 CHECKSUM_THREAD_BYTES_MIN: Final = 1024 * 1024
-"""A smaller chunk is done before another thread has begun."""
+"""The checksum of a smaller chunk takes less time than waking another thread."""
 
 
 def checksum_threads(size_bytes: int) -> int:
@@ -36,5 +36,5 @@ def start_checksum(buffer: memoryview) -> Callable[[], int]:
 
 @functools.cache
 def _threads(pid: int) -> ThreadPoolExecutor:
-    """A forked child has none of its parent's threads."""
+    """The thread pool of the process `pid`. A forked child has none of its parent's threads."""
     return ThreadPoolExecutor(CHECKSUM_THREADS, thread_name_prefix="kvmesh-checksums")

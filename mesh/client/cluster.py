@@ -55,13 +55,14 @@ class ClusterClient(ABC):
         `tokens`: the prompt length, by default that of `chain`. `nodes`: the candidates, by default all agents.
         `will_send`: you will send the prompt to that node, so later routing counts it as load.
         """
-        least = max(len(chain) * space.chunk_tokens, 1)
-        if tokens is not None and tokens < least:
-            raise CallerError(f"tokens is {tokens}: the chain alone covers {least} tokens")
-        keys = pack_keys(chain)
-        return self._ask(
-            queries.RouteQuery(keys, tokens or least, space.chunk_tokens, space.chunk_bytes, list(nodes), will_send)
+        chain_tokens = max(len(chain) * space.chunk_tokens, 1)
+        if tokens is not None and tokens < chain_tokens:
+            raise CallerError(f"tokens is {tokens}: the chain alone covers {chain_tokens} tokens")
+
+        query = queries.RouteQuery(
+            pack_keys(chain), tokens or chain_tokens, space.chunk_tokens, space.chunk_bytes, list(nodes), will_send
         )
+        return self._ask(query)
 
     def explain(
         self,
@@ -97,7 +98,8 @@ class ClusterClient(ABC):
             raise CallerError(f"{len(documents)} documents are too many: pass at most {queries.ORDERED_DOCUMENTS_MAX}")
         if not 0 <= keep_last <= len(documents):
             raise CallerError(f"keep_last is {keep_last}: use 0 to {len(documents)}, the number of documents")
-        blobs = [bytes(token_bytes(one)) for one in documents]
+
+        blobs = [bytes(token_bytes(document)) for document in documents]
         query = queries.OrderQuery(namespace_to_json(space), bytes(token_bytes(front)), blobs, keep_last)
         order: list[int] = self._ask(query)["order"]
         return order
@@ -112,9 +114,10 @@ class ClusterClient(ABC):
         Waits up to `timeout_s` seconds for those that are on their way to a disk."""
         ends_s = time.monotonic() + timeout_s
         while chain:
-            others = [one for one in self.inspect(chain)["chunks"] if not (one.get("kept") or one.get("pinned"))]
-            if not any(one.get("unwritten") for one in others) or time.monotonic() >= ends_s:
-                return len(chain) - len(others)
+            chunks = self.inspect(chain)["chunks"]
+            evictable = [chunk for chunk in chunks if not (chunk.get("kept") or chunk.get("pinned"))]
+            if not any(chunk.get("unwritten") for chunk in evictable) or time.monotonic() >= ends_s:
+                return len(chain) - len(evictable)
             time.sleep(0.05)
         return 0
 
@@ -130,8 +133,9 @@ class ClusterClient(ABC):
         if "engines" not in self.nodes()["nodes"][0]:  # an older node
             urls = self.engine_urls()
             return [ServedModel(name, space, urls) for name, space in self.models().items()]
-        found = self._ask(queries.ModelsQuery())["models"]
-        return [ServedModel(name, namespace_from_json(space.encode()), urls) for name, space, urls in found]
+
+        models = self._ask(queries.ModelsQuery())["models"]
+        return [ServedModel(name, namespace_from_json(space.encode()), urls) for name, space, urls in models]
 
     def engine_urls(self) -> list[str]:
         """The URLs of the engines on this node, from the agent's `--engine` and their own `engine_url`."""
@@ -189,15 +193,19 @@ class ClusterClient(ABC):
         chosen = [(name, value) for name, value in given.items() if value is not None]
         if len(chosen) != 1 or not chosen[0][1]:
             raise CallerError("select the chunks with exactly one of model, tenant, salt, label and all; not empty")
-        members = (view := self.nodes())["nodes"]
-        if queries.PURGE_FEATURE not in members[0]["meta"]:
+        by, value = chosen[0]
+
+        view = self.nodes()
+        entry_node = view["nodes"][0]
+        if queries.PURGE_FEATURE not in entry_node["meta"]:
             raise CallerError(
-                f"the kvmesh of {members[0]['name']} is too old to purge: upgrade it, or ask another node"
+                f"the kvmesh of {entry_node['name']} is too old to purge: upgrade it, or ask another node"
             )
-        query = queries.PurgeQuery(chosen[0][0], "" if all else chosen[0][1], bool(unattributed))
-        return Purge(self._ask, query).run(
-            view, gone=[gone] if isinstance(gone, str) else gone, dry_run=dry_run, timeout_s=timeout_s
-        )
+
+        if isinstance(gone, str):
+            gone = [gone]
+        query = queries.PurgeQuery(by, "" if all else value, bool(unattributed))
+        return Purge(self._ask, query).run(view, gone=gone, dry_run=dry_run, timeout_s=timeout_s)
 
     @abstractmethod
     def close(self) -> None:
@@ -205,7 +213,7 @@ class ClusterClient(ABC):
 
     @abstractmethod
     def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
-        """The document that answers `query`. Raises `AgentUnavailableError`."""
+        """Send `query`, and return the JSON document of the response. Raises `AgentUnavailableError`."""
 
     def __enter__(self) -> Self:
         return self

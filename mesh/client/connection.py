@@ -31,15 +31,15 @@ from kvmesh.transport.errors import AgentUnavailableError, ProtocolError, Versio
 # each reply, which takes 17 µs.
 _RECEIVE_BYTES = 32 * 1024
 _WAIT_S_MAX = 3600.0  # poll accepts at most 24 days, and a deadline may be any number
-_AWAKE_S = 0.00015  # an agent that has all chunks answers within this time
-_BUSY_S = 0.0005
+_AWAKE_S = 0.00015  # an agent that has all chunks replies within this time
+_BUSY_S = 0.0005  # a yield that takes longer shows that other processes need the CPU
 _RESTS = 20
 
 
 class _SpinWait:
     """Waits by polling instead of sleeping, because a wake-up takes a sixth of the time of a local get.
 
-    After each poll it yields the processor, which the agent may need. If other processes compute, a yield costs a time
+    After each poll it yields the CPU, which the agent may need. If other processes compute, a yield costs a time
     slice of some milliseconds. Then all threads sleep as usual for `_RESTS` times as long, so this takes at most a
     twentieth of the time. Only one thread of a process polls; more would only take turns.
     """
@@ -53,10 +53,12 @@ class _SpinWait:
         now = time.monotonic()
         if now < self._rests_until_s or now >= until_s or not self._polling.acquire(blocking=False):
             return False
+
         try:
             while now < until_s:
                 os.sched_yield()
-                before, now = now, time.monotonic()
+                before = now
+                now = time.monotonic()
                 if now - before > _BUSY_S:
                     self._rests_until_s = now + _RESTS * (now - before)
                 if readable.poll(0):
@@ -73,12 +75,12 @@ class SupportsForget(Protocol):
     """A connection, or a pool of them."""
 
     def forget(self) -> None:
-        """Called in a forked child."""
+        """Drop the sockets and arenas inherited from the parent. Called in a forked child."""
 
 
 forget_in_child: weakref.WeakSet[SupportsForget] = weakref.WeakSet()
-"""A forked child gets a copy of every socket and arena. If it kept a socket open, the agent could not see that the
-parent was killed, and would keep all that the parent had reserved."""
+"""The connections and pools that a forked child must drop. The child gets a copy of every socket and arena. If it kept
+a socket open, the agent could not see that the parent was killed, and would keep all that the parent had reserved."""
 
 
 _process_id = uuid.uuid4().hex
@@ -87,8 +89,8 @@ _process_id = uuid.uuid4().hex
 def _forget_all() -> None:
     global _process_id
     _process_id = uuid.uuid4().hex
-    for one in list(forget_in_child):
-        one.forget()
+    for inherited in list(forget_in_child):
+        inherited.forget()
 
 
 os.register_at_fork(after_in_child=_forget_all)
@@ -102,7 +104,7 @@ class Mappings(NamedTuple):
     readable: Arena
     """For the views of hits."""
     pinned: Arena
-    """For copies to and from a GPU (`kvmesh.client.cuda`). Until the first one it takes only addresses."""
+    """For copies to and from a GPU (`kvmesh.client.cuda`). Until the first copy it takes only address space."""
 
 
 class AgentSocket:
@@ -120,11 +122,12 @@ class AgentSocket:
         # On a single core, polling would only keep the agent from working.
         self._awake_s = _AWAKE_S if len(os.sched_getaffinity(0)) > 1 else 0.0
         self._asked_s = 0.0
+
         self.spaces = protocol.OpenSpaces()
         self.arenas: Mappings
-        """Set by the pool."""
+        """The mappings of the agent's arena, which the pool sets."""
         self.closed = False
-        """It cannot be used for another call."""
+        """The connection cannot be used for another call."""
         self.is_lost = False
         """The agent has disconnected, or did not respond."""
         self.welcome: protocol.Welcome
@@ -134,10 +137,13 @@ class AgentSocket:
         self._pid = os.getpid()
         self._torn = False  # a frame was sent in part, so nothing can follow it
         self._holds = 0  # hits and puts whose leases and reservations belong to this connection
+
         try:
             self._open(AGENT_PROTOCOL_VERSION, timeout_s)
-        except VersionMismatchError:  # an agent of the first supported version takes no other one
-            self._frames, self._reader, self.closed = [], FrameReader(), False
+        except VersionMismatchError:  # an agent of the first supported version accepts no other version
+            self._frames = []
+            self._reader = FrameReader()
+            self.closed = False
             self._open(AGENT_PROTOCOL_VERSION_MIN, timeout_s)
 
     def call(self, request: protocol.Message, *, timeout_s: float) -> protocol.Reply:
@@ -151,7 +157,7 @@ class AgentSocket:
         return self._next_id
 
     def send(self, message: protocol.Message) -> None:
-        """Send one frame. Raises `CallerError` for what the agent would not take."""
+        """Send one frame. Raises `CallerError` for a message that the agent would reject."""
         data = protocol.request_frame(message, self.welcome.version)
         with self._sending:
             self._write(data)
@@ -161,19 +167,20 @@ class AgentSocket:
     def notify(self, message: protocol.Message) -> None:
         """Send a note, now or after the next frame. Waits for no lock and never raises, so finalisers may call it."""
         if self._pid != os.getpid():
-            return  # a forked child has copies of the parent's views, and their end does not end the parent's leases
+            return  # a forked child that frees its copies of the parent's views must not release the parent's leases
         self._notes.put(protocol.frame(message))
         self._flush()
 
     def receive(self, timeout_s: float) -> protocol.Reply:
-        """The next reply."""
-        limit = time.monotonic() + timeout_s
+        """Wait for the next reply. Raises the agent's error, or `AgentUnavailableError`."""
+        ends_s = time.monotonic() + timeout_s
         while not self._frames:
-            left = limit - time.monotonic()
-            if left <= 0:
+            left_s = ends_s - time.monotonic()
+            if left_s <= 0:
                 raise self._lost(f"did not respond within {timeout_s:.1f} s")
             if not _spin_wait.wait(self._readable, self._asked_s + self._awake_s):
-                _poll(self._readable, left)
+                _poll(self._readable, left_s)
+
             try:
                 data = self._socket.recv(_RECEIVE_BYTES)
             except BlockingIOError:
@@ -183,6 +190,7 @@ class AgentSocket:
             if not data:
                 raise self._lost("disconnected")
             self._frames.extend(self._reader.feed(data))
+
         reply = protocol.decode_reply(self._frames.pop(0))
         if isinstance(reply, protocol.FailureReply):
             raise protocol.to_exception(reply)
@@ -214,13 +222,13 @@ class AgentSocket:
             return True
 
     def retain(self) -> None:
-        """The leases of a hit, or the reservations of a put, belong to this connection. It stays open, even if closed,
-        until `release` was called as often."""
+        """Keep the socket open for the leases of a hit or the reservations of a put, even after `close`, until the
+        matching `release`."""
         with self._counting:
             self._holds += 1
 
     def release(self) -> None:
-        """These leases or reservations have ended. Safe in a finaliser."""
+        """Undo one `retain`: its leases or reservations have ended. Safe in a finaliser."""
         with self._counting:
             self._holds -= 1
         self._close_when_free()
@@ -243,6 +251,7 @@ class AgentSocket:
 
     def _greet(self, version: int, timeout_s: float) -> tuple[protocol.Welcome, int]:
         self._write(protocol.request_frame(protocol.Hello(0, version, os.getpid(), _process_id), version))
+
         fds: list[int] = []
         try:
             _wait(self._socket, select.POLLIN, timeout_s)
@@ -266,18 +275,19 @@ class AgentSocket:
     def _write(self, data: bytes) -> None:
         if self._torn:
             raise self._lost("is not reading this client's requests")
+
         self._torn = True  # until all of it is sent
-        left: bytes | memoryview = data
-        while left:
+        unsent: bytes | memoryview = data
+        while unsent:
             try:
-                sent = self._socket.send(left)
+                sent = self._socket.send(unsent)
             except BlockingIOError:
                 if not _wait(self._socket, select.POLLOUT, CLIENT_REPLY_GRACE_S):
                     raise self._lost("is not reading this client's requests") from None
             except OSError as error:
                 raise self._lost(f"disconnected ({error.strerror})") from None
             else:
-                left = memoryview(left)[sent:]
+                unsent = memoryview(unsent)[sent:]
         self._torn = False
 
     def _flush(self) -> None:
@@ -301,6 +311,7 @@ def _connect(path: Path, timeout_s: float) -> socket.socket:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     except OSError as error:
         raise AgentUnavailableError(exhausted(error)) from None
+
     try:
         sock.settimeout(timeout_s)
         sock.connect(str(path))
@@ -313,23 +324,27 @@ def _connect(path: Path, timeout_s: float) -> socket.socket:
         else:
             why = f"no agent responds at {path} ({error.strerror or error}): start `kvmesh agent`"
         raise AgentUnavailableError(why) from None
-    # From here on it does not block. A timeout would apply to the whole socket, and two threads use it: one waits for a
-    # reply, and any thread may send a note.
+
+    # From here on the socket does not block. A timeout would apply to the whole socket, and two threads use it: one
+    # waits for a reply, and any thread may send a note.
     sock.setblocking(False)
     return sock
 
 
 def _forbidden(path: Path) -> str:
     """Why this process may not connect to the socket at `path`: it, or a folder above it, belongs to another user."""
-    closed, owner = path, None
+    forbidden = path
+    owner = None
     for part in (path, *path.absolute().parents):
         try:
-            closed, owner = part, part.stat().st_uid
+            owner = part.stat().st_uid
         except OSError:
-            continue  # a folder above it is closed
+            continue  # a folder above this part denies access
+        forbidden = part
         break
+
     return (
-        f"{closed} belongs to user {owner}, and this process (user {os.getuid()}) has no access: start the agent "
+        f"{forbidden} belongs to user {owner}, and this process (user {os.getuid()}) has no access: start the agent "
         "with --socket-group GROUP, a group that both users are in, or set KVMESH_SOCKET to your own agent's socket"
     )
 

@@ -30,20 +30,22 @@ def open_cluster_client(
     agent: str | None = None, controller: str | None = None, key_file: Path | None = None
 ) -> ClusterClient:
     """A client of the agent at a socket, or of the controller at ``HOST:PORT``. If neither is given: of the default
-    agent, or else of the default controller. `key_file`: the key of the cluster or of a reader, for a controller that
+    agent, or else of the default controller. `key_file`: the cluster key or a read-only key, for a controller that
     has a key.
 
-    Raises `AgentUnavailableError` if none answers.
+    Raises `AgentUnavailableError` if none responds.
     """
     if controller is not None:
         return ControllerClient(controller, key_file)
     if agent is not None:
         return connect(agent)
+
     try:
         return connect()
     except AgentUnavailableError as error:
         if "KVMESH_SOCKET" in os.environ:
-            raise  # one agent is named: the answer of another process would only mislead
+            raise  # the user has named an agent: a response from another process would only mislead
+
         address = f"127.0.0.1:{MESH_PORT_DEFAULT}"
         client = ControllerClient(address, key_file)
         try:
@@ -60,7 +62,7 @@ def open_cluster_client(
 
 
 class _WrongKeyError(AgentUnavailableError):
-    """A process answers, but only with another key, or without one."""
+    """The process responds, but its cluster key differs from the client's, or only one of them has a key."""
 
 
 class ControllerClient(ClusterClient):
@@ -79,21 +81,25 @@ class ControllerClient(ClusterClient):
         self._runner.close()
 
     def _ask(self, query: queries.ClusterQuery) -> dict[str, Any]:
-        timeout_s = CALL_TIMEOUT_S + isinstance(query, queries.PurgeQuery) * queries.PURGE_STEP_S
+        timeout_s = CALL_TIMEOUT_S
+        if isinstance(query, queries.PurgeQuery):
+            timeout_s += queries.PURGE_STEP_S
         if isinstance(query, queries.KeysQuery):
             timeout_s += ROUNDS_MAX * KEYS_ROUND_S
+
         request = queries.CALL_PREFIX + queries.encode_checked(query)
         try:
-            answer = self._runner.run(self._transport.call(self._address, request, timeout_s=timeout_s))
+            response = self._runner.run(self._transport.call(self._address, request, timeout_s=timeout_s))
         except UnreachableError as error:
             why = str(error).partition(f"{self._address}: ")[2]
             if "key" in why:
                 raise _WrongKeyError(f"{self._address} {self._wrong_key(why)}") from None
+            detail = f" ({why})" if why else ""
             raise AgentUnavailableError(
-                f"no response from {self._address}{why and f' ({why})'}: start `kvmesh controller`, or pass its mesh "
-                "address"
+                f"no response from {self._address}{detail}: start `kvmesh controller`, or pass its mesh address"
             ) from None
-        document: dict[str, Any] = msgspec.json.decode(answer)
+
+        document: dict[str, Any] = msgspec.json.decode(response)
         return document
 
     def _wrong_key(self, why: str) -> str:
@@ -106,7 +112,7 @@ class ControllerClient(ClusterClient):
 
 
 def access_of(key_file: Path) -> Access:
-    """The access that a key file gives: that of the cluster, or of a reader. Raises `SettingsError`."""
+    """The access that a key file gives: full with cluster keys, or read-only. Raises `SettingsError`."""
     text = read_private(key_file)
     if text.lstrip().startswith(READER_PREFIX):
         return ReadOnlyKey.from_text(text)

@@ -41,11 +41,11 @@ from kvmesh.transport.limits import MIB
 STEP_BYTES = 8 * MIB
 """The size of one registration. It takes some milliseconds."""
 FIRST_BYTES = 1024 * MIB
-"""The self-test is tried when so much is registered, and again at each doubling."""
+"""The self-test is tried when this much is registered, and again at each doubling."""
 SELF_TEST_RETRY_S: Final = 10.0
-"""When a self-test is tried again that found no room in the arena, or no agent."""
+"""The delay before a self-test is retried that found no free space in the arena, or no agent."""
 REGISTER_AGAIN_S = 1.0
-"""When more of an arena is registered that the agent had not allocated whole."""
+"""The delay before more is registered of an arena that the agent is still allocating."""
 ALLOCATION_STALL_S = 10.0
 """A wait for the agent's allocation is given up after so long without progress."""
 
@@ -53,15 +53,16 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Reserve = Callable[[Mappings, int], AbstractContextManager[int]]
-"""Reserves so many bytes of an arena for a block, and gives their offset. Raises `KVMeshError` if it cannot."""
+"""Reserves a number of bytes in an arena for a `with` block, and yields their offset. Raises `KVMeshError` if it
+cannot."""
 
 _lock = threading.Lock()
 _errors: dict[int, str] = {}
-"""By GPU: why it copies as pageable."""
+"""For each GPU that has fallen back to pageable copies, the reason."""
 
 
 class HostBytes(NamedTuple):
-    """The bytes of chunks in the arena, as flat pieces of which CUDA can copy each."""
+    """The bytes of chunks in the arena, as flat pieces that CUDA can each copy in one call."""
 
     pieces: list[torch.Tensor]
     sizes: list[int]
@@ -81,7 +82,7 @@ class HostBytes(NamedTuple):
 
 class CopyPath:
     """Copies flat bytes in the caller's current stream. A subclass that copies in another way overrides `scratch`,
-    `upload` and `download`, so that the self-test takes that way."""
+    `upload` and `download`, so that the self-test covers that way."""
 
     def __init__(self, device: torch.device, test_bytes: int = MIB) -> None:
         self.device = device
@@ -112,16 +113,18 @@ class CopyPath:
         with _lock:
             if mappings.pinned in self._tests or self.error or time.monotonic() < self._retry_at:
                 return self._tests.get(mappings.pinned)
+
             work = functools.partial(self._prepare, mappings, reserve, on_end)
             try:
-                thread = self._tests[mappings.pinned] = registration.start_thread(self.device.index, work)
-            except RuntimeError:  # no further thread
+                thread = registration.start_thread(self.device.index, work)
+            except RuntimeError:  # no thread can be started
                 self._retry_at = time.monotonic() + SELF_TEST_RETRY_S
                 return None
+            self._tests[mappings.pinned] = thread
             return thread
 
     def has_passed(self) -> bool:
-        """Whether it copies through pinned memory."""
+        """Whether this path has passed the self-test, and copies through pinned memory."""
         return bool(self._passed) and not self.error
 
     @contextmanager
@@ -160,8 +163,9 @@ class CopyPath:
             log.debug("the self-test of GPU copies is postponed: %s", str(why))
             self._retry(pinned, SELF_TEST_RETRY_S if registration.has_ended(pinned) else REGISTER_AGAIN_S)
             return
-        except Exception as why:  # noqa: BLE001 - whatever it is, pageable copies do without it
+        except Exception as why:  # noqa: BLE001 - pageable copies work whatever has failed
             error = f"the self-test raised {type(why).__name__}: {why}"
+
         if error:
             fall_back(self.device.index, error)
         elif not registration.has_ended(pinned):
@@ -170,12 +174,20 @@ class CopyPath:
 
     def _register(self, mappings: Mappings, reserve: Reserve) -> str:
         """Register what is allocated, and use it from the first self-test on. Returns the error of either."""
-        pinned, allocated = mappings.pinned, mappings.pinned.allocated_bytes()
-        for end in (min(FIRST_BYTES << turn, allocated) for turn in range((allocated // FIRST_BYTES).bit_length() + 1)):
-            if error := registration.register(pinned, end, STEP_BYTES, is_paused=lambda: self.is_paused):
+        pinned = mappings.pinned
+        allocated = pinned.allocated_bytes()
+        doublings = (allocated // FIRST_BYTES).bit_length()
+
+        for doubling in range(doublings + 1):
+            end = min(FIRST_BYTES << doubling, allocated)
+            error = registration.register(pinned, end, STEP_BYTES, is_paused=lambda: self.is_paused)
+            if error:
                 return error
+
             try:
-                if mappings.writable not in self._passed and (error := self._test(mappings, reserve)):
+                if mappings.writable not in self._passed:
+                    error = self._test(mappings, reserve)
+                if error:
                     return error
             except KVMeshError:
                 if end == allocated or registration.has_ended(pinned):
@@ -191,17 +203,21 @@ class CopyPath:
             del self._tests[pinned]
 
     def _test(self, mappings: Mappings, reserve: Reserve) -> str:
-        """What is wrong with pinned copies; empty if nothing is. Each direction is checked by itself."""
+        """Run the self-test of pinned copies, in each direction separately. Returns the error; empty if it passes."""
         size_bytes = self._test_bytes
-        spare_bytes = 0 if size_bytes > STEP_BYTES else max(0, min(STEP_BYTES, mappings.pinned.size_bytes - size_bytes))
+        spare_bytes = 0
+        if size_bytes <= STEP_BYTES:
+            spare_bytes = max(0, min(STEP_BYTES, mappings.pinned.size_bytes - size_bytes))
         registered_bytes = mappings.pinned.registered_bytes
         if registered_bytes < min(size_bytes + spare_bytes, mappings.pinned.size_bytes):
             raise KVMeshError("the agent has not allocated enough of its memory yet")
+
         pattern = np.random.default_rng().integers(0, 256, size_bytes, dtype=np.uint8)
         with reserve(mappings, size_bytes + spare_bytes) as offset, self.scratch() as on_gpu:
             offset += min(-(offset + size_bytes // 2) % STEP_BYTES, spare_bytes)  # a step begins in the middle
             if offset + size_bytes > registered_bytes:
                 raise KVMeshError("the agent has not allocated the free part of its memory yet")
+
             host = _pieces(mappings.pinned, [(offset, size_bytes)])
             memory = np.frombuffer(mappings.writable.view(offset, size_bytes), np.uint8)
             try:
@@ -210,6 +226,7 @@ class CopyPath:
                 np.invert(pattern, out=memory)  # a copy that is still in flight takes these bytes
                 if not np.array_equal(on_gpu.cpu().numpy(), pattern):
                     return "the self-test found corrupt data after a copy to the GPU"
+
                 self.download(host, on_gpu)
                 if not np.array_equal(memory, pattern):
                     return "the self-test found corrupt data after a copy from the GPU"
@@ -226,23 +243,29 @@ def default_path(device: torch.device) -> CopyPath:
 
 def copy_to_chunk(source: torch.Tensor, into: torch.Tensor) -> None:
     """Copy from a GPU into the view of a reserved chunk, of the same dtype and size. Returns when the copy is done."""
-    path, flat = default_path(source.device), source.detach().contiguous().view(-1).view(torch.uint8)
+    path = default_path(source.device)
+    flat = source.detach().contiguous().view(-1).view(torch.uint8)
     path.run([into], lambda host: path.download(host, flat))
 
 
 def copy_to_gpu(view: torch.Tensor, device: torch.device) -> torch.Tensor:
     """A copy of a chunk's view on a GPU. Returns when the copy is done."""
-    path, flat = default_path(device), torch.empty(view.nbytes, dtype=torch.uint8, device=device)
+    path = default_path(device)
+    flat = torch.empty(view.nbytes, dtype=torch.uint8, device=device)
     path.run([view], lambda host: path.upload(host, flat))
     return flat.view(view.dtype).view(view.shape)
 
 
 def wait_until_allocated(mappings: Mappings) -> bool:
     """Wait for the agent to allocate its whole arena. False if it has stopped before the end."""
-    arena, known, progress_at = mappings.pinned, 0, time.monotonic()
+    arena = mappings.pinned
+    last_allocated = 0
+    progress_at = time.monotonic()
+
     while (allocated := arena.allocated_bytes()) < arena.size_bytes:
-        if allocated > known:
-            known, progress_at = allocated, time.monotonic()
+        if allocated > last_allocated:
+            last_allocated = allocated
+            progress_at = time.monotonic()
         elif time.monotonic() - progress_at >= ALLOCATION_STALL_S:
             return False
         time.sleep(0.02)
@@ -260,22 +283,24 @@ def register_views(mappings: Mappings) -> bool:
     warning = "the host memory cache is not registered with CUDA, so GPU copies are slower: %s"
 
     def register(arena: Arena, flags: int) -> None:
-        if error := registration.register(arena, arena.size_bytes, arena.size_bytes, flags):
+        error = registration.register(arena, arena.size_bytes, arena.size_bytes, flags)
+        if error:
             log.warning(warning, error)
 
     if torch.cuda.is_available() and not wait_until_allocated(mappings):
         log.warning(warning, "the agent has not allocated all of it; see the agent's log")
         return False
+
     for arena, flags in wanted.items():
         try:
             registration.start_thread(torch.cuda.current_device(), functools.partial(register, arena, flags)).join()
-        except RuntimeError as error:  # no further thread, or no GPU
+        except RuntimeError as error:  # no thread can be started, or there is no GPU
             log.warning(warning, str(error))
     return all(map(registration.is_registered, wanted))
 
 
 def fall_back(device: int, error: str) -> None:
-    """From here on this GPU copies as pageable. The first error is logged."""
+    """Switch this GPU to pageable copies for the life of the process. The first error is logged."""
     with _lock:
         if device in _errors:
             return
@@ -298,10 +323,13 @@ def _pageable(views: Sequence[torch.Tensor]) -> HostBytes:
 
 
 def _pieces(pinned: Arena, spans: Sequence[tuple[int, int]], base: int = 0) -> HostBytes:
-    """`spans`: address and size, in a mapping of the same arena at `base`."""
-    memory, cuts = flat_bytes(pinned), list[tuple[int, int]]()
+    """The bytes of `spans` in the pinned mapping, cut at its steps. Each span is an address and a size, in a mapping of
+    the same arena at `base`."""
+    memory = flat_bytes(pinned)
+    cuts: list[tuple[int, int]] = []
     for address, size_bytes in spans:
-        start, end = address - base, address - base + size_bytes
+        start = address - base
+        end = start + size_bytes
         cuts += itertools.pairwise((start, *range(start - start % STEP_BYTES + STEP_BYTES, end, STEP_BYTES), end))
     return HostBytes([memory[start:end] for start, end in cuts], [end - start for start, end in cuts], True)
 

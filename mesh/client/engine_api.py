@@ -17,15 +17,15 @@ from kvmesh.settings import is_loopback, parse_url
 from kvmesh.transport.errors import CallerError, UnreachableError
 
 WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
-"""The engines' own metrics of the requests that wait."""
+"""The metrics in which vLLM and SGLang count their queued requests."""
 
 
 class _RejectedError(CallerError):
-    """The engine has answered with an error."""
+    """The engine has responded with an error."""
 
-    def __init__(self, status: int, answer: bytes) -> None:
-        super().__init__(_reason(status, answer))
-        self.is_missing_route = is_missing_route(status, answer)
+    def __init__(self, status: int, response: bytes) -> None:
+        super().__init__(_reason(status, response))
+        self.is_missing_route = is_missing_route(status, response)
 
 
 class Engine:
@@ -34,20 +34,20 @@ class Engine:
     def __init__(self, url: str, api_key: str = "") -> None:
         self.url = parse_url(url, flag="--engine")
         self.is_loopback = is_loopback(urllib.parse.urlsplit(self.url).hostname or "")
-        self._headers = {"Content-Type": "application/json"} | (
-            {"Authorization": f"Bearer {api_key}"} if api_key else {}
-        )
+        self._headers = {"Content-Type": "application/json"}
+        if api_key:
+            self._headers["Authorization"] = f"Bearer {api_key}"
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         self._sleep_paths = list(SLEEP_PATHS)
         self._has_render = True
 
     def ask(self, path: str, body: object = None, *, timeout_s: float = 30.0) -> bytes:
-        """The answer. `body`: JSON, or what to encode as such. Raises `CallerError` with the engine's reason, or
-        `UnreachableError`."""
+        """Send a request, and return the body of the response. `body`: JSON, or a value to encode as JSON. Raises
+        `CallerError` with the engine's reason, or `UnreachableError`."""
         data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         try:
-            with self._opener.open(self._request(path, data), timeout=timeout_s) as answer:
-                return bytes(answer.read())
+            with self._opener.open(self._request(path, data), timeout=timeout_s) as response:
+                return bytes(response.read())
         except urllib.error.HTTPError as error:
             with error:
                 raise _RejectedError(error.code, error.read()) from None
@@ -57,7 +57,8 @@ class Engine:
 
     def tokens(self, plan: TokenPlan) -> PromptTokens:
         """The tokens of a prompt. Raises as `ask`."""
-        if (given := plan.given_tokens()) is not None:
+        given = plan.given_tokens()
+        if given is not None:
             return given
 
         why = "the request has no prompt"
@@ -68,34 +69,36 @@ class Engine:
                 return plan.read(query, self.ask(query.path, query.body))
             except _RejectedError as error:
                 why = str(error)
-                self._has_render &= not error.is_missing_route
+                if error.is_missing_route:
+                    self._has_render = False
             except ValueError as error:
                 why = str(error)
         raise CallerError(why)
 
     def models(self) -> list[str]:
-        """The names of the models that it serves. Raises `CallerError` if it is no engine, or has none."""
+        """The names of the models that the engine serves. Raises `CallerError` if the server is not an engine, or
+        serves none."""
         try:
-            found = [str(model["id"]) for model in json.loads(self.ask("/v1/models"))["data"]]
+            names = [str(model["id"]) for model in json.loads(self.ask("/v1/models"))["data"]]
         except (ValueError, LookupError, TypeError):
             raise CallerError(f"the server at {self.url} is not an engine: pass the URL that clients use") from None
-        if not found:
+        if not names:
             raise CallerError(f"the engine at {self.url} serves no model")
-        return found
+        return names
 
     def is_sglang(self) -> bool:
-        """Whether it says so in its list of models."""
+        """Whether the engine is SGLang, according to its list of models."""
         try:
             return any(model["owned_by"] == "sglang" for model in json.loads(self.ask("/v1/models"))["data"])
         except (CallerError, ValueError, LookupError, TypeError):
             return False
 
     def check_awake(self) -> None:
-        """Raises `UnreachableError` if it sleeps or is paused: requests would wait until it is woken."""
+        """Raises `UnreachableError` if the engine is asleep or paused: requests would wait until it is woken."""
         for path in list(self._sleep_paths):
             try:
-                with self._opener.open(self._request(path), timeout=30) as answer:
-                    is_asleep = says_asleep(path, answer.status, answer.read())
+                with self._opener.open(self._request(path), timeout=30) as response:
+                    is_asleep = says_asleep(path, response.status, response.read())
             except urllib.error.HTTPError as error:
                 with error:
                     is_asleep = says_asleep(path, error.code, error.read())
@@ -110,7 +113,7 @@ class Engine:
         return urllib.request.Request(self.url + path, data, self._headers)  # noqa: S310 - parse_url takes http alone
 
     def has_waiting(self) -> bool:
-        """Whether requests wait there. False if it does not say so."""
+        """Whether requests are queued at the engine. False if its metrics do not show that."""
         try:
             lines = self.ask("/metrics").decode(errors="replace").splitlines()
         except CallerError:
@@ -118,12 +121,12 @@ class Engine:
         return any(line.startswith(WAITING) and float(line.rsplit(" ", 1)[1]) > 0 for line in lines)
 
 
-def _reason(status: int, answer: bytes) -> str:
-    """What an engine says of a request that it refuses."""
+def _reason(status: int, response: bytes) -> str:
+    """The error message for a request that the engine has rejected."""
     try:
-        document = json.loads(answer)
+        document = json.loads(response)
         error = document.get("error", document)
-        text = str(error.get("message") or error.get("detail") or answer.decode())
+        text = str(error.get("message") or error.get("detail") or response.decode())
     except (ValueError, AttributeError):
-        text = answer.decode(errors="replace")
+        text = response.decode(errors="replace")
     return f"the engine rejected the request ({status}): {' '.join(text.split())[:300]}"

@@ -59,7 +59,7 @@ class EngineClient(AgentClient):
         engine's URL, if the agent has no `--engine`. `open_requests`: requests that wait, prefill or decode.
         `serves_all`: false if a hit needs other chunks than a prompt's chain in each shard of `serves`, as with hybrid
         models; `warm` then skips nothing. `role`: "prefill", "decode" or "both", for `kvmesh router`.
-        `namespaces`: all that a hit needs, which routers price and prefetch; by default the shards of `serves`.
+        `namespaces`: all that a hit needs, which routers look up and prefetch; by default the shards of `serves`.
         `report`: a `kvmesh.protocol.engine_report.EngineReport`, with slots, KV blocks and health.
         """
         if not isinstance(open_requests, int) or open_requests < 0:
@@ -69,18 +69,34 @@ class EngineClient(AgentClient):
         if role not in ROLES:
             raise CallerError(f"role is {role!r}: use one of {', '.join(ROLES)}")
         check_terms(0.0, prefill_tokens_per_s)
-        known = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
-        figures: dict[str, Any] = {
+
+        served = {name: spaces.namespace_to_json(space) for name, space in (serves or {}).items()}
+        load_fields: dict[str, Any] = {
             "queue_tokens": queue_tokens,
             "open_requests": open_requests,
             "prefill_tokens_per_s": prefill_tokens_per_s,
         }
+
         with self._connection() as connection:
             if connection.welcome.version < protocol.PROMPTS_VERSION:
-                figures["tag_header"] = ""  # this agent would not keep the keys of tagged requests
-            text = b"" if report is None else msgspec.json.encode(msgspec.structs.replace(report, **figures))
-            about = (known, url, open_requests, bool(serves_all), role, namespaces, text)
-            connection.send(protocol.LoadReport(0, queue_tokens, prefill_tokens_per_s, *about))
+                load_fields["tag_header"] = ""  # this agent would not keep the keys of tagged requests
+            report_json = b""
+            if report is not None:
+                report_json = msgspec.json.encode(msgspec.structs.replace(report, **load_fields))
+
+            message = protocol.LoadReport(
+                0,
+                queue_tokens,
+                prefill_tokens_per_s,
+                serves=served,
+                url=url,
+                open_requests=open_requests,
+                serves_all=bool(serves_all),
+                role=role,
+                namespaces=namespaces,
+                report=report_json,
+            )
+            connection.send(message)
 
     def report_request(
         self,
@@ -107,13 +123,13 @@ class EngineClient(AgentClient):
         `is_warm_up`: list the request, but do not count it. `is_handover`: another engine has prefilled and counted it,
         so count it only if chunks are missing. `label`: for `purge`; all of `chains` get it, also when stored later.
         """
-        first, *further = _in_frames([pack_keys(one) for one in chains])
+        first, *further = _in_frames([pack_keys(chain) for chain in chains])
         with self._connection(space) as connection:
             report = protocol.RequestReport(
                 connection.next_id(),
                 space_id=space.id_bytes if space else b"",
                 chains=first,
-                part=None if part is None else slice_numbers(part.slice),
+                part=slice_numbers(part),
                 prompt_tokens=prompt_tokens,
                 engine_tokens=engine_tokens,
                 loaded_tokens=loaded_tokens,
@@ -129,8 +145,8 @@ class EngineClient(AgentClient):
             if further and connection.welcome.version < protocol.STREAMS_VERSION:
                 _warn_of_long_reports(connection.welcome.node)
                 return
-            for some in further:
-                more = msgspec.structs.replace(report, id=connection.next_id(), chains=some, is_continued=True)
+            for group in further:
+                more = msgspec.structs.replace(report, id=connection.next_id(), chains=group, is_continued=True)
                 self._call(connection, more, protocol.CountReply)
 
     def _report_prompt(
@@ -150,34 +166,37 @@ class EngineClient(AgentClient):
         return rate
 
     def _peers_prefill_cost(self, space: Namespace) -> tuple[float | None, float]:
-        """The same as the fields of a `PrefillCost`. Older agents know one rate for all positions."""
-        found = self._ask(queries.PeersRateQuery(space.id_bytes))
-        return found.get("start_tokens_per_s", found["prefill_tokens_per_s"]), found.get("prefill_slowdown", 0.0)
+        """The peers' prefill throughput and slowdown, as the fields of a `PrefillCost`. An older agent reports one
+        throughput for all positions."""
+        document = self._ask(queries.PeersRateQuery(space.id_bytes))
+        start_tokens_per_s = document.get("start_tokens_per_s", document["prefill_tokens_per_s"])
+        return start_tokens_per_s, document.get("prefill_slowdown", 0.0)
 
     def await_chunks(
         self, node: str, keys: Sequence[bytes], *, known: int = 0, wait_s: float = 0.0
     ) -> list[int] | None:
         """Which of the chunk keys `keys` the agent `node` holds (by index), as soon as they are more than `known`, or
         after `wait_s` (at most 2). Gets here then find them at once, before the cluster index has them. None if `node`
-        is no live agent, does not respond, or is draining and has no more."""
+        is not a live agent, does not respond, or is draining and has no more."""
         held: list[int] | None = self._ask(queries.AwaitQuery(node, pack_keys(keys), known, wait_s))["held"]
         return held
 
     def _end_handover(self, node: str, handover_id: str, end: PrefillEnd) -> None:
-        """Tell the agent `node` that a prefill has ended. Decode engines behind an older agent have their timeouts."""
+        """Tell the agent `node` that a prefill has ended. With an older agent, decode engines time out instead."""
         if self._speaks(protocol.SIGNALS_VERSION):
             self._ask(queries.EndHandoverQuery(node, handover_id, end))
 
     def _handover_signals(self, node: str, cursor: int, wait_s: float) -> queries.Signals:
-        """See `SignalsQuery`."""
+        """The ends of prefills on `node` since `cursor`: see `SignalsQuery`."""
         if not self._speaks(protocol.SIGNALS_VERSION):
             return queries.Signals("unsupported")
         return msgspec.convert(self._ask(queries.SignalsQuery(node, cursor, wait_s)), queries.Signals)
 
     def _model_spaces(self, model: str, revision: str) -> list[dict[str, Any]]:
-        """See `ModelSpacesQuery`. An older agent lists the namespaces of all models."""
-        query = queries.ModelSpacesQuery(model, revision) if self._speaks(protocol.SETS_VERSION) else queries.MapQuery()
-        return list(self._ask(query)["namespaces"])
+        """The namespaces of one model (`ModelSpacesQuery`). An older agent lists those of all models."""
+        if not self._speaks(protocol.SETS_VERSION):
+            return list(self._ask(queries.MapQuery())["namespaces"])
+        return list(self._ask(queries.ModelSpacesQuery(model, revision))["namespaces"])
 
     def changes(self, keys: Sequence[bytes], since: tuple[int, int] = (0, 0)) -> dict[str, Any]:
         """Which of the chunk keys `keys` this node has (by index), and which chunks it has evicted: `{"epoch", "seq",

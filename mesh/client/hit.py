@@ -1,7 +1,8 @@
 """A hit: the chunks that a get found, as views into the arena, and their leases.
 
-The agent reports the chunks of a chain from the front, as they land. A hit reads these reports in the caller's thread:
-`for chunk in hit` gives each chunk as soon as it is there, `hit.count` waits for the end (limited by the deadline).
+The agent reports the chunks of a chain in prompt order, as they arrive. A hit reads these reports in the caller's
+thread: `for chunk in hit` gives each chunk as soon as it is there, `hit.count` waits for the end (limited by the
+deadline).
 
 When a chunk is first used, it is verified against the checksum of its put. So an engine never gets bytes that a fault
 of memory has changed. The agent is told, and removes the copy.
@@ -59,20 +60,24 @@ class Hit:
         self.part = part
         """The requested part of each chunk, or None for whole chunks."""
         self.wanted = len(chain)
+
         self._connection = connection
-        self._arena, self._pinned = arena, connection.arenas.pinned
+        self._arena = arena
+        self._pinned = connection.arenas.pinned
         self._chunk_bytes = space.chunk_bytes
         self._wait_s = report_s + CLIENT_REPLY_GRACE_S
         self._on_settled = on_settled
         self._chain = chain
+
         self._offsets: list[int] = []
         self._checksums: list[int] = []
-        self._wholes: set[int] = set()
+        self._wholes: set[int] = set()  # offsets that hold a whole chunk although a part was requested
         self._verify_all = verify
         self._watched = False
         self._verified: set[int] = set()  # offsets
         self._started: dict[int, Callable[[], int]] = {}
         """Checksums that other threads compute, by offset."""
+
         self._leases = leases
         self._final: protocol.GetProgress | None = None
         self._failed: KVMeshError | None = None
@@ -128,6 +133,7 @@ class Hit:
             self._wait_for(index)
         if self._closed:
             raise LeaseError("this hit was released: use its chunks inside the `with` block, or copy them there")
+
         offset = self._offsets[index]
         end = self._leases.look_at(offset)
         try:
@@ -154,15 +160,16 @@ class Hit:
             yield self[index]
             index += 1
 
-    # --- its end ---------------------------------------------------------------------------------------------------
+    # --- closing ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
         """Release the chunks. A chunk that a tensor still references is released with that tensor. Idempotent."""
         if self._closed:
             return
         self._closed = True
+
         if self._final is None and self._failed is None:
-            # The agent still works for this get, and its next reports would be taken for other replies. So this closes
-            # the connection. Its socket stays open only for the chunks that views still use.
+            # The agent still works for this get, and its next reports would be mistaken for other replies. So this
+            # closes the connection. Its socket stays open only for the chunks that views still use.
             self._connection.notify(protocol.StopGetRequest(0, self._leases.get, len(self._offsets)))
             self._abort(LeaseError("this hit was released while its chunks were in transit"))
         self._leases.end(self._offsets)
@@ -180,12 +187,17 @@ class Hit:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-        # Also after another failure of the mesh: the chunks that were copied before it are valid only if this is.
+        # Check after another kvmesh error too: the chunks copied before that error are valid only if the leases were.
         if self._offsets and (kind is None or (issubclass(kind, KVMeshError) and not issubclass(kind, LeaseError))):
             self._leases.check()
 
     def __repr__(self) -> str:
-        state = "released" if self._closed else "open" if self._final else "receiving"
+        if self._closed:
+            state = "released"
+        elif self._final:
+            state = "open"
+        else:
+            state = "receiving"
         return f"<Hit {len(self._offsets)} of {self.wanted} chunks, {state}>"
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -194,21 +206,34 @@ class Hit:
         must be contiguous."""
         from kvmesh.client import cuda
 
-        memory, first, cut = cuda.flat_bytes(self._arena), 0, self.part and self.part.slice
-        size_bytes, inner = (cut.bytes, cut.offset_bytes) if cut else (self._chunk_bytes, 0)
-        assert not cut or cut.end - inner == size_bytes
+        memory = cuda.flat_bytes(self._arena)
+        size_bytes = self._chunk_bytes
+        part_offset = 0
+        if self.part is not None:
+            size_bytes = self.part.slice.bytes
+            part_offset = self.part.slice.offset_bytes
+            assert self.part.slice.end - part_offset == size_bytes
+
+        first = 0
         while True:
             self._wait_for(first)
-            if not (offsets := self._offsets[first : first + chunks_max]):
+            offsets = self._offsets[first : first + chunks_max]
+            if not offsets:
                 return
+
             self._start_verifying(first + 1, 2 * chunks_max)
             self._leases.check()
-            batch = [memory[offset + inner * (offset in self._wholes) :][:size_bytes] for offset in offsets]
-            for good, offset in enumerate(offsets):
+            batch = []
+            for offset in offsets:
+                start = offset + part_offset if offset in self._wholes else offset
+                batch.append(memory[start : start + size_bytes])
+
+            for verified, offset in enumerate(offsets):
                 try:
-                    self._verify(first + good, offset)
+                    self._verify(first + verified, offset)
                 except CorruptChunkError:
-                    yield from [batch[:good]] if good else ()
+                    if verified:
+                        yield batch[:verified]
                     raise
             yield batch
             first += len(batch)
@@ -226,6 +251,7 @@ class Hit:
         """Read the next report."""
         if self._failed is not None:
             raise self._failed
+
         try:
             report = self._connection.receive(self._wait_s)
             if not isinstance(report, protocol.GetProgress) or len(report.checksums) != 8 * len(report.offsets):
@@ -236,6 +262,7 @@ class Hit:
         except BaseException:  # Ctrl-C in the middle of a wait
             self._abort(LeaseError("this hit was interrupted while its chunks were in transit"))
             raise
+
         self._leases.begun = True
         self._offsets.extend(report.offsets)
         self._checksums += unpack_checksums(report.checksums, len(report.offsets))
@@ -246,34 +273,42 @@ class Hit:
             self._on_settled(self._connection)
 
     def _abort(self, why: KVMeshError) -> None:
-        """Close the connection: further reports would be taken for the reply to another request."""
+        """Close the connection: further reports would be mistaken for the reply to another request."""
         self._failed = why
         self._connection.close()
         self._on_settled(self._connection)
 
     def _start_verifying(self, first: int, chunks_min: int = 0) -> None:
         """Have other threads verify the next chunks that are there, while the caller uses the one before them."""
-        if self._verify_all and (
-            threads := checksum_threads(self.part.slice.bytes if self.part else self._chunk_bytes)
-        ):
-            for offset in self._offsets[first : first + max(threads, chunks_min)]:
-                if offset not in self._started:
-                    self._started[offset] = start_checksum(self._stored(offset))
+        if not self._verify_all:
+            return
+        size_bytes = self.part.slice.bytes if self.part else self._chunk_bytes
+        threads = checksum_threads(size_bytes)
+        if not threads:
+            return
+
+        for offset in self._offsets[first : first + max(threads, chunks_min)]:
+            if offset not in self._started:
+                self._started[offset] = start_checksum(self._stored(offset))
 
     def _stored(self, offset: int) -> memoryview:
         """The bytes that are stored at `offset`: a whole chunk, or only the part of it."""
         size_bytes = self._chunk_bytes if self.part is None or offset in self._wholes else self.part.slice.bytes
         is_mapped = offset + size_bytes <= self._pinned.registered_bytes  # else each 64 KiB take a page fault
-        return (self._pinned if is_mapped else self._arena).view(offset, size_bytes)
+        mapping = self._pinned if is_mapped else self._arena
+        return mapping.view(offset, size_bytes)
 
     def _verify(self, index: int, offset: int) -> None:
         if not self._verify_all or offset in self._verified:
             return
-        value = self._started[offset]() if offset in self._started else checksum(self._stored(offset))
+
+        started = self._started.get(offset)
+        value = started() if started else checksum(self._stored(offset))
         if value != self._checksums[index]:
-            self._leases.check()  # if the leases are over, these are the bytes of another chunk
-            part = self.part if offset not in self._wholes else None  # None: the whole chunk is stored here
-            key = self._chain[index] if part is None else part_key(self._chain[index], part.slice)
+            self._leases.check()  # if the leases have expired, these are the bytes of another chunk
+            key = self._chain[index]
+            if self.part is not None and offset not in self._wholes:
+                key = part_key(key, self.part.slice)
             self._connection.notify(protocol.SuspectRequest(0, key))
             raise CorruptChunkError(
                 f"chunk {index} of this hit is corrupt (checksum mismatch): use the chunks before it, and "
@@ -282,6 +317,7 @@ class Hit:
         self._verified.add(offset)
 
     def _settle(self) -> protocol.GetProgress:
+        """Wait for the last report, and return it."""
         while self._final is None:
             self._receive()
         return self._final

@@ -27,7 +27,7 @@ from kvmesh.transport.supervisor import supervised_thread
 
 RENEWALS_PER_LEASE = 3
 RETRIES_PER_LEASE = 30
-"""After a renewal without an answer, the next one comes sooner: a busy agent must not cost the leases."""
+"""After a renewal without a reply, the next one comes sooner: a busy agent must not cost the leases."""
 
 
 class Renewable(Protocol):
@@ -38,15 +38,15 @@ class Renewable(Protocol):
     session: int
     get: int
     begun: bool
-    """The agent has answered the get. Before that it may not know the leases yet."""
+    """The agent has replied to the get. Before that it may not know the leases yet."""
 
     def last_until(self, expires_s: float) -> None:
-        """They last until then, on this process's monotonic clock. 0: they are over."""
+        """Set the expiry of the leases, on this process's monotonic clock. 0: they have expired."""
 
 
 Exchange = Callable[[list[tuple[int, int]]], tuple[int, list[bool]] | None]
-"""Asks the agent to renew gets, (session, get) each. Returns its epoch, and whether each lease goes on; None if the
-agent did not answer."""
+"""Asks the agent to renew gets, (session, get) each. Returns its epoch, and whether each lease continues; None if the
+agent did not respond."""
 
 
 class RenewalConnection:
@@ -111,22 +111,10 @@ class LeaseRenewer:
         """Renew `leases` until they are discarded."""
         self._living[id(leases)] = leases
         if self._thread is None:
-            with self._starting:
-                if self._thread is None:
-                    self._wake.clear()
-                    thread = supervised_thread("kvmesh-leases", self._run)
-                    try:
-                        thread.start()
-                    except RuntimeError:
-                        self.discard(leases)
-                        raise AgentUnavailableError(
-                            "cannot start the thread that renews leases: raise this process's thread limit "
-                            "(ulimit -u, TasksMax=, --pids-limit)"
-                        ) from None
-                    self._thread = thread
+            self._start_thread(leases)
 
     def discard(self, leases: Renewable) -> None:
-        """These leases have ended. Safe in a finaliser."""
+        """Stop renewing `leases`. Safe in a finaliser."""
         self._living.pop(id(leases), None)
         if self._closed and not self._living:
             self._wake.set()
@@ -139,11 +127,30 @@ class LeaseRenewer:
         if thread is not None and not self._living and thread is not threading.current_thread():
             thread.join()
 
-    def _run(self) -> None:
-        idle = has_failed = False
-        while True:
-            self._wake.wait(self._lease_s / (RETRIES_PER_LEASE if has_failed else RENEWALS_PER_LEASE))
+    def _start_thread(self, leases: Renewable) -> None:
+        with self._starting:
+            if self._thread is not None:
+                return
             self._wake.clear()
+            thread = supervised_thread("kvmesh-leases", self._run)
+            try:
+                thread.start()
+            except RuntimeError:
+                self.discard(leases)
+                raise AgentUnavailableError(
+                    "cannot start the thread that renews leases: raise this process's thread limit "
+                    "(ulimit -u, TasksMax=, --pids-limit)"
+                ) from None
+            self._thread = thread
+
+    def _run(self) -> None:
+        idle = False
+        has_failed = False
+        while True:
+            attempts = RETRIES_PER_LEASE if has_failed else RENEWALS_PER_LEASE
+            self._wake.wait(self._lease_s / attempts)
+            self._wake.clear()
+
             living = list(self._living.values())
             if not living and (idle or self._closed):
                 with self._starting:
@@ -155,16 +162,17 @@ class LeaseRenewer:
         self._end()
 
     def _renew(self, living: list[Renewable]) -> bool:
-        """Returns whether the agent has answered."""
+        """Renew these leases once. Returns whether the agent has responded."""
         asked_s = time.monotonic()
         begun = [leases.begun for leases in living]
-        answer = self._exchange([(leases.session, leases.get) for leases in living])
-        if answer is None:
-            return False  # the leases end by the clock, unless a later answer comes in time
-        epoch, lasting = answer
+        reply = self._exchange([(leases.session, leases.get) for leases in living])
+        if reply is None:
+            return False  # the leases end by the clock, unless a later reply comes in time
+
+        epoch, lasting = reply
         for leases, known, lasts in zip(living, begun, lasting, strict=True):
             if leases.epoch != epoch:
-                # The agent that gave them has ended, and nobody writes to its arena any more. So the bytes stay.
+                # The agent that gave them has exited, and nobody writes to its arena any more. So the bytes stay.
                 leases.last_until(float("inf"))
             elif lasts:
                 leases.last_until(asked_s + self._lease_s)
@@ -180,7 +188,8 @@ class HitLeases:
     def __init__(
         self, connection: AgentSocket, get: int, expires_s: float, on_over: Callable[[HitLeases], None] = lambda _: None
     ) -> None:
-        """The leases of the get `get` on `connection`, which last until `expires_s`. `on_over`: all are returned."""
+        """The leases of the get `get` on `connection`, which last until `expires_s`. `on_over` is called once all are
+        returned."""
         self.epoch = connection.welcome.epoch
         self.session = connection.welcome.session
         self.get = get
@@ -197,7 +206,7 @@ class HitLeases:
         self._was_returned_in_time = False
 
     def last_until(self, expires_s: float) -> None:
-        """See `Renewable`. Leases that are over stay so."""
+        """See `Renewable`. Leases that have expired stay expired."""
         if self._expires_s > time.monotonic():
             self._expires_s = expires_s
 
@@ -210,7 +219,7 @@ class HitLeases:
             )
 
     def look_at(self, offset: int) -> Callable[[], None]:
-        """There is a view of `offset`. Call the result when it has ended."""
+        """Count a new view of `offset`. Call the returned function when that view is freed."""
         with self._lock:
             self._views[offset] = self._views.get(offset, 0) + 1
         return functools.partial(self._gone, [offset])
@@ -218,15 +227,15 @@ class HitLeases:
     def end(self, offsets: list[int]) -> None:
         """The hit is closed. Return the leases of chunks without a view, and the others with their last view."""
         with self._lock:
-            some = bool(self._views)  # otherwise there are no views, and there will be none
-            if some:
+            has_views = bool(self._views)  # otherwise there are no views, and there will be none
+            if has_views:
                 # A view may end between any two lines here, in this very thread. So all offsets are first marked as
                 # ended. After that each offset is taken out, and its lease returned, exactly once: here, or by its last
                 # view.
                 self._ended.update(offsets)
                 offsets = [offset for offset in offsets if offset in self._ended and offset not in self._views]
                 self._ended.difference_update(offsets)
-        self._return(offsets, all_=not some)
+        self._return(offsets, all_=not has_views)
 
     def _gone(self, view: list[int]) -> None:
         with self._lock:
@@ -239,16 +248,18 @@ class HitLeases:
             del self._views[offset]
             ended = offset in self._ended
             self._ended.discard(offset)
+
         if ended:
             self._return([offset])
 
     def _return(self, offsets: list[int], *, all_: bool = False) -> None:
         with self._lock:
             is_over = self._held and not self._views and not self._ended
-            self._held = self._held and not is_over
             if is_over:
-                # Decided before the agent hears of it: to a renewal that is under way, it answers that they are over.
+                self._held = False
+                # Decided before the agent is told: from then on it answers a renewal in flight with "expired".
                 self._was_returned_in_time = time.monotonic() < self._expires_s
+
         if offsets:
             self._connection.notify(protocol.ReleaseLeasesRequest(0, self.get, [] if all_ else offsets))
         if is_over:

@@ -28,10 +28,9 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from kvmesh.client.arguments import check_keep, check_label, check_terms, slice_numbers
-from kvmesh.client.checksums import start_checksum
+from kvmesh.client.arguments import check_keep, check_label, check_terms, check_ttl, slice_numbers
 from kvmesh.client.connection import AgentSocket
 from kvmesh.client.engine_client import EngineClient, checked_label
 from kvmesh.client.hit import Hit
@@ -60,6 +59,7 @@ from kvmesh.transport.errors import (
 )
 
 if TYPE_CHECKING:
+    from kvmesh.client.put import Reservation
     from kvmesh.client.tensors import BatchWriter, Value
     from kvmesh.client.warm import Document, Warmed
 
@@ -80,7 +80,9 @@ def connect(
     """
     if not LEASE_S_MIN <= lease_s <= LEASE_S_MAX:
         raise CallerError(f"lease_s is {lease_s}: use {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
-    return Mesh(Path(socket) if socket is not None else socket_default(), timeout_s=timeout_s, lease_s=lease_s)
+
+    path = socket_default() if socket is None else Path(socket)
+    return Mesh(path, timeout_s=timeout_s, lease_s=lease_s)
 
 
 class Mesh(EngineClient, PinningClient):
@@ -117,61 +119,34 @@ class Mesh(EngineClient, PinningClient):
 
         Raises `TensorError` or `ChunkTooLargeError`. If a function raises, so does `put`, and its chunk is not stored.
         """
-        from kvmesh.client import cuda, tensors
+        from kvmesh.client import cuda
+        from kvmesh.client.put import PutValues, Reservation
 
         self._check_size(space)
-        values = {key: value for key, value in chunks.items() if not isinstance(value, tensors.BatchWriter)}
-        writer = next((value for value in chunks.values() if isinstance(value, tensors.BatchWriter)), None)
-        for value in values.values():
-            tensors.check(space, value)
-        if ttl_s is not None and not ttl_s > 0:
-            raise CallerError(f"ttl_s is {ttl_s}: use the seconds until the chunks expire, more than 0")
+        values = PutValues(space, chunks)
+        check_ttl(ttl_s)
         check_label(label)
+
         keys = list(chunks)
-        paths = [cuda.default_path(gpu) for gpu in set().union(*map(tensors.gpus_of, values.values()))]
-        if paths:
-            self.start_pinning(*paths, wait=True)
+        gpu_paths = [cuda.default_path(gpu) for gpu in values.gpus()]
+        if gpu_paths:
+            self.start_pinning(*gpu_paths, wait=True)
+
         with self._connection(space) as connection:
-            parents = [parent_of(key, before) for before, key in itertools.pairwise((ROOT_KEY, *keys))]
-            request = protocol.ReserveRequest(
-                connection.next_id(),
-                space.id_bytes,
-                pack_keys(keys),
-                pack_keys(parents),
-                pin,
-                ttl_s,
-                checked_label(connection, label),
-                [int.from_bytes(key[:7]) for key in beside],
-            )
-            offsets = self._call(connection, request, protocol.ReserveReply).offsets
-            new = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]
-            arena, _, pinned = connection.arenas
-            sums: list[Callable[[], int]] = []
+            offsets = self._reserve(connection, space, keys, pin=pin, ttl_s=ttl_s, label=label, beside=beside)
+            reservation = Reservation(keys, offsets)
             try:
-                while batch := dict(new[len(sums) : len(sums) + (writer.chunks_max if writer else 1)]):
-                    summed = pinned if max(batch.values()) + space.chunk_bytes <= pinned.registered_bytes else arena
-                    for key, offset in batch.items():
-                        summed.map_pages(offset, space.chunk_bytes)
-                        if writer is None:
-                            tensors.write(tensors.views(arena, offset, space), values[key])
-                    if writer is not None:
-                        writer.write({key: tensors.views(arena, offset, space) for key, offset in batch.items()})
-                    sums += [start_checksum(summed.view(offset, space.chunk_bytes)) for offset in batch.values()]
+                values.write(reservation, connection.arenas)
             finally:
-                # Commit the complete chunks, whatever happened to the next one.
-                done = [key for key, _ in new[: len(sums)]]
-                commit = protocol.CommitRequest(
-                    connection.next_id(), pack_keys(done), pack_checksums([sum_() for sum_ in sums])
-                )
-                stored = self._call(connection, commit, protocol.CountReply).chunks if done else 0
-                if left := [key for key, _ in new[len(sums) :]]:
-                    connection.send(protocol.AbandonRequest(0, pack_keys(left)))
-        if paths:
+                stored = self._commit(connection, reservation)
+
+        if gpu_paths:
             self._report_fallback()
         if label and is_whole:
             self.keep(keys, None, label=label)
+
         refused = sum(offset == ReserveRefusal.FULL for offset in offsets)
-        # A chunk that a fetch brought while it was written here counts as one that existed.
+        # A chunk that was fetched from a peer while this put wrote it counts as `existed`.
         return PutResult(stored, len(keys) - stored - refused, refused, stored * space.chunk_bytes)
 
     def get(
@@ -205,44 +180,41 @@ class Mesh(EngineClient, PinningClient):
             pack_keys([parent])
         self._check_size(space)
         blob = pack_keys(chain)
-        asked_s = time.monotonic()
-        connection = self._pool.take()
+
+        called_s = time.monotonic()
+        connection = self._take_connection(space)
         try:
-            self._open(connection, space)
-        except BaseException:
-            self._pool.put_back(connection)
-            raise
-        try:
-            id_ = connection.next_id()
-            # Taken before the request is sent, so that leases end for this client before they end for the agent.
+            get_id = connection.next_id()
+            # Read before the request is sent, so that leases expire for this client before they do for the agent.
             now = time.monotonic()
-            lasts_until_s = now + self._lease_s
-            deadline_s = max(0.0, deadline_s - (now - asked_s))  # other gets may have had all connections
+            deadline_s = max(0.0, deadline_s - (now - called_s))  # other gets may have held all connections
             deadline_s, stall_s = _times_for(connection, deadline_s, stall_s)
-            connection.send(
-                protocol.GetRequest(
-                    id_,
-                    space.id_bytes,
-                    blob,
-                    deadline_s,
-                    self._lease_s,
-                    prefill_tokens_per_s,
-                    None if part is None else slice_numbers(part.slice),
-                    is_reported,
-                    stall_s,
-                    bytes(parent),
-                    is_transient,
-                )
+            request = protocol.GetRequest(
+                get_id,
+                space.id_bytes,
+                blob,
+                deadline_s,
+                self._lease_s,
+                prefill_tokens_per_s,
+                slice_numbers(part),
+                is_reported,
+                stall_s,
+                bytes(parent),
+                is_transient,
             )
-            # The agent is working meanwhile.
+            connection.send(request)
+
+            # The hit is built while the agent works.
             arena = connection.arenas.readable
-            leases = HitLeases(connection, id_, lasts_until_s, self._renewals.discard)
-            give_back, report_s = self._pool.put_back, stall_s or deadline_s
-            hit = Hit(connection, arena, space, tuple(chain), report_s, give_back, leases, part=part, verify=verify)
+            leases = HitLeases(connection, get_id, now + self._lease_s, self._renewals.discard)
+            report_s = stall_s or deadline_s
+            put_back = self._pool.put_back
+            hit = Hit(connection, arena, space, tuple(chain), report_s, put_back, leases, part=part, verify=verify)
         except BaseException:
-            connection.close()  # the reply may still come, and would be taken for that to the next request
+            connection.close()  # the reply may still come, and would be mistaken for the reply to the next request
             self._pool.put_back(connection)
             raise
+
         try:
             self._renewals.add(leases)
         except BaseException:
@@ -265,16 +237,17 @@ class Mesh(EngineClient, PinningClient):
     ) -> Lookup:
         """Estimate the result of the same `get` from the local cluster index, without querying peers or moving data.
 
-        `decides`: you will get no more than this finds, so count the other chunks as misses, with their reasons.
-        `each`: also report for each chunk whether any node has it, and its fetch time.
+        `decides`: you will get only the chunks that this lookup finds, so count the other chunks as misses, with their
+        reasons. `each`: also report for each chunk whether any node has it, and its fetch time.
         `node`: estimate for a get on this other node, whose own chunks need no fetch.
         `shards`: with `each`, you add up the times of this many gets that run together; by default, one for each shard.
         """
         check_terms(deadline_s, prefill_tokens_per_s)
         self._check_size(space)
+
         with self._connection(space) as connection:
             blob = pack_keys(chain)
-            numbers = None if part is None else slice_numbers(part.slice)
+            numbers = slice_numbers(part)
             request = protocol.LookupRequest(
                 connection.next_id(),
                 space_id=space.id_bytes,
@@ -287,8 +260,10 @@ class Mesh(EngineClient, PinningClient):
                 node=node,
                 shards=shards,
             )
-            found = self._call(connection, request, protocol.LookupReply)
-        return Lookup(found.local, found.chunks, tuple(one < math.inf for one in found.fetch_s), tuple(found.fetch_s))
+            reply = self._call(connection, request, protocol.LookupReply)
+
+        is_there = tuple(fetch_s < math.inf for fetch_s in reply.fetch_s)
+        return Lookup(reply.local, reply.chunks, is_there, tuple(reply.fetch_s))
 
     def prefetch(
         self,
@@ -303,6 +278,7 @@ class Mesh(EngineClient, PinningClient):
         transit. The other arguments are as for `get`."""
         check_terms(deadline_s, prefill_tokens_per_s, stall_s)
         self._check_size(space)
+
         with self._connection(space) as connection:
             blob = pack_keys(chain)
             deadline_s, stall_s = _times_for(connection, deadline_s, stall_s)
@@ -317,6 +293,7 @@ class Mesh(EngineClient, PinningClient):
         `--keep-share` (see `keep`). `label`: a display name."""
         if keep_s == 0:
             raise CallerError("keep_s is 0: use seconds, more than 0, or call unpin")
+
         if keep_s is not None or label:
             held = self.keep(chain, keep_s, label=label)
         if keep_s is not None:
@@ -366,6 +343,7 @@ class Mesh(EngineClient, PinningClient):
 
         check_keep(keep_s)
         check_label(label)
+
         api = Engine(engine, api_key)
         warmer = Warmer(
             self,
@@ -382,20 +360,20 @@ class Mesh(EngineClient, PinningClient):
 
     def delete(self, chain: Sequence[bytes]) -> int:
         """Delete this node's copies of `chain`, even pinned ones, from memory and disk. Open hits keep their bytes.
-        Returns how many. A disk that is away may still have them: that is logged as a warning."""
+        Returns how many. A disk that is unavailable may still have them: that is logged as a warning."""
         deleted, away = self.delete_checked(chain)
         if away:
             log.warning("the chunks may still be on the disk %s of %s, which is away", ", ".join(away), self.node)
         return deleted
 
     def delete_checked(self, chain: Sequence[bytes]) -> tuple[int, list[str]]:
-        """As `delete`, but also returns the paths of the disks that are away."""
+        """As `delete`, but also returns the paths of the disks that are unavailable."""
         with self._connection() as connection:
             request = protocol.DeleteRequest(connection.next_id(), pack_keys(chain))
             reply = self._call(connection, request, protocol.CountReply)
         return reply.chunks, reply.disks_away
 
-    # --- its end ---------------------------------------------------------------------------------------------------
+    # --- closing ---------------------------------------------------------------------------------------------------
     def close(self) -> None:
         """Disconnect, and stop a running `warm`. Views of chunks that are still referenced stay valid."""
         with suppress(InvalidStateError):  # it is closed already
@@ -413,9 +391,47 @@ class Mesh(EngineClient, PinningClient):
                 f"has {self.arena_bytes}: start the agent with more --memory, or use fewer chunk_tokens"
             )
 
-    def _count(self, make: Any, chain: Sequence[bytes]) -> int:
+    def _reserve(
+        self,
+        connection: AgentSocket,
+        space: Namespace,
+        keys: Sequence[bytes],
+        *,
+        pin: bool,
+        ttl_s: float | None,
+        label: str,
+        beside: Sequence[bytes],
+    ) -> list[int]:
+        """Reserve extents for a put. Returns an offset or a `ReserveRefusal` for each key."""
+        parents = [parent_of(key, before) for before, key in itertools.pairwise((ROOT_KEY, *keys))]
+        request = protocol.ReserveRequest(
+            connection.next_id(),
+            space.id_bytes,
+            pack_keys(keys),
+            pack_keys(parents),
+            pin,
+            ttl_s,
+            checked_label(connection, label),
+            [int.from_bytes(key[:7]) for key in beside],
+        )
+        return self._call(connection, request, protocol.ReserveReply).offsets
+
+    def _commit(self, connection: AgentSocket, reservation: Reservation) -> int:
+        """Commit the chunks that were written, and abandon the others. Returns how many the agent has stored."""
+        written = reservation.written_keys()
+        checksums = [result() for result in reservation.checksums]
+        request = protocol.CommitRequest(connection.next_id(), pack_keys(written), pack_checksums(checksums))
+        stored = self._call(connection, request, protocol.CountReply).chunks if written else 0
+
+        unwritten = reservation.unwritten_keys()
+        if unwritten:
+            connection.send(protocol.AbandonRequest(0, pack_keys(unwritten)))
+        return stored
+
+    def _count(self, make_request: Callable[[int, bytes], protocol.Message], chain: Sequence[bytes]) -> int:
+        """Send `make_request(id, packed keys)`, and return the number of chunks in the reply."""
         with self._connection() as connection:
-            request = make(connection.next_id(), pack_keys(chain))
+            request = make_request(connection.next_id(), pack_keys(chain))
             return self._call(connection, request, protocol.CountReply).chunks
 
 
@@ -423,4 +439,6 @@ def _times_for(connection: AgentSocket, deadline_s: float, stall_s: float | None
     """The deadline and stall time to send. An older agent does not watch progress, so it gets the shorter of both."""
     if stall_s is None or stall_s >= deadline_s:
         return deadline_s, None
-    return (deadline_s, stall_s) if connection.welcome.version >= protocol.STREAMS_VERSION else (stall_s, None)
+    if connection.welcome.version < protocol.STREAMS_VERSION:
+        return stall_s, None
+    return deadline_s, stall_s

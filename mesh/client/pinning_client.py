@@ -47,6 +47,7 @@ class PinningClient(AgentClient):
             mappings = connection.arenas
         if whole:
             cuda.wait_until_allocated(mappings)
+
         if not paths and torch.cuda.is_available():
             paths = (cuda.default_path(torch.device("cuda", torch.cuda.current_device())),)
         for path in paths:
@@ -57,14 +58,16 @@ class PinningClient(AgentClient):
 
     @contextmanager
     def _scratch(self, mappings: Mappings, size_bytes: int) -> Iterator[int]:
-        """See `kvmesh.client.cuda.Reserve`."""
+        """Reserve an extent for the self-test, and yield its offset. This is a `kvmesh.client.cuda.Reserve`."""
         with self._connection() as connection:
             if connection.arenas is not mappings:
                 raise AgentUnavailableError("the agent was restarted")
+
             request = protocol.ScratchRequest(connection.next_id(), size_bytes)
             [offset] = self._call(connection, request, protocol.ReserveReply).offsets
             if offset < 0:
                 raise KVMeshError(f"the host memory cache has no free space for {size_bytes} bytes")
+
             try:
                 yield offset
             finally:
@@ -82,9 +85,10 @@ class PinningClient(AgentClient):
                 connection.send(protocol.RegisteredReport(0, share, registration.has_ended(pinned)))
 
     def _report_fallback(self) -> None:
-        """Tell the agent if a GPU of this process copies as pageable."""
+        """Tell the agent if a GPU of this process has fallen back to pageable copies."""
         from kvmesh.client import cuda
 
-        if error := cuda.fallback_error():
+        error = cuda.fallback_error()
+        if error:
             with suppress(KVMeshError), self._connection() as connection:
                 connection.send(protocol.FallbackReport(0, error[: protocol.ERROR_CHARS_MAX]))

@@ -35,7 +35,7 @@ class Pool:
         self._socket = path
         self._timeout_s = timeout_s
         self._is_responsive = False
-        """The agent has answered, and has not failed since. If it is slow to greet a connection, it is only busy."""
+        """The agent has responded, and has not failed since. If it is slow to greet a connection, it is only busy."""
         self._mapping = threading.Lock()
         self._watch: Watchdog | None = None  # while an arena is mapped
         self._closed = False
@@ -46,6 +46,7 @@ class Pool:
         """A connection for this call alone. If all are in use, waits for one, as long as for a reply."""
         if self._closed or self._pid != os.getpid():
             raise AgentUnavailableError("this mesh was closed, or belongs to the parent process: call kvmesh.connect()")
+
         wait_s = self._timeout_s + CLIENT_REPLY_GRACE_S
         try:
             self._slots.get(timeout=wait_s)
@@ -54,6 +55,7 @@ class Pool:
                 f"{CLIENT_CONNECTIONS_MAX} gets or calls of this mesh are open, and none finished within {wait_s:g} s: "
                 "consume or release hits before requesting more, or open another connection"
             ) from None
+
         try:
             while (connection := self._pop_idle()) is not None:
                 if not connection.gone():
@@ -67,7 +69,7 @@ class Pool:
         return connection
 
     def put_back(self, connection: AgentSocket) -> None:
-        """The call is over. Safe in a finaliser."""
+        """Return a connection after its call. Safe in a finaliser."""
         if not connection.closed:
             self._idle.append(connection)
         elif connection.is_lost:
@@ -129,13 +131,15 @@ class Pool:
                     arenas = Mappings(writable, readable, pinned)
                     self._arenas = {} if self._closed else {start: arenas}  # `close` may have overtaken this call
                     self.arena_bytes = welcome.arena_bytes
+
                 connection.arenas = arenas
                 if self._watch is None and not self._closed:
                     self._watch = Watchdog(self._unmap_if_agent_ended)
         except SettingsError as error:  # the agent could make the arena, but this process cannot map it
             connection.close()
-            why = error.__cause__
-            raise AgentUnavailableError(exhausted(why) if isinstance(why, OSError) else str(error)) from None
+            cause = error.__cause__
+            message = exhausted(cause) if isinstance(cause, OSError) else str(error)
+            raise AgentUnavailableError(message) from None
         except BaseException:
             connection.close()
             raise
@@ -143,7 +147,7 @@ class Pool:
             os.close(connection.arena_fd)
 
     def _close_dead(self) -> list[Mappings]:
-        """Close each idle connection whose agent has ended, since each keeps an arena mapped. Returns these arenas."""
+        """Close each idle connection whose agent has exited, since each keeps an arena mapped. Returns these arenas."""
         dead = []
         for _ in range(len(self._idle)):
             try:
@@ -155,13 +159,14 @@ class Pool:
                 dead.append(connection.arenas)
             else:
                 self._idle.append(connection)
+
         if self._closed:
             self._retire_idle()
         return dead
 
     def _unmap_if_agent_ended(self) -> bool:
-        """An agent may end while nobody calls. Its arena would stay in memory as long as this process has it mapped.
-        Returns whether to go on watching."""
+        """Unmap the arena of an agent that has exited while the client was idle: it would stay in memory as long as
+        this process has it mapped. Returns whether to keep watching."""
         dead = self._close_dead()
         with self._mapping:
             # In this order: a call returns its connection before its slot.
@@ -174,10 +179,12 @@ class Pool:
             if not self._arenas:
                 self._watch = None
                 return False
+
         try:
             self.put_back(self.take())
         except KVMeshError:
             with self._mapping:
-                self._arenas, self._watch = {}, None
+                self._arenas = {}
+                self._watch = None
             return False
         return True

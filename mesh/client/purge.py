@@ -1,4 +1,4 @@
-"""Deletes chunks on every node, and says only what it knows.
+"""Deletes chunks on every node, and reports success only on evidence.
 
     roster    the agents that any node knows of, present or not
     find      what any node knows: the chunks of a label, the models behind a name
@@ -38,7 +38,7 @@ from kvmesh.transport.errors import CallerError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 
 ROUNDS_MAX: Final = 10
-"""If chunks still match after these, an engine keeps storing them."""
+"""If chunks still match after this many rounds, an engine keeps storing them."""
 NAMES_SHOWN_MAX: Final = 20
 SIMILAR_SHOWN_MAX: Final = 3
 POLL_S: Final = 0.05
@@ -56,11 +56,11 @@ class NodePurge:
     chunks: int = 0
     bytes: int = 0
     unattributed: int = 0
-    """Chunks that may or may not be meant."""
+    """Chunks whose owner is unknown, so they may or may not match."""
     problem: str | None = None
-    """Why it may still have chunks that are meant."""
+    """Why the node may still have matching chunks."""
     shared: int = 0
-    """Those of `chunks` that have so many labels that any may match."""
+    """How many of `chunks` have so many labels that any label may match."""
 
 
 @dataclass(slots=True)
@@ -72,12 +72,12 @@ class Purge:
     nodes: list[NodePurge] = field(default_factory=list)
     given_up: set[str] = field(default_factory=set)
     doubts: dict[str, str] = field(default_factory=dict)
-    """By node that takes part: why that proves nothing."""
+    """For nodes that take part: why their confirmation proves nothing."""
     confirmed: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
 
     def run(self, view: dict[str, Any], *, gone: Collection[str], dry_run: bool, timeout_s: float) -> dict[str, Any]:
-        """The document of `ClusterClient.purge`. `view`: that of *nodes*."""
+        """The document of `ClusterClient.purge`. `view`: the document of `ClusterClient.nodes`."""
         self._find_nodes(view, gone, dry_run=dry_run)
         ends_s = time.monotonic() + timeout_s
 
@@ -115,19 +115,34 @@ class Purge:
 
         all_gone = {name for name, agent in known.items() if agent.is_gone}
         self.doubts |= {name: _gap_problem(gap) for name, gap in gaps.items() if not gap.is_closed_by(all_gone)}
-        if self.query.by == "label" and any(_has_roster(member) for member in members if member["role"] == "agent"):
+        if self.query.by == "label":
+            self._doubt_agents_without_labels(members, live)
+
+        expected = {name: agent for name, agent in known.items() if name not in all_gone}
+        self._list_nodes(view, live, expected)
+
+    def _doubt_agents_without_labels(self, members: list[dict[str, Any]], live: dict[str, dict[str, Any]]) -> None:
+        """In a cluster of mixed versions, an older agent may have fetched a chunk without its label."""
+        if any(_has_roster(member) for member in members if member["role"] == "agent"):
             self.doubts |= {name: NO_LABELS for name, member in live.items() if not _has_roster(member)}
 
-        states = {member["name"]: member["state"] for member in members}
-        for name in sorted(live.keys() | known.keys() - all_gone):
+    def _list_nodes(
+        self, view: dict[str, Any], live: dict[str, dict[str, Any]], expected: dict[str, KnownAgent]
+    ) -> None:
+        """Fill `nodes`, each with the problem that is known before the first step. `expected`: the agents not gone."""
+        states = {member["name"]: member["state"] for member in view["nodes"]}
+        for name in sorted(live.keys() | expected.keys()):
             if name in live:
                 problem = None if PURGE_FEATURE in live[name]["meta"] else TOO_OLD
             else:
-                problem = _absence(known[name], states.get(name))
+                problem = _absence(expected[name], states.get(name))
             self.nodes.append(NodePurge(name, problem=problem))
 
-        if members[0]["role"] != "agent" and (problem := _entry_problem(view, knows_agents=bool(self.nodes))):
-            self.nodes.append(NodePurge(members[0]["name"], problem=problem))
+        entry_node = view["nodes"][0]
+        if entry_node["role"] != "agent":
+            problem = _entry_problem(view, knows_agents=bool(self.nodes))
+            if problem:
+                self.nodes.append(NodePurge(entry_node["name"], problem=problem))
 
         self.given_up = {node.name for node in self.nodes if node.problem}
         for node in self.nodes:
@@ -222,7 +237,7 @@ class Purge:
                 return
 
     def _selections(self) -> Iterator[dict[str, Any]]:
-        """The fields of the queries that together select all that is meant."""
+        """The fields of the queries that together select all matching chunks."""
         if self.query.by == "model":
             yield {"served": self._served_models()}
         elif self.query.by == "label":
@@ -272,6 +287,7 @@ class Purge:
         """Send one step to a node, and note its problems. A node that misses a disk still takes part."""
         if node.name in self.given_up:
             return PurgeAnswer()
+
         document = self.ask(msgspec.structs.replace(self.query, node=node.name, step=step, **fields))
         answer = msgspec.convert(document, PurgeAnswer)
         if not document:
@@ -313,8 +329,8 @@ def _gap_problem(gap: ViewGap) -> str:
 
 def _entry_problem(view: dict[str, Any], *, knows_agents: bool) -> str | None:
     """Why the view of the controller or router that was asked proves nothing."""
-    if gap := view.get("view_gap"):
-        return str(gap)
+    if view.get("view_gap"):
+        return str(view["view_gap"])
     if view.get("joining"):
         return NOT_JOINED
     return None if knows_agents else "it knows no agent"
@@ -325,10 +341,11 @@ def _has_roster(member: dict[str, Any]) -> bool:
 
 
 def _absence(agent: KnownAgent, state: str | None) -> str:
-    """`state`: as the node that was asked first sees it, if at all."""
+    """The problem of an agent that is absent. `state`: as the node that was asked first sees it, if at all."""
     what = "come back with its disks" if agent.has_disks else "still run behind a network fault"
-    wiped = " and its disks are wiped" * agent.has_disks
+    wiped = " and its disks are wiped" if agent.has_disks else ""
+    status = f"has {state}" if state else "is away"
     return (
-        f"it {f'has {state}' if state else 'is away'}, and may {what}: repeat the purge when it is back, or with "
+        f"it {status}, and may {what}: repeat the purge when it is back, or with "
         f"--gone {agent.name} if it is gone for good{wiped}"
     )

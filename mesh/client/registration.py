@@ -46,10 +46,10 @@ READ_ONLY: Final = 8
 """cudaHostRegisterReadOnly: required for a mapping without write access."""
 EXIT_WAIT_S: Final = 5.0
 GPU_BYTES_MAX = 384 * MIB
-"""For page tables. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is not torch's
-(``vllm/v1/worker/extensible_kv_cache.py``)."""
-ENGINE_SHARE: Final = 0.1
-"""Free memory beyond this share of the GPU may be used, too."""
+"""The GPU memory that page tables may take. vLLM leaves at least 1 GiB free, of which 512 MiB are for all that is not
+torch's (``vllm/v1/worker/extensible_kv_cache.py``)."""
+GPU_RESERVE_SHARE: Final = 0.1
+"""Page tables may exceed `GPU_BYTES_MAX` while this share of the GPU's memory stays free for the engine."""
 FREE_BYTES_MIN: Final = 256 * MIB
 COST_SHARE_ASSUMED: Final = 8 / 4096
 COST_SHARE_PLAUSIBLE: Final = 8 * COST_SHARE_ASSUMED
@@ -68,11 +68,11 @@ class _Registration:
     cost_shares: list[float] = field(default_factory=list)
     """For each measurement: the GPU memory that a registered byte has taken."""
     spare_bytes: float = math.inf
-    """The least free GPU memory so far, with that of the page tables."""
+    """The least free GPU memory seen so far, counting the page tables as free."""
     is_capped: bool = False
     addresses: list[int] = field(default_factory=list)
     error: str = ""
-    """CUDA's. Then no part of the mapping counts as registered, and nothing is tried again."""
+    """CUDA's error. After one, no part of the mapping counts as registered, and nothing is tried again."""
 
 
 _lock = threading.Lock()
@@ -95,21 +95,26 @@ def start_thread(device: int, work: Callable[[], object]) -> threading.Thread:
 
 
 def register(
-    arena: Arena, allocated_bytes: int, step_bytes: int, flags: int = PORTABLE, *, is_paused: Callable[[], bool] = bool
+    arena: Arena,
+    allocated_bytes: int,
+    step_bytes: int,
+    flags: int = PORTABLE,
+    *,
+    is_paused: Callable[[], bool] = lambda: False,
 ) -> str:
     """Register the steps of a mapping that lie in its first `allocated_bytes`, for as long as it lives. Returns CUDA's
     error; empty if there was none. Call it in a thread of `start_thread`. It returns early once `is_paused`."""
     with _lock:
-        if (done := _registrations.get(arena)) is None:
-            done = _registrations[arena] = _Registration()
-            mapped, device = arena.view(0, arena.size_bytes), torch.cuda.current_device()
-            weakref.finalize(arena, _unregister_soon, device, done.addresses, mapped, os.getpid()).atexit = False
+        state = _registrations.get(arena)
+        if state is None:
+            state = _begin_registration(arena)
         end = allocated_bytes if allocated_bytes == arena.size_bytes else allocated_bytes // step_bytes * step_bytes
 
-        while not (done.error or done.is_capped or is_paused()) and (start := arena.registered_bytes) < end:
+        while not (state.error or state.is_capped or is_paused()) and arena.registered_bytes < end:
+            start = arena.registered_bytes
             steps = range(start, min(start + STEPS_MEASURED * step_bytes, end), step_bytes)
-            if not _has_room(done, start * cost_share(arena), steps.stop * cost_share(arena)):
-                done.is_capped = True
+            if not _has_room(state, start * cost_share(arena), steps.stop * cost_share(arena)):
+                state.is_capped = True
                 log.warning(
                     "only %.1f of the %.1f GiB of the host memory cache are registered with CUDA, so other copies are "
                     "slower: all would take %.0f MiB of GPU memory. Lower --gpu-memory-utilization or --memory",
@@ -118,11 +123,11 @@ def register(
                 break
 
             before = _outside_torch()
-            done.error = _register_steps(arena.address, steps, flags, done.addresses)
-            arena.registered_bytes = 0 if done.error else steps.stop
-            if not done.error and not is_paused():
-                done.cost_shares.append((_outside_torch() - before) / (steps.stop - start))
-        return done.error
+            state.error = _register_steps(arena.address, steps, flags, state.addresses)
+            arena.registered_bytes = 0 if state.error else steps.stop
+            if not state.error and not is_paused():
+                state.cost_shares.append((_outside_torch() - before) / (steps.stop - start))
+        return state.error
 
 
 def cost_share(arena: Arena) -> float:
@@ -133,7 +138,9 @@ def cost_share(arena: Arena) -> float:
 
     # The driver may allocate page tables for several measurements at once, so the median alone could be 0.
     mean = statistics.fmean(min(max(share, 0.0), COST_SHARE_PLAUSIBLE) for share in shares)
-    return max(mean, statistics.median(shares)) if len(shares) >= MEDIAN_SAMPLES_MIN else mean
+    if len(shares) < MEDIAN_SAMPLES_MIN:
+        return mean
+    return max(mean, statistics.median(shares))
 
 
 def has_begun(arena: Arena) -> bool:
@@ -151,13 +158,26 @@ def is_registered(arena: Arena) -> bool:
     return arena.registered_bytes == arena.size_bytes
 
 
-def _has_room(done: _Registration, taken_bytes: float, needed_bytes: float) -> bool:
+def _begin_registration(arena: Arena) -> _Registration:
+    """Track a new mapping, and unregister it when it is freed. Call it with the lock."""
+    state = _Registration()
+    _registrations[arena] = state
+
+    mapped = arena.view(0, arena.size_bytes)
+    device = torch.cuda.current_device()
+    weakref.finalize(arena, _unregister_soon, device, state.addresses, mapped, os.getpid()).atexit = False
+    return state
+
+
+def _has_room(state: _Registration, taken_bytes: float, needed_bytes: float) -> bool:
     """Whether page tables of `taken_bytes` may grow to `needed_bytes`."""
     free_bytes, total_bytes = torch.cuda.mem_get_info()
-    done.spare_bytes = min(done.spare_bytes, free_bytes + taken_bytes)
+    state.spare_bytes = min(state.spare_bytes, free_bytes + taken_bytes)
 
-    kept_free = FREE_BYTES_MIN if needed_bytes <= GPU_BYTES_MAX else max(ENGINE_SHARE * total_bytes, 2 * GIB)
-    return done.spare_bytes - needed_bytes >= kept_free
+    kept_free: float = FREE_BYTES_MIN
+    if needed_bytes > GPU_BYTES_MAX:
+        kept_free = max(GPU_RESERVE_SHARE * total_bytes, 2 * GIB)
+    return state.spare_bytes - needed_bytes >= kept_free
 
 
 def _outside_torch() -> int:
@@ -167,7 +187,8 @@ def _outside_torch() -> int:
 
 
 def _register_steps(base: int, offsets: range, flags: int, addresses: list[int]) -> str:
-    """Adds to `addresses`. After an error, earlier calls' steps stay registered: copies may be using them."""
+    """Register the steps at `offsets`, add them to `addresses`, and return CUDA's error, if any. After an error,
+    earlier calls' steps stay registered: copies may be using them."""
     cudart: Any = torch.cuda.cudart()  # type: ignore[no-untyped-call]
     added: list[int] = []
     for offset in offsets:
@@ -177,6 +198,7 @@ def _register_steps(base: int, offsets: range, flags: int, addresses: list[int])
             _unregister(added)
             return f"cudaHostRegister: {cudart.cudaGetErrorString(code)} ({int(code)})"
         added.append(base + offset)
+
         # Pause as long as the step took, so that other CUDA calls get their turn.
         if offset != offsets[-1] and _exiting.wait(time.monotonic() - start):
             return "the process is exiting"
@@ -185,7 +207,8 @@ def _register_steps(base: int, offsets: range, flags: int, addresses: list[int])
 
 
 def _unregister_soon(device: int, addresses: list[int], mapped: memoryview, pid: int) -> None:
-    """Runs in whichever thread drops the arena. `mapped` keeps the memory mapped until it is unregistered."""
+    """Unregister in a new thread. Called by whichever thread drops the arena. `mapped` keeps the memory mapped until it
+    is unregistered."""
 
     def unregister() -> None:
         with mapped:
@@ -205,7 +228,8 @@ def _unregister(addresses: list[int]) -> None:
 
 @atexit.register
 def _wait_for_threads() -> None:
-    """A daemon thread that is inside torch when the interpreter ends aborts the process."""
+    """Stop the registering threads: a daemon thread that is inside torch when the interpreter ends aborts the
+    process."""
     _exiting.set()
     for thread in list(_threads):
         thread.join(EXIT_WAIT_S)

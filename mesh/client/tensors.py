@@ -1,4 +1,4 @@
-"""Tensors over the arena: zero-copy views, and the copy that a put makes. The only module of the node that needs torch.
+"""Tensors over the arena: zero-copy views, and the copy that a put makes. Needs torch.
 
 Each view has a small *keeper* object. It lives as long as any tensor, numpy array or slice made from the view. When it
 is freed, the hit learns that the lease is no longer needed. torch cannot invalidate a tensor. So the lease lasts until
@@ -33,17 +33,21 @@ def views(arena: Arena, offset: int, space: Namespace, on_end: Callable[[], None
     # The callback refers to the arena, so the memory stays mapped as long as a view lives.
     end = weakref.finalize(keeper, _ended, arena, on_end)
     end.atexit = False
-    found = {
+
+    by_name = {
         name: torch.frombuffer(
             keeper, dtype=dtype_of(spec), count=spec.bytes // dtype_of(spec).itemsize, offset=start
         ).view(spec.shape)
         for name, (start, spec) in space.placements.items()
     }
-    return next(iter(found.values())) if len(found) == 1 else found
+    if len(by_name) == 1:
+        return next(iter(by_name.values()))
+    return by_name
 
 
 class BatchWriter(NamedTuple):
-    """As the value of all chunks of a put: `write` fills the views of up to `chunks_max` new chunks, by key."""
+    """Pass this as the value of all chunks of a put, to write them in batches: `write` fills the views of up to
+    `chunks_max` new chunks, by key."""
 
     chunks_max: int
     write: Callable[[Mapping[bytes, Any]], None]
@@ -57,12 +61,15 @@ def part_view(
     size_bytes = space.chunk_bytes if whole else part.slice.bytes
     keeper = (ctypes.c_char * size_bytes).from_address(arena.address + offset)
     weakref.finalize(keeper, _ended, arena, on_end).atexit = False
+
     dtype: torch.dtype = getattr(torch, part.dtype)
     if not whole:
         return torch.frombuffer(keeper, dtype=dtype).view(part.shape)
-    start, end = part.slice.offset_bytes, part.slice.end
-    found = torch.frombuffer(keeper, dtype=dtype, count=(end - start) // dtype.itemsize, offset=start)
-    return found.as_strided(part.shape, part.stride)
+
+    start = part.slice.offset_bytes
+    end = part.slice.end
+    flat = torch.frombuffer(keeper, dtype=dtype, count=(end - start) // dtype.itemsize, offset=start)
+    return flat.as_strided(part.shape, part.stride)
 
 
 def _ended(_arena: Arena, on_end: Callable[[], None] | None) -> None:
@@ -71,7 +78,7 @@ def _ended(_arena: Arena, on_end: Callable[[], None] | None) -> None:
 
 
 def dtype_of(spec: TensorSpec) -> torch.dtype:
-    """The torch dtype of that name."""
+    """The torch dtype that `spec` names."""
     dtype = getattr(torch, spec.dtype)
     assert isinstance(dtype, torch.dtype)
     return dtype
@@ -81,11 +88,13 @@ def check(space: Namespace, value: Value) -> None:
     """Raises `TensorError` if `value` does not fit the chunks of `space`."""
     if callable(value) and not isinstance(value, torch.Tensor):
         return
+
     given = value if isinstance(value, Mapping) else {next(iter(space.tensors)): value}
     if set(given) != set(space.tensors):
         need = ", ".join(space.tensors)
         got = ", ".join(map(str, given)) if isinstance(value, Mapping) else "one unnamed tensor"
         raise TensorError(f"a chunk of this namespace has the tensors {need}; got: {got}")
+
     for name, spec in space.tensors.items():
         tensor = given[name]
         if not isinstance(tensor, torch.Tensor):
@@ -110,8 +119,10 @@ def write(into: Views, value: Value) -> None:
         assert isinstance(value, Mapping)
         for name, target in into.items():
             _copy(value[name], target)
+    elif isinstance(value, Mapping):
+        _copy(next(iter(value.values())), into)
     else:
-        _copy(next(iter(value.values())) if isinstance(value, Mapping) else value, into)
+        _copy(value, into)
 
 
 def _copy(source: torch.Tensor, into: torch.Tensor) -> None:

@@ -1,11 +1,11 @@
-"""Has an engine compute documents before people ask about them.
+"""Warms the cache: has an engine prefill documents before users ask about them.
 
 Each document goes to the engine as a request for one token. The engine's connector stores what it computes, as always.
-What some node holds already is skipped, so a run that was stopped goes on where it was. That needs the namespaces of
+Documents that some node has cached are skipped, so an interrupted run resumes. That needs the namespaces of
 this very engine. If the agent does not know them for certain, the request is sent: a cache hit costs the engine little.
 
-Others come first: nothing is sent while a request waits at the engine, and at most `WARM_TOKENS_AT_ONCE` tokens are
-sent at once, which an engine computes in one step.
+Other requests have priority: nothing is sent while a request waits at the engine, and at most `WARM_TOKENS_AT_ONCE`
+tokens are sent at once, which an engine computes in one step.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import msgspec
 from kvmesh.client.cluster import ClusterClient
 from kvmesh.client.engine_api import Engine
 from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.prompts import prompt_chain
 from kvmesh.prompts.body import CHAT, COMPLETIONS, MESSAGES, RESPONSES, Body, has_several_prompts, path_of
 from kvmesh.prompts.content import SYSTEM_ROLES
@@ -32,25 +33,25 @@ from kvmesh.protocol.messages import LABEL_CHARS_MAX
 from kvmesh.transport.errors import AgentUnavailableError, CallerError
 
 WARM_TOKENS_AT_ONCE: Final = 8192
-"""What vLLM computes in one step by default. A longer document is sent alone."""
+"""The tokens that vLLM prefills in one step by default. A longer document is sent alone."""
 WARM_AT_ONCE_MAX: Final = 16
 WARM_POLL_S: Final = 0.1
 WARM_SETTLE_S: Final = 3.0
 """An engine saves and retains chunks after its response. Their count is final once it has not risen for this time."""
 WARM_DISK_WAIT_S: Final = 30.0
-"""For retained chunks that are on their way to a disk."""
+"""How long to wait for retained chunks that are being written to a disk."""
 COUNTED_KEYS_MAX: Final = 1024
 ENGINE_TIMEOUT_S: Final = 3600.0
-"""For one document. A million tokens take six minutes on eight H100s, and may queue behind others."""
+"""The timeout for one document. A million tokens take six minutes on eight H100s, and may queue behind others."""
 CHARS_PER_TOKEN: Final = 3
-"""For engines that do not count the tokens of a text."""
+"""An estimate, for engines that do not count the tokens of a text."""
 UNWANTED: Final = frozenset(
     {
         "stream", "stream_options", "n", "best_of", "max_completion_tokens", "min_tokens", "logprobs", "top_logprobs",
         "prompt_logprobs", "echo", "max_tokens", "max_output_tokens", "background", "store",
     }
 )  # fmt: skip
-"""Fields of a logged request that say something of its answer."""
+"""Fields of a logged request that concern its response, and are dropped."""
 
 Document = str | Mapping[str, Any]
 """A text, or the body of a request for inference."""
@@ -58,22 +59,22 @@ Document = str | Mapping[str, Any]
 
 @dataclass(slots=True)
 class Warmed:
-    """What became of the documents so far."""
+    """The progress of a warm-up."""
 
     computed: int = 0
     skipped: int = 0
-    """Some node holds them."""
+    """Documents that some node had cached already."""
     failed: dict[str, str] = field(default_factory=dict)
-    """By name, what the engine said."""
+    """The error of each failed document, by its name."""
     tokens: int = 0
-    """Of those that were computed."""
+    """The prompt tokens of the computed documents."""
     size_bytes: int = 0
-    """What these take in the mesh; 0 if the engine's namespaces are unknown."""
+    """The size of their KV cache; 0 if the engine's namespaces are unknown."""
     seconds: float = 0.0
     asked_chunks: int = 0
     """The chunks that `keep_s` should retain, each counted once."""
     kept_chunks: int = 0
-    """Those of them that this node retains at the end."""
+    """How many of `asked_chunks` this node retains at the end."""
     unverified: int = 0
     """Documents that were sent with `keep_s`, but whose chunks are unknown and so in neither count."""
 
@@ -85,9 +86,9 @@ class _Job(NamedTuple):
     tokens: int
     size_bytes: int = 0
     is_stored: bool = False
-    """Some node holds it, and the engine only has to keep it."""
+    """Some node has cached the document, and the engine only has to retain it."""
     keys: Sequence[bytes] | None = None
-    """Its chunks in all shards; None if they are unknown."""
+    """The document's chunk keys in all shards; None if they are unknown."""
 
 
 class Warmer:
@@ -106,7 +107,7 @@ class Warmer:
         label: str = "",
         closed: Future[None],
     ) -> None:
-        """`serves`: see `EngineLoads.served_at`. `set_label` gives a chain its name for people. `closed`: done when
+        """`serves`: see `EngineLoads.served_at`. `set_label` sets the display name of a chain. `closed`: done when
         `mesh` is closed, which ends the warming. The others: see `Mesh.warm`."""
         self.done = Warmed()
         self._closed = closed
@@ -117,13 +118,14 @@ class Warmer:
         self._is_model_given = model is not None
         self._hint_field = "custom_params" if engine.is_sglang() else "kv_transfer_params"
         self._system = system
-        self._keep_s, self._label = keep_s, label
+        self._keep_s = keep_s
+        self._label = label
         self._spaces = {name: namespace_from_json(space.encode()) for name, space in serves.items()}
         self._asked: dict[bytes, None] = {}
         self._running: dict[Future[bytes], _Job] = {}
 
     def run(self, documents: Iterable[tuple[str, Document]], on_change: Callable[[Warmed], object]) -> Warmed:
-        """Warm all of them, each with its name. `on_change` is called after each."""
+        """Warm `documents`, which are pairs of name and document. `on_change` is called after each."""
         began = time.monotonic()
         for name, document in documents:
             try:
@@ -136,47 +138,49 @@ class Warmer:
                 self._running[self._begin(job)] = job
             self.done.seconds = time.monotonic() - began
             on_change(self.done)
+
         while self._running:
             self._collect(on_change)
         self.done.seconds = time.monotonic() - began
-        self.done.asked_chunks, self.done.kept_chunks = len(self._asked), self._count_kept()
+        self.done.asked_chunks = len(self._asked)
+        self.done.kept_chunks = self._count_kept()
         return self.done
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _begin(self, job: _Job) -> Future[bytes]:
-        """Send a request, in a thread for which nobody has to wait: Ctrl-C ends all at once."""
-        answer: Future[bytes] = Future()
+        """Send a request, in a daemon thread, so that Ctrl-C exits at once."""
+        response: Future[bytes] = Future()
 
         def ask() -> None:
             try:
-                answer.set_result(self._engine.ask(job.path, job.body, timeout_s=ENGINE_TIMEOUT_S))
+                response.set_result(self._engine.ask(job.path, job.body, timeout_s=ENGINE_TIMEOUT_S))
             except Exception as error:  # noqa: BLE001 - `_collect` raises it
-                answer.set_exception(error)
+                response.set_exception(error)
 
         threading.Thread(target=ask, name="kvmesh-warm", daemon=True).start()
-        return answer
+        return response
 
     def _prepare(self, name: str, document: Document) -> _Job | None:
-        """The request for a document. None if it is not needed, or not possible."""
+        """The request for a document. None if the document is skipped."""
         if isinstance(document, str):
             document = {"messages": [{"role": "user", "content": document}]}
         path, body = _one_token(document, self._system)
-        model = body.get("model") or self._model
-        body["model"] = (
-            self._model if self._is_model_given and model != self._model and model not in self._served else model
-        )
-        label = self._label or name[-LABEL_CHARS_MAX:].encode(errors="replace").decode()  # a file's name may be no text
+        body["model"] = self._model_for(body)
+
+        label = self._label or name[-LABEL_CHARS_MAX:].encode(errors="replace").decode()  # a file name may not be UTF-8
         hint: dict[str, Any] = {"until_used": False, "label": label}
-        hint |= {"keep_s": self._keep_s} if self._keep_s else {}
+        if self._keep_s:
+            hint["keep_s"] = self._keep_s
         body[self._hint_field] = {"kvmesh": hint, "kvmesh_warm": True}  # older engines refuse new fields in the hint
+
         tokens = self._tokens(path, body)
         space = self._spaces.get(body["model"])
         if tokens is None:
             return _Job(name, path, body, len(json.dumps(body)) // CHARS_PER_TOKEN)
         if space is None:
             return _Job(name, path, body, len(tokens))
-        salt, size = body.get("cache_salt") or "", space.shard[1]
-        chains = [prompt_chain(replace(space, shard=(rank, size)), tokens, salt)[1] for rank in range(size)]
+
+        chains = _shard_chains(space, tokens, body.get("cache_salt") or "")
         keys = [key for chain in chains for key in chain]
         is_stored = bool(keys) and all(map(self._is_stored, chains))
         if is_stored and not self._keep_s:  # to retain it, the engine has to save it on this node
@@ -186,12 +190,19 @@ class Warmer:
             return None
         return _Job(name, path, body, len(tokens), len(keys) * space.chunk_bytes, is_stored, keys)
 
+    def _model_for(self, body: Mapping[str, Any]) -> Any:
+        """The model that the request names, unless the caller has given one and the engine does not serve that."""
+        model = body.get("model") or self._model
+        if self._is_model_given and model != self._model and model not in self._served:
+            return self._model
+        return model
+
     @functools.cached_property
     def _served(self) -> list[str]:
         return self._engine.models()
 
     def _is_stored(self, chain: Sequence[bytes]) -> bool:
-        """Whether some agent has it. What is only in an engine's own cache is not in the mesh."""
+        """Whether some agent has all of `chain`. Chunks that are only in an engine's own prefix cache do not count."""
         holders = self._mesh.locate(chain)["holders"]
         return any(holder.get("shared_chunks", holder["run_chunks"]) >= len(chain) for holder in holders)
 
@@ -199,35 +210,39 @@ class Warmer:
         """How many of the chunks that were asked for are retained, once the engine has saved them."""
         keys = list(reversed(self._asked))  # the newest first: while they arrive, they displace older ones
         batches = [keys[at : at + COUNTED_KEYS_MAX] for at in range(0, len(keys), COUNTED_KEYS_MAX)]
-        most, rose_at = 0, time.monotonic()
+
+        most = 0
+        rose_at = time.monotonic()
         until = rose_at + WARM_DISK_WAIT_S
         while True:
             kept = sum(self._mesh.count_retained(batch, timeout_s=until - time.monotonic()) for batch in batches)
             if kept > most:
-                most, rose_at = kept, time.monotonic()
+                most = kept
+                rose_at = time.monotonic()
             if kept == len(keys) or time.monotonic() - rose_at >= WARM_SETTLE_S:
                 return kept
             time.sleep(WARM_POLL_S)
 
     def _tokens(self, path: str, body: dict[str, Any]) -> list[int] | None:
-        """The tokens of a request's only prompt; None if the engine does not tell all of them."""
+        """The tokens of a request's only prompt; None if the engine does not return all of them."""
         try:
             request = msgspec.convert(body, Body)
             plan = TokenPlan(path, request, msgspec.json.encode(body))
             if plan.has_media or has_several_prompts(request):
                 return None
-            found = self._engine.tokens(plan)
+            prompt = self._engine.tokens(plan)
         except (CallerError, msgspec.ValidationError):  # the engine will say whether the request itself is wrong
             return None
-        return found.token_ids if found.is_whole else None
+        return prompt.token_ids if prompt.is_whole else None
 
     def _wait_for_room(self, tokens: int, on_change: Callable[[Warmed], object]) -> None:
-        """Until nobody else waits at the engine, and it can take so many more tokens in one step."""
+        """Wait until no request is queued at the engine, and it can prefill `tokens` more tokens in one step."""
         while self._running and (
             len(self._running) == WARM_AT_ONCE_MAX
             or sum(job.tokens for job in self._running.values()) + tokens > WARM_TOKENS_AT_ONCE
         ):
             self._collect(on_change)
+
         self._engine.check_awake()
         while self._engine.has_waiting():
             self._check_open()
@@ -239,28 +254,42 @@ class Warmer:
         ends: list[Future[Any]] = [*self._running, self._closed]
         done = wait(ends, return_when=FIRST_COMPLETED).done
         self._check_open()
-        for ask in done:
-            job = self._running.pop(ask)
+
+        for response in done:
+            job = self._running.pop(response)
             try:
-                usage = json.loads(ask.result()).get("usage") or {}
+                usage = json.loads(response.result()).get("usage") or {}
             except CallerError as error:
                 self.done.failed[job.name] = str(error)
-            except (ValueError, AttributeError):  # a proxy may answer with a page
+            except (ValueError, AttributeError):  # a proxy may respond with HTML
                 self.done.failed[job.name] = "the engine's response is not JSON"
             else:
-                self.done.skipped += job.is_stored
-                self.done.computed += not job.is_stored
-                if self._keep_s:
-                    self._asked.update(dict.fromkeys(job.keys or ()))
-                    self.done.unverified += job.keys is None
-                if not job.is_stored:
-                    self.done.tokens += usage.get("prompt_tokens") or usage.get("input_tokens") or job.tokens
-                    self.done.size_bytes += job.size_bytes
+                self._count_finished(job, usage)
             on_change(self.done)
+
+    def _count_finished(self, job: _Job, usage: Mapping[str, Any]) -> None:
+        if self._keep_s:
+            if job.keys is None:
+                self.done.unverified += 1
+            else:
+                self._asked.update(dict.fromkeys(job.keys))
+
+        if job.is_stored:
+            self.done.skipped += 1
+        else:
+            self.done.computed += 1
+            self.done.tokens += usage.get("prompt_tokens") or usage.get("input_tokens") or job.tokens
+            self.done.size_bytes += job.size_bytes
 
     def _check_open(self) -> None:
         if self._closed.done():
             raise AgentUnavailableError("this mesh was closed during warm-up: reconnect and call warm() again")
+
+
+def _shard_chains(space: Namespace, tokens: list[int], salt: str) -> list[Sequence[bytes]]:
+    """The chunk keys of a prompt in each shard of `space`."""
+    shards = space.shard[1]
+    return [prompt_chain(replace(space, shard=(rank, shards)), tokens, salt)[1] for rank in range(shards)]
 
 
 def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, Any]]:
@@ -282,7 +311,8 @@ def _one_token(request: Mapping[str, Any], system: str) -> tuple[str, dict[str, 
     except msgspec.ValidationError:  # the engine will say what is wrong
         return CHAT, body | {"max_tokens": 1}
     if path_of(request) == MESSAGES:
-        return MESSAGES, ({"system": system} if system else {}) | body | {"max_tokens": 1}
+        system_field = {"system": system} if system else {}
+        return MESSAGES, system_field | body | {"max_tokens": 1}
 
     messages = request.messages
     if system and messages and messages[0].get("role") not in SYSTEM_ROLES:

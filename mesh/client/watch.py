@@ -1,6 +1,6 @@
-"""The thread that checks from time to time whether an idle client's agent still lives.
+"""The thread that periodically checks whether the agent of an idle client is still running.
 
-A call notices this by itself. But an engine may make no call for hours. If its agent has ended, the kernel keeps all
+A call notices this by itself. But an engine may make no call for hours. If its agent has exited, the kernel keeps all
 memory of the arena as long as the engine has it mapped. Knows nothing of connections: it only calls a function.
 """
 
@@ -19,11 +19,11 @@ WATCH_INTERVAL_S: Final = 2.0
 
 
 class Watchdog:
-    """Calls a method of an object until it returns False, the object is gone, or `close`."""
+    """Calls a method of an object until it returns False, the object is gone, or `close` is called."""
 
-    def __init__(self, look: Callable[[], bool]) -> None:
+    def __init__(self, check: Callable[[], bool]) -> None:
         self._end = threading.Event()
-        self._thread = supervised_thread("kvmesh-watch", functools.partial(_run, weakref.WeakMethod(look), self._end))
+        self._thread = supervised_thread("kvmesh-watch", functools.partial(_run, weakref.WeakMethod(check), self._end))
         with contextlib.suppress(RuntimeError):  # no thread can be started: then the next call notices
             self._thread.start()
 
@@ -34,9 +34,9 @@ class Watchdog:
             self._thread.join()
 
 
-def _run(look: weakref.WeakMethod[Callable[[], bool]], end: threading.Event) -> None:
+def _run(check: weakref.WeakMethod[Callable[[], bool]], end: threading.Event) -> None:
     while not end.wait(WATCH_INTERVAL_S):
-        method = look()
+        method = check()
         if method is None or not method():
             return
         del method

@@ -1,0 +1,76 @@
+"""The client's side of a put: fills the extents that the agent has reserved in the arena, and computes their checksums.
+
+Sends nothing to the agent: `Mesh.put` reserves before, and commits afterwards. Needs torch. Runs in the caller's
+thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+
+from kvmesh.client import tensors
+from kvmesh.client.checksums import start_checksum
+from kvmesh.client.connection import Mappings
+from kvmesh.keys.namespace import Namespace
+
+
+class PutValues:
+    """The values of one put."""
+
+    def __init__(self, space: Namespace, chunks: Mapping[bytes, tensors.Value | tensors.BatchWriter]) -> None:
+        """Raises `TensorError` if a value does not fit the chunks of `space`."""
+        self._space = space
+        self._values = {key: value for key, value in chunks.items() if not isinstance(value, tensors.BatchWriter)}
+        self._writer = next((value for value in chunks.values() if isinstance(value, tensors.BatchWriter)), None)
+        for value in self._values.values():
+            tensors.check(space, value)
+
+    def gpus(self) -> set[torch.device]:
+        """The GPUs that hold tensors of the put."""
+        return set().union(*map(tensors.gpus_of, self._values.values()))
+
+    def write(self, reservation: Reservation, mappings: Mappings) -> None:
+        """Fill the reserved extents in order. If a value's function raises, the chunks before it stay complete."""
+        space = self._space
+        writer = self._writer
+        batch_chunks = writer.chunks_max if writer else 1
+        arena, _, pinned = mappings
+
+        while batch := reservation.next_batch(batch_chunks):
+            is_registered = max(batch.values()) + space.chunk_bytes <= pinned.registered_bytes
+            checksummed = pinned if is_registered else arena
+            for key, offset in batch.items():
+                checksummed.map_pages(offset, space.chunk_bytes)
+                if writer is None:
+                    tensors.write(tensors.views(arena, offset, space), self._values[key])
+            if writer is not None:
+                writer.write({key: tensors.views(arena, offset, space) for key, offset in batch.items()})
+
+            reservation.checksums += [
+                start_checksum(checksummed.view(offset, space.chunk_bytes)) for offset in batch.values()
+            ]
+
+
+class Reservation:
+    """The extents that the agent has reserved for the new chunks of a put, and how many of them are written."""
+
+    def __init__(self, keys: Sequence[bytes], offsets: Sequence[int]) -> None:
+        """`offsets`: the agent's reply, which is negative for each key that got no extent."""
+        self._extents = [(key, offset) for key, offset in zip(keys, offsets, strict=True) if offset >= 0]
+        self.checksums: list[Callable[[], int]] = []
+        """For each written chunk, a function that waits for its checksum."""
+
+    def next_batch(self, chunks_max: int) -> dict[bytes, int]:
+        """The offsets of the next chunks to write, by key."""
+        written = len(self.checksums)
+        return dict(self._extents[written : written + chunks_max])
+
+    def written_keys(self) -> list[bytes]:
+        """The keys to commit."""
+        return [key for key, _ in self._extents[: len(self.checksums)]]
+
+    def unwritten_keys(self) -> list[bytes]:
+        """The keys to abandon."""
+        return [key for key, _ in self._extents[len(self.checksums) :]]
