@@ -21,7 +21,8 @@ def chain_of(blob: bytes) -> tuple[bytes, ...]:
 
 
 def served_space(held: HeldChunks, name: str, space: bytes) -> str:
-    """The namespace that an engine serves under `name`, as valid text for other nodes. A purge learns the name."""
+    """The namespace that an engine serves under `name`, as valid text for other nodes. Also records the name, for
+    `purge --model`."""
     checked = spaces.namespace_from_json(space)
     held.provenance.serves(Served(name, checked.model, checked.revision))
     return space.decode()
@@ -32,7 +33,7 @@ def slice_of(space: Namespace, numbers: tuple[int, int, int, int] | None) -> Sli
     if numbers is None:
         return None
     offset, run, stride, count = numbers
-    part = Slice(offset, run, stride if count > 1 else 0, count)  # of a single run the stride may be any number
+    part = Slice(offset, run, stride if count > 1 else 0, count)  # a single run may come with any stride
     overlaps = part.count > 1 and part.stride_bytes < part.run_bytes
     if not part.bytes or overlaps or part.count > SLICE_RUNS_MAX or part.end > space.chunk_bytes:
         raise CallerError(f"a chunk of this namespace has {space.chunk_bytes} bytes and no such part: {part}")

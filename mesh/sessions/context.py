@@ -22,6 +22,7 @@ from kvmesh.store.inspector import Inspector
 from kvmesh.store.store import Store
 from kvmesh.tiers.catalog import NamespaceCatalog
 from kvmesh.tiers.held_chunks import HeldChunks
+from kvmesh.transport.throttle import Throttle
 
 
 @dataclass(slots=True)
@@ -45,12 +46,12 @@ class AgentContext:
     tenants: Tenants
     catalog: NamespaceCatalog
     connections: Counter[ProcessId] = field(default_factory=Counter)
-    """By the client's process."""
+    """How many connections each client process has open."""
     gpu_copies: GpuCopies = field(default_factory=GpuCopies)
     numbers: Iterator[int] = field(default_factory=itertools.count)
-    """For the next sessions."""
+    """The numbers of the next sessions."""
     engine_processes: set[ProcessId] = field(default_factory=set)
     """The connected processes that are engines."""
     refused_clients: Counter[str] = field(default_factory=Counter)
-    """Connections, by reason."""
-    warns_of_refusal_at: float = 0.0
+    """Refused connections, by reason."""
+    refusal_warnings: Throttle = field(default_factory=Throttle)

@@ -1,6 +1,6 @@
 """One get of a client: the held chunks of its chain are leased at once, the others are fetched and reported.
 
-A get reports the chain from its front, and ends at the first chunk that it cannot have. It returns the leases of the
+A get reports the chain in prompt order, and ends at the first chunk that it cannot have. It returns the leases of the
 chunks behind that one. The first report comes at once, and the last one at the end. Between them there are reports only
 if the client waits for the next chunk. If a part of each chunk is wanted, a whole chunk that is held serves as well. A
 get with a stall time also reports at that interval, so that its client can tell a slow peer from a hung agent.
@@ -38,7 +38,7 @@ PROGRESS_GATHER_S_MIN: Final = 0.005
 PROGRESS_GATHER_S_MAX: Final = 0.05
 PROGRESS_GATHER_SHARE: Final = 1 / 8
 """The time between two reports to a client, as a share of the time that its get has taken. Each report wakes two
-processes, and takes processor time from the bytes that are still to land."""
+processes, and takes CPU time from the transfer."""
 
 
 log = logging.getLogger(__name__)
@@ -49,8 +49,8 @@ def lease_local(store: Store, lease: ClientLease, keys: Sequence[bytes], part: S
     now = time.monotonic()
     if part is None:
         return store.lease_all(lease, keys, now)
-    found = (store.lease(lease, key, now) or store.lease(lease, part_key(key, part), now) for key in keys)
-    chunks = [chunk for chunk in found if chunk is not None]
+    leased = (store.lease(lease, key, now) or store.lease(lease, part_key(key, part), now) for key in keys)
+    chunks = [chunk for chunk in leased if chunk is not None]
     store.touch_piece([chunk.key for chunk in chunks], is_hit=True)
     return chunks
 
@@ -87,8 +87,8 @@ def progress_message(
 
 
 class PendingGet(msgspec.Struct, eq=False):
-    """One get that waits for peers. It goes on in the same turn of the loop in which a chunk lands: there is no task
-    that would have to be woken first."""
+    """One get that waits for peers. It continues in the same turn of the loop in which a chunk arrives: there is no
+    task that would have to be woken first."""
 
     id: int
     store: Store
@@ -100,19 +100,19 @@ class PendingGet(msgspec.Struct, eq=False):
     lease: ClientLease
     keys: Sequence[bytes]
     held: dict[bytes, Chunk]
-    """Leased at the start, and not found yet."""
+    """The chunks that were leased at the start, and that the prefix has not reached yet."""
     request: FetchRequest
     began_s: float
     misses: list[Miss] = msgspec.field(default_factory=list)
     """The reasons of all chunks that were not found, at the end."""
     fetched: int = 0
     chunks: list[Chunk] = msgspec.field(default_factory=list)
-    """Those that are there, from the front."""
+    """The prefix that has arrived."""
     _reported: int = 0
-    """How many of them the client knows."""
+    """How many of `chunks` were reported to the client."""
     _flights: dict[bytes, Flight] = msgspec.field(default_factory=dict)
     _was_refused: bool = False
-    """A fetch was refused by its price once."""
+    """The cost model has refused a fetch once."""
     _report_at_s: float = 0.0
     _stalls_at_s: float = 0.0
     """When to check the progress again."""
@@ -123,21 +123,21 @@ class PendingGet(msgspec.Struct, eq=False):
 
     @property
     def found(self) -> int:
-        """How many chunks, from the front, are there."""
+        """The length of the prefix that has arrived, in chunks."""
         return len(self.chunks)
 
     def begin(self) -> None:
-        """Report the front of the chain as it lands."""
+        """Start fetching, and report the prefix as it arrives."""
         self._stalls_at_s = self.began_s + self.request.stall_s
-        self._go_on()
+        self._resume()
 
     def cancel(self) -> None:
-        """Nobody waits any more: return all leases."""
+        """End the get, because its client is gone."""
         if not self._is_over:
             self._end()
 
     def stop(self, known: int) -> None:
-        """The client wants nothing more, and keeps the first `known` chunks."""
+        """End the get early. The client keeps the first `known` chunks."""
         if not self._is_over:
             for chunk in self.chunks[known:]:
                 self.store.release(self.lease, chunk)
@@ -145,12 +145,12 @@ class PendingGet(msgspec.Struct, eq=False):
             self._end()
 
     def watch(self) -> None:
-        """The client waits for the next chunk, not for the end."""
+        """Report chunks as they arrive: the client waits for the next chunk, not for the end."""
         self._is_watched = True
         self._report_at_s = 0.0
-        self._go_on()
+        self._resume()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         if self._is_over:
             return
         try:
@@ -167,46 +167,62 @@ class PendingGet(msgspec.Struct, eq=False):
         self._end()
 
     def _advance(self) -> Reason | None:
-        """Take the chunks that are there. Returns why the next one will not come; None if it is on its way, or if there
-        is no next one."""
-        flights = self._flights
+        """Take the chunks that have arrived. Returns why the next one will not come; None if it is in transit, or if
+        there is no next one."""
         while self.found < len(self.keys):
             key = self.keys[self.found]
             if key in self.held:
                 self.chunks.append(self.held.pop(key))
                 continue
-            flight = flights.get(key)
+
+            flight = self._flights.get(key) or self._fetch_rest(key)
             if flight is None:
-                missing = [k for k in self.keys[self.found :] if k not in self.held and k not in flights]
-                flights.update(self.fetcher.fetch(self.lease, missing, self.request))
-                flight = flights.get(key)
-                if flight is None:
-                    return Reason.HOLDER_GONE if self.fetcher.is_closed else Reason.ABSENT
+                return Reason.HOLDER_GONE if self.fetcher.is_closed else Reason.ABSENT
             if not flight.is_done:
                 # A flight belongs to all its waiters: the deadline of one must not end it for the others.
                 if time.monotonic() >= self.request.deadline or self._has_stalled(flight):
                     return Reason.DEADLINE
                 self._await(flight)
                 return None
-            reason, chunk = flight.reason, flight.chunk
-            is_price = reason is Reason.SLOWER_THAN_COMPUTING
-            may_be_others = reason is Reason.DEADLINE or (is_price and not self._was_refused)
-            if may_be_others and time.monotonic() < self.request.deadline:
-                # The fetch ended by the deadline or the price of another get, and all its remaining chunks ended with
-                # it. Fetch them again together, with our own limits. After a refusal by price, do so only once: the
-                # next one may be due to our own price.
-                self._was_refused = self._was_refused or is_price
-                flights = {k: f for k, f in flights.items() if not f.is_done or f.chunk is not None}
-                self._flights = flights
-                continue
-            if reason is not None:
-                return reason
+
+            if flight.reason is not None:
+                if self._prepare_retry(flight.reason):
+                    continue
+                return flight.reason
+
+            chunk = flight.chunk
             if chunk is None or self.store.leased(self.lease, chunk.offset) is not chunk:
                 return Reason.EVICTED  # the lease has expired, or the chunk itself
             self.chunks.append(chunk)
-            del flights[key]
-            self.fetched += not flight.is_from_disk
+            del self._flights[key]
+            if not flight.is_from_disk:
+                self.fetched += 1
         return None
+
+    def _fetch_rest(self, next_key: bytes) -> Flight | None:
+        """Fetch all chunks that are neither held nor in transit. Returns the flight of `next_key`, if it has one."""
+        missing = [key for key in self.keys[self.found :] if key not in self.held and key not in self._flights]
+        self._flights.update(self.fetcher.fetch(self.lease, missing, self.request))
+        return self._flights.get(next_key)
+
+    def _prepare_retry(self, reason: Reason) -> bool:
+        """Forget the failed flights, if a fetch that ended for `reason` is worth repeating. Returns whether it is.
+
+        The deadline or the cost model of another get may have ended the fetch, and all its remaining chunks with it.
+        They are fetched again together, with this get's limits. After a refusal by the cost model that happens only
+        once: the next refusal may be due to this get's own prefill throughput.
+        """
+        is_refusal = reason is Reason.SLOWER_THAN_COMPUTING
+        may_be_due_to_another = reason is Reason.DEADLINE or (is_refusal and not self._was_refused)
+        if not may_be_due_to_another or time.monotonic() >= self.request.deadline:
+            return False
+
+        if is_refusal:
+            self._was_refused = True
+        self._flights = {
+            key: flight for key, flight in self._flights.items() if not flight.is_done or flight.chunk is not None
+        }
+        return True
 
     def _has_stalled(self, flight: Flight) -> bool:
         """Whether the awaited chunk's holders have sent nothing for too long. If not, the client gets a sign of
@@ -226,20 +242,24 @@ class PendingGet(msgspec.Struct, eq=False):
         self._reported = self.found
 
     def _await(self, flight: Flight) -> None:
-        """Go on when the flight has ended; before that, when a report or a check is due, and at the deadline."""
+        """Continue when the flight has ended; before that, when a report or a check is due, and at the deadline."""
         if flight is not self._awaited:
             self._awaited = flight
-            flight.watchers.append(self._go_on)
-        # A fetch that was made for this get ends at its deadline by itself.
-        wake_s = min(math.inf if flight.request is self.request else self.request.deadline, self._stalls_at_s)
+            flight.watchers.append(self._resume)
+
+        wake_s = self._stalls_at_s
+        if flight.request is not self.request:  # a fetch that was made for this get ends at its deadline by itself
+            wake_s = min(self.request.deadline, wake_s)
         if self._reported < self.found:
             now = time.monotonic()
             if now >= self._report_at_s:
                 self._report()
                 gather_s = max(PROGRESS_GATHER_S_MIN, (now - self.began_s) * PROGRESS_GATHER_SHARE)
-                self._report_at_s = now + min(PROGRESS_GATHER_S_MAX, gather_s) if self._is_watched else math.inf
+                gather_s = min(PROGRESS_GATHER_S_MAX, gather_s)
+                self._report_at_s = now + gather_s if self._is_watched else math.inf
             else:
                 wake_s = min(wake_s, self._report_at_s)
+
         if self._timer is not None and self._timer.when() != wake_s:
             self._stop_timer()
         if self._timer is None and wake_s < math.inf:
@@ -247,7 +267,7 @@ class PendingGet(msgspec.Struct, eq=False):
 
     def _wake(self) -> None:
         self._timer = None
-        self._go_on()
+        self._resume()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -269,14 +289,16 @@ class PendingGet(msgspec.Struct, eq=False):
                 misses=self.misses,
             )
         )
-        # In the order in which the chunks landed, the front would be evicted first.
+
+        # In the order in which the chunks arrived, the prefix would be evicted first.
         self.store.touch_piece([chunk.key for chunk in self.chunks], is_hit=True)
 
     def _end(self) -> None:
         self._is_over = True
         self._stop_timer()
         if self._awaited is not None and not self._awaited.is_done:
-            self._awaited.watchers.remove(self._go_on)
+            self._awaited.watchers.remove(self._resume)
+
         for flight in self._flights.values():
             self.fetcher.flights.leave(self.lease, flight)
         for chunk in self.held.values():

@@ -23,20 +23,23 @@ class GpuCopies:
             self._registered[process] = report
 
     def forget(self, process: ProcessId) -> None:
-        """The process has disconnected."""
+        """Drop the reports of a process that has disconnected."""
         self._fallbacks.pop(process, None)
         self._registered.pop(process, None)
 
     def stats(self) -> dict[str, Any]:
-        """`registered_ratio` is the lowest of any process, and missing while none has reported one."""
+        """The reports as JSON. `registered_ratio` is the lowest of any process, and missing while none has reported
+        one."""
         registered = [
             {"pid": process.pid, "ratio": report.share, "has_ended": report.has_ended}
             for process, report in self._registered.items()
         ]
-        lowest = {"registered_ratio": min(one["ratio"] for one in registered)} if registered else {}
-        return {
+        document: dict[str, Any] = {
             "fallback_engines": len(self._fallbacks),
             "fallbacks": [{"pid": process.pid, "error": error} for process, error in self._fallbacks.items()],
             "registered": registered,
-            **lowest,
         }
+
+        if registered:
+            document["registered_ratio"] = min(report.share for report in self._registered.values())
+        return document

@@ -1,4 +1,4 @@
-"""Whom an agent serves, and how a connection begins. Runs on the agent's loop."""
+"""The handshake with a client: refuses it, or welcomes it and passes it the arena. Runs on the agent's loop."""
 
 from __future__ import annotations
 
@@ -6,15 +6,11 @@ import logging
 import os
 import socket
 import time
-from typing import Final
 
 from kvmesh.limits import AGENT_PROTOCOL_VERSION, AGENT_PROTOCOL_VERSION_MIN
 from kvmesh.protocol import messages as protocol
 from kvmesh.sessions.context import AgentContext
 from kvmesh.transport.errors import AgentUnavailableError, KVMeshError, ProtocolError
-
-WARNING_INTERVAL_S: Final = 60.0
-"""An engine that is refused tries again for ever."""
 
 log = logging.getLogger(__name__)
 
@@ -36,9 +32,10 @@ def refusal(context: AgentContext, version: int, refused_user: int | None) -> KV
         )
     else:
         return None
+
     context.refused_clients[reason] += 1
-    if reason == "version" and (now := time.monotonic()) >= context.warns_of_refusal_at:
-        context.warns_of_refusal_at = now + WARNING_INTERVAL_S
+    # A refused engine retries for ever, so the warning is throttled.
+    if reason == "version" and context.refusal_warnings.is_due(reason, time.monotonic()):
         log.warning("a client was refused: %s", error)
     return error
 
@@ -47,7 +44,8 @@ def send_welcome(context: AgentContext, descriptor: int, version: int, session: 
     """Accept the client of `version` at the socket `descriptor`, to which nothing was written yet."""
     agreed = min(version, AGENT_PROTOCOL_VERSION)
     welcome = protocol.Welcome(0, agreed, context.node, context.epoch, context.arena.size_bytes, session)
-    # The frame is sent past asyncio, together with the descriptor that belongs to it. The socket is not duplicated:
+
+    # The frame is sent without asyncio, together with the descriptor that belongs to it. The socket is not duplicated:
     # there may be no descriptor left for that.
     raw = socket.socket(fileno=descriptor)
     try:

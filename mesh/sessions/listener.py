@@ -29,7 +29,7 @@ CLIENTS_MAX: Final = 1024
 PATH_CHECK_INTERVAL_S: Final = 1.0
 """How often an agent checks whether its socket is still there."""
 REFUSED_USERS_MAX: Final = 64
-"""Users whose refusal was logged. Those of further users are not logged."""
+"""Refusals are logged for this many users, once each."""
 
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Listener:
         self._accepting: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
         self.fault = ""
-        """Why engines cannot connect any more; empty: they can."""
+        """Why engines cannot connect any more; empty if they can."""
 
     @property
     def clients(self) -> int:
@@ -60,7 +60,7 @@ class Listener:
         return len(self._sessions)
 
     def start(self) -> None:
-        """Begin to accept."""
+        """Start accepting clients."""
         self._accepting = supervised_task("accepting clients", self._accept)
         self._watching = supervised_task("the socket watch", self._watch_path)
 
@@ -75,7 +75,7 @@ class Listener:
         self._socket_file.unlock()
 
     async def _watch_path(self) -> None:
-        """Make the socket again when somebody has removed it."""
+        """Recreate the socket if it was removed."""
         while True:
             await asyncio.sleep(PATH_CHECK_INTERVAL_S)
             if self._socket_file.is_there():
@@ -103,6 +103,7 @@ class Listener:
                     limits_reached.reached("clients", CLIENTS_MAX, log)
                     connection.close()
                     continue
+
                 user = None if self._for_group else _other_user(connection)
                 if user is not None:
                     self._log_refusal(user)

@@ -29,7 +29,7 @@ from kvmesh.settings import check_socket_path
 from kvmesh.transport.errors import SettingsError
 
 BACKLOG_MAX: Final = 256
-"""Clients that wait until they are accepted."""
+"""Connections that may wait to be accepted."""
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +45,7 @@ class SocketFile:
         _make_folder(path.parent, self._group)
         if self._group is not None:
             _look_for_closed_folders(path, self._group, group)
+
         self._lock = _lock(path)
         try:
             self.listening = _bind(path, self._group)
@@ -58,8 +59,8 @@ class SocketFile:
         return self._has_lock() and _inode(self.path) == self._socket_inode
 
     def restore(self) -> None:
-        """Claim again what somebody removed. `listening` may be another socket afterwards, so nobody may be using it.
-        Raises `SettingsError` if the path cannot be used for now."""
+        """Recreate the folder, lock and socket if they were removed. `listening` may be another socket afterwards, so
+        nobody may be using it. Raises `SettingsError` if the path cannot be used for now."""
         if not self._has_lock():
             _make_folder(self.path.parent, self._group)
             lock = _lock(self.path)
@@ -67,9 +68,11 @@ class SocketFile:
             self._lock = lock
         if _inode(self.path) == self._socket_inode:
             return
+
         listening = _bind(self.path, self._group)
         self.listening.close()
-        self.listening, self._socket_inode = listening, _inode(self.path)
+        self.listening = listening
+        self._socket_inode = _inode(self.path)
 
     def close(self) -> None:
         """Remove the socket, unless another agent has claimed the path since."""
@@ -110,10 +113,10 @@ def listens(path: Path) -> bool:
 
 def _inode(path: Path) -> tuple[int, int] | None:
     try:
-        found = path.lstat()
+        status = path.lstat()
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino
 
 
 def _group_id(group: str) -> int:
@@ -129,11 +132,12 @@ def _make_folder(folder: Path, group: int | None) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         if is_new and group is not None:
             _give(folder, group, 0o750)
-        found = folder.stat()
+        status = folder.stat()
     except OSError as error:
         raise SettingsError(f"--socket: the directory {folder} cannot be used: {error.strerror}") from None
-    shared = bool(found.st_mode & stat.S_ISVTX)  # like /tmp: others may create files, but not replace ours
-    if found.st_uid not in (os.getuid(), 0) and not shared:
+
+    shared = bool(status.st_mode & stat.S_ISVTX)  # like /tmp: others may create files, but not replace ours
+    if status.st_uid not in (os.getuid(), 0) and not shared:
         raise SettingsError(f"--socket: the directory {folder} belongs to another user; use one of your own")
 
 
@@ -150,10 +154,14 @@ def _give(path: Path, group: int, mode: int) -> None:
 
 
 def _look_for_closed_folders(path: Path, group: int, name: str) -> None:
-    """Warn if the group's members cannot reach the socket. An access list may let them, so it is no error."""
+    """Warn if the group's members cannot reach the socket. An ACL may let them, so this is not an error."""
     for folder in path.absolute().parents:
-        found = folder.stat()
-        if not found.st_mode & (stat.S_IXOTH | (stat.S_IXGRP if found.st_gid == group else 0)):
+        status = folder.stat()
+        enter_bits = stat.S_IXOTH
+        if status.st_gid == group:
+            enter_bits |= stat.S_IXGRP
+
+        if not status.st_mode & enter_bits:
             log.warning(
                 "the members of group %s cannot enter %s: run `chgrp %s %s && chmod g+x %s`, or use --socket in a "
                 "directory that they can enter",
@@ -188,11 +196,12 @@ def _taken(path: Path) -> str:
 
 
 def _bind(path: Path, group: int | None) -> socket.socket:
-    """Called with the lock. Still another agent may live here, if a cleaner has removed the lock file and left the
-    socket."""
+    """Listen at `path`. The caller holds the lock, but another agent may still listen here, if a cleaner has removed
+    the lock file and left the socket."""
     check_free(path)
     if path.exists() and not path.is_socket():
         raise SettingsError(f"--socket {path}: the path exists and is not a socket; use another path")
+
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         path.unlink(missing_ok=True)  # left by an agent that was killed

@@ -24,7 +24,7 @@ from kvmesh.client.leases import HitLeases
 from kvmesh.limits import CLIENT_CONNECTIONS_MAX
 from kvmesh.node import agent
 from kvmesh.protocol import messages as protocol
-from kvmesh.sessions import session as sessions
+from kvmesh.sessions import open_gets
 from tests.support.agents import LocalAgents
 from tests.support.waiting import wait_until
 
@@ -231,7 +231,7 @@ def test_leases_of_what_is_here_are_bounded_as_well(agents: LocalAgents, monkeyp
     mesh = agents.mesh("a")
     chain = chain_of(3)
     mesh.put(SPACE, {key: tensor(1) for key in chain})
-    monkeypatch.setattr(sessions, "OWNED_CHUNKS_MAX", 4)
+    monkeypatch.setattr(open_gets, "OWNED_CHUNKS_MAX", 4)
     first = mesh.get(SPACE, chain)
     assert first.count == 3
     with pytest.raises(kvmesh.CallerError, match="leases open"), mesh.get(SPACE, chain) as hit:

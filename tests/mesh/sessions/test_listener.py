@@ -74,7 +74,7 @@ def test_a_client_of_another_user_is_told_why_it_is_refused(
     monkeypatch.setattr(listening, "_other_user", lambda _connection: 4321)
 
     async def use() -> None:
-        context = Mock(node="n1", numbers=itertools.count(), refused_clients=Counter(), warns_of_refusal_at=0.0)
+        context = Mock(node="n1", numbers=itertools.count(), refused_clients=Counter())
         listener = Listener(tmp_path / "agent.sock", context)
         listener.start()
         for _ in range(2):

@@ -1,0 +1,48 @@
+"""The namespaces that one client has opened on its connection. Runs on the agent's loop."""
+
+from __future__ import annotations
+
+from kvmesh.keys.descriptions import namespace_from_json
+from kvmesh.keys.namespace import Namespace
+from kvmesh.protocol import messages as protocol
+from kvmesh.sessions.context import AgentContext
+from kvmesh.transport.errors import ChunkTooLargeError, NamespaceError
+
+
+class SessionSpaces:
+    """The open namespaces of one session. The agent's catalog counts each as in use until it is closed."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._open = protocol.OpenSpaces()
+
+    def open(self, request: protocol.OpenSpaceRequest) -> list[str]:
+        """Open a namespace. Returns notes on why it will miss the chunks that peers have of its model."""
+        space = namespace_from_json(request.space)
+        if space.chunk_bytes > self._context.arena.size_bytes:
+            raise ChunkTooLargeError(
+                f"a chunk of this namespace has {space.chunk_bytes} bytes, but the host memory cache of agent "
+                f"{self._context.node!r} has only {self._context.arena.size_bytes}: start the agent with more --memory"
+            )
+
+        catalog = self._context.catalog
+        if space.id_bytes not in self._open:
+            catalog.opened(space.id_bytes)
+        oldest = self._open.add(space)
+        if oldest is not None:
+            catalog.closed(oldest.id_bytes)
+
+        base = catalog.add(space)
+        return [] if base is None else self._context.misses.notes(base)
+
+    def get(self, space_id: bytes) -> Namespace:
+        """The namespace with this id. Raises `NamespaceError` if it is not open."""
+        space = self._open.get(space_id)
+        if space is None:
+            raise NamespaceError(f"unknown namespace {space_id.hex()}: open it on this connection first")
+        return space
+
+    def close(self) -> None:
+        """Close all namespaces, at the end of the session."""
+        for space_id in self._open:
+            self._context.catalog.closed(space_id)
