@@ -20,12 +20,14 @@ class AgentReports:
 
     def __init__(self, discovery: Discovery, local: LocalNode, stats: Callable[[], dict[str, Any]]) -> None:
         self.local = local
-        self._discovery, self._stats = discovery, stats
+        self._discovery = discovery
+        self._stats = stats
 
     def load(self) -> NodeLoad:
         """The load of this node's engines, and its read bandwidth from each peer."""
         paths = self.paths(with_peer_disks=False)  # a peer's disk bandwidth is not that of its memory
         rates = {peer: path["bytes_per_s"] for peer, path in paths.items() if path["bytes_per_s"]}
+
         is_draining = self.local.held.handovers.is_draining
         load = self.local.engines.load(time.monotonic(), rates, is_draining=is_draining)
         load.prompt_seq = self.local.prompts.seq
@@ -38,15 +40,21 @@ class AgentReports:
 
     def node_usage(self) -> NodeUsage:
         """This node's part of *top*."""
-        labels, stats = self.local.labels, self._stats()
-        gets, transport, store = stats["gets"], stats["transport"], stats["store"]
+        stats = self._stats()
+        gets = stats["gets"]
+        transport = stats["transport"]
+        store = stats["store"]
+
         prefixes = self.local.usage.prefixes(PREFIXES_TOLD_MAX)
-        for prefix, label in zip(prefixes, labels.of([one.marks[-1] for one in prefixes]), strict=True):
+        labels = self.local.labels.of([prefix.marks[-1] for prefix in prefixes])
+        for prefix, label in zip(prefixes, labels, strict=True):
             prefix.label = label
+
         received: Counter[str] = Counter()
         for path in stats["fetch"]["paths"]:
             if path["peer"] != OWN_DISK:
                 received[path["peer"]] += path["bytes"]
+
         return NodeUsage(
             gets=gets["gets"],
             local_chunks=gets["local_chunks"],

@@ -1,6 +1,6 @@
 """The cluster index by model, and within each model by node and tenant, for ``kvmesh map``.
 
-A model has a namespace for each shard, kind of layers, tenant and salt, and another for each one's tails. Here they are
+A model has a namespace for each shard, layer type, tenant and salt, and another for each one's tails. Here they are
 folded together. Copies come from the running totals. Distinct chunks need a scan, which covers a sample of a large
 index. Runs on the loop, in short steps.
 """
@@ -26,7 +26,7 @@ SAMPLE_CHUNKS: Final = 20_000
 CHUNKS_PER_STEP: Final = 1000
 MODELS_MAX: Final = 128
 ROWS_MAX: Final = 1024
-"""Rows by node, and by tenant, of all models together. The document must fit a frame."""
+"""The limit on rows by node, and on rows by tenant, for all models together. The document must fit a frame."""
 
 
 class _Described(msgspec.Struct, frozen=True):
@@ -40,7 +40,8 @@ class _Described(msgspec.Struct, frozen=True):
 
     @property
     def same_tokens(self) -> tuple[object, ...]:
-        """Equal for the shards and layer kinds of one engine configuration, which hold the same tokens."""
+        """A key that is equal for the shards and layer types of one engine configuration, which hold the same
+        tokens."""
         engine = self.layout.removeprefix(TAIL_LAYOUT).partition(" ")[0]
         return self.tenant, self.dtype, self.shard[1], engine, self.layout.startswith(TAIL_LAYOUT)
 
@@ -49,7 +50,7 @@ class _Described(msgspec.Struct, frozen=True):
 class _Row:
     sums: Counter[str] = field(default_factory=Counter)
     chunks: defaultdict[_Described, float] = field(default_factory=lambda: defaultdict(float))
-    """Distinct ones, by namespace."""
+    """The number of distinct chunks, by namespace."""
 
     def add(self, space: _Described, totals: Totals, distinct_share: float) -> None:
         self.chunks[space] += totals.chunks * distinct_share
@@ -82,27 +83,39 @@ async def by_model(cluster: ClusterMap, names: Mapping[tuple[str, str], str]) ->
     """The fields of the *map* document that are about models, the largest first. `names`: see `served_names`."""
     shares, is_sample = await _distinct_shares(cluster)
     spaces = {base: _described(text) for base, (text, _) in cluster.described().items()}
+
     models: defaultdict[tuple[str, str], _Model] = defaultdict(_Model)
     for node, held in cluster.totals_by_base():
         for base, totals in held.items():
-            space, share = spaces.get(base, _Described()), shares.get(base, 1.0)
+            space = spaces.get(base, _Described())
+            share = shares.get(base, 1.0)
             model = models[space.model, space.revision]
             model.add(space, totals, share)
             model.tenants[space.tenant].add(space, totals, share)
             model.nodes[node].add(space, totals, 1.0)
         await asyncio.sleep(0)
+
     listed = sorted(models, key=lambda key: -models[key].sums["bytes"])[:MODELS_MAX]
 
     def largest(rows: Mapping[str, _Row], title: str) -> list[dict[str, Any]]:
         order = sorted(rows, key=lambda name: (-rows[name].sums["bytes"], name))
         return [{title: name, **rows[name].document()} for name in order[: ROWS_MAX // len(listed)]]
 
-    rows = [
-        {"served_as": names.get(key), "model": key[0], "revision": key[1], **models[key].document()}
-        | {"nodes": len(models[key].nodes), "by_node": largest(models[key].nodes, "node")}
-        | {"tenants": len(models[key].tenants), "by_tenant": largest(models[key].tenants, "tenant")}
-        for key in listed
-    ]
+    rows = []
+    for key in listed:
+        model = models[key]
+        rows.append(
+            {
+                "served_as": names.get(key),
+                "model": key[0],
+                "revision": key[1],
+                **model.document(),
+                "nodes": len(model.nodes),
+                "by_node": largest(model.nodes, "node"),
+                "tenants": len(model.tenants),
+                "by_tenant": largest(model.tenants, "tenant"),
+            }
+        )
     return {"models": rows, "models_total": len(models), "sampled": is_sample}
 
 
@@ -115,13 +128,18 @@ def _described(text: bytes) -> _Described:
 async def _distinct_shares(cluster: ClusterMap) -> tuple[dict[bytes, float], bool]:
     """Distinct chunks divided by copies for each base namespace, and whether that is an estimate. Keys are hashes, so
     each bucket is a fair sample."""
-    distinct, copies = Counter[bytes](), Counter[bytes]()
-    bucket = scanned = 0
+    distinct: Counter[bytes] = Counter()
+    copies: Counter[bytes] = Counter()
+    bucket = 0
+    scanned = 0
+
     while bucket < JOURNAL_BUCKETS and scanned < SAMPLE_CHUNKS:
         for base, holders in cluster.copies_in(bucket):
             distinct[base] += 1
             copies[base] += holders
-            if (scanned := scanned + 1) % CHUNKS_PER_STEP == 0:
+            scanned += 1
+            if scanned % CHUNKS_PER_STEP == 0:
                 await asyncio.sleep(0)
         bucket += 1
+
     return {base: distinct[base] / copies[base] for base in copies}, bucket < JOURNAL_BUCKETS

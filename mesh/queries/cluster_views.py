@@ -17,6 +17,7 @@ import msgspec
 
 from kvmesh.discovery import Discovery, Member, MemberState
 from kvmesh.discovery.gossip.meta import public_key_text
+from kvmesh.discovery.journal.tally import Totals
 from kvmesh.discovery.limits import DESCRIPTIONS_MAX
 from kvmesh.fetch.directory import ASK_TIMEOUT_S
 from kvmesh.keys import descriptions
@@ -42,31 +43,35 @@ ChainQuery = queries.LocateQuery | queries.RouteQuery | queries.ExplainQuery
 
 
 class ClusterViews:
-    """`own`: None unless this process is an agent."""
+    """The cluster as this process sees it. `reports` is None unless this process is an agent."""
 
-    def __init__(self, discovery: Discovery, call: queries.Call, own: AgentReports | None) -> None:
-        self._discovery, self._call, self._own = discovery, call, own
-        self._local = None if own is None else own.local
-        self._own_load = NodeLoad if own is None else own.load
+    def __init__(self, discovery: Discovery, call: queries.Call, reports: AgentReports | None) -> None:
+        self._discovery = discovery
+        self._call = call
+        self._reports = reports
+        self._local = None if reports is None else reports.local
+
         self.route = RouteQueryHandler(discovery, self._own_load, call)
-        self.top = Top(discovery, None if own is None else own.node_usage, call)
+        self.top = Top(discovery, None if reports is None else reports.node_usage, call)
         misses = MissReasons(discovery) if self._local is None else self._local.misses
         self._explainer = Explainer(discovery, misses, self._local)
 
     async def about_chain(self, query: ChainQuery) -> dict[str, Any]:
         """The response to a chain query, with a controller's help if this agent's index is full and lacks the chain."""
-        keys, controllers = unpack_keys(query.keys), self.controllers_for(query)
+        keys = unpack_keys(query.keys)
+        controllers = self.controllers_for(query)
         if isinstance(query, queries.ExplainQuery):
-            if not controllers or (local := self._local) is None:
-                return self.explain(query)
-            missing = [key for key in keys if not local.held.is_in_memory(key)]
-            with local.directory.told(missing, await local.directory.ask(missing, controllers, query.deadline_s)):
-                return self.explain(query)
+            return await self._explain_with(controllers, query, keys)
+
         if controllers:
             address = random.choice(controllers)  # noqa: S311
-            if answer := await queries.ask_peer(self._call, address, query, dict[str, Any], ASK_TIMEOUT_S):
-                return answer
-        return self.locate(keys) if isinstance(query, queries.LocateQuery) else await self.route.answer(query)
+            response = await queries.ask_peer(self._call, address, query, dict[str, Any], ASK_TIMEOUT_S)
+            if response:
+                return response
+
+        if isinstance(query, queries.LocateQuery):
+            return self.locate(keys)
+        return await self.route.answer(query)
 
     def controllers_for(self, query: ChainQuery) -> list[str]:
         """The controllers that may know more of the chain; none if this node's own index suffices."""
@@ -77,41 +82,19 @@ class ClusterViews:
     def nodes(self) -> dict[str, Any]:
         """Every member, this process first."""
         held = {node.name: node.totals for node in self._discovery.map.summary(()).nodes}
-        own, now = self._discovery.identity.name, time.monotonic()
-        paths = {} if self._own is None else self._own.paths()
-        found = []
-        for member in self._discovery.members():
-            totals = held.get(member.name)
-            path = paths.get(member.name, {})
-            found.append(
-                {
-                    "name": member.name,
-                    "role": member.role,
-                    "cache_node": bool(queries.cache_bytes_of(member.meta)),
-                    "state": member.state.value,
-                    "version": member.meta.get("version") if member.protocol_version else None,
-                    "address": member.address,
-                    "epoch": member.epoch,
-                    "seq": member.head.seq if member.head else 0,
-                    "chunks": totals.chunks if totals else 0,
-                    "bytes": totals.size_bytes if totals else 0,
-                    "rtt_s": None if member.name == own else member.rtt_s,
-                    "backend": path.get("backend"),
-                    "bytes_per_s": path.get("bytes_per_s"),
-                    "head_age_s": 0.0 if member.name == own and member.head else head_age_s(member, now),
-                    "up_s": up_s(member),
-                    "gossip_address": member.gossip_address or None,
-                    "incarnation": member.incarnation,
-                    "public_key": public_key_text(member.public_key) or None,
-                    "meta": dict(member.meta),
-                }
-            )
+        now = time.monotonic()
+        paths = {} if self._reports is None else self._reports.paths()
+        rows = [
+            self._node_row(member, held.get(member.name), paths.get(member.name, {}), now)
+            for member in self._discovery.members()
+        ]
+
         conflicts = [
             {"name": conflict.name, "address": conflict.address, "other_address": conflict.other_address}
             for conflict in self._discovery.conflicts()
         ]
         return {
-            "nodes": found,
+            "nodes": rows,
             "conflicts": conflicts,
             "join_refusal": self._discovery.join_refusal,
             "joining": self._discovery.is_joining,
@@ -129,7 +112,8 @@ class ClusterViews:
 
     async def nodes_and_engines(self) -> dict[str, Any]:
         """`nodes`, with the engines of each agent that responds."""
-        loads, document = await self.route.loads(), self.nodes()
+        loads = await self.route.loads()
+        document = self.nodes()
         for node in document["nodes"]:
             node["engines"] = loads.get(node["name"], NO_LOAD).statuses
         return document
@@ -142,22 +126,28 @@ class ClusterViews:
     async def models(self) -> dict[str, Any]:
         """Each served name and namespace, with the URLs of its engines. Running engines come first, and among them
         those of this node."""
-        own = self._discovery.identity.name
-        loads, found = await self.route.loads(), dict[tuple[str, str], list[str]]()
-        for node in sorted(loads, key=lambda node: (loads[node].is_down, node != own)):
+        own_name = self._discovery.identity.name
+        loads = await self.route.loads()
+
+        urls_by_model: dict[tuple[str, str], list[str]] = {}
+        for node in sorted(loads, key=lambda node: (loads[node].is_down, node != own_name)):
             for name, space in loads[node].serves.items():
                 urls = [url for url in loads[node].engines if name in loads[node].of(url).serves]
-                found.setdefault((name, space), []).extend(urls)
-        return {"models": [[*served, urls[:ENGINES_LISTED_MAX]] for served, urls in found.items()]}
+                urls_by_model.setdefault((name, space), []).extend(urls)
+        return {"models": [[*served, urls[:ENGINES_LISTED_MAX]] for served, urls in urls_by_model.items()]}
 
     def map(self) -> dict[str, Any]:
         """Totals by namespace and by node."""
         cluster = self._discovery.map
         summary = cluster.summary(cluster.sizes.largest(LARGEST_LISTED))
-        spaces, listed = summary.namespaces, {_kind(space.description) for space in summary.namespaces}
+        spaces = summary.namespaces
+
+        listed = {_kind(space.description) for space in spaces}
         examples = {_kind(text): example for text, example in cluster.described().values()}
         lacking = [example for kind, example in examples.items() if kind not in listed][:KINDS_LISTED_MAX]
         spaces += cluster.summary(set(lacking) - {space.namespace_id for space in spaces}).namespaces
+
+        total_bytes = sum(node.totals.size_bytes for node in summary.nodes)
         view_gap = self.view_gap()
         return {
             "complete": summary.complete and not view_gap,
@@ -179,8 +169,7 @@ class ClusterViews:
             "unlisted": {
                 "namespaces": len(cluster.sizes.sizes) - len(spaces),
                 "chunks": summary.entries - sum(space.totals.chunks for space in spaces),
-                "bytes": sum(one.totals.size_bytes for one in summary.nodes)
-                - sum(one.totals.size_bytes for one in spaces),
+                "bytes": total_bytes - sum(space.totals.size_bytes for space in spaces),
             },
             "nodes": [
                 {
@@ -202,22 +191,24 @@ class ClusterViews:
 
     def model_spaces(self, model: str, revision: str) -> dict[str, Any]:
         """The kinds of namespaces in which the cluster holds chunks of these weights."""
-        kinds = map(
-            descriptions.description_fields, {_kind(one) for one, _ in self._discovery.map.described().values()}
-        )
-        return {"namespaces": [one for one in kinds if (one.get("model"), one.get("revision")) == (model, revision)]}
+        kinds = {_kind(description) for description, _ in self._discovery.map.described().values()}
+        spaces = map(descriptions.description_fields, kinds)
+        matching = [space for space in spaces if (space.get("model"), space.get("revision")) == (model, revision)]
+        return {"namespaces": matching}
 
     def locate(self, chain: Sequence[bytes]) -> dict[str, Any]:
         """The holders of the chain's prefix, best first. `shared_chunks`, if it is less than `run_chunks`: the other
         chunks are in the GPU of an engine, where no other node can read them. `fast_chunks`: see `Run`."""
         shared = {run.node: run.run_chunks for run in self._discovery.map.runs(chain)}
+
         holders = []
         for run in self._discovery.map.locate(chain):
-            holders.append({"node": run.node, "run_chunks": run.run_chunks, "tier": run.tier})
+            holder = {"node": run.node, "run_chunks": run.run_chunks, "tier": run.tier}
             if run.fast_chunks:
-                holders[-1]["fast_chunks"] = run.fast_chunks
+                holder["fast_chunks"] = run.fast_chunks
             if shared.get(run.node, 0) < run.run_chunks:
-                holders[-1]["shared_chunks"] = shared.get(run.node, 0)
+                holder["shared_chunks"] = shared.get(run.node, 0)
+            holders.append(holder)
         return {"chunks": len(chain), "holders": holders}
 
     def explain(self, query: queries.ExplainQuery) -> dict[str, Any]:
@@ -229,9 +220,10 @@ class ClusterViews:
         if query.keep_last > len(query.documents):
             raise CallerError(f"keep_last is {query.keep_last}, but there are only {len(query.documents)} documents")
         try:
-            front, *documents = ([*memoryview(one).cast("I")] for one in (query.front, *query.documents))
+            front, *documents = ([*memoryview(blob).cast("I")] for blob in (query.front, *query.documents))
         except TypeError:
             raise CallerError("token ids must be uint32") from None
+
         runs = self._discovery.map.runs
 
         def run_of(chain: Sequence[bytes]) -> int:
@@ -244,20 +236,66 @@ class ClusterViews:
     async def all_models(self) -> bytes:
         """The load report of a process without engines, which lists the models of all agents."""
         agents = (await self.route.agents()).values()
-        return NodeLoad(serves={name: one for agent in agents for name, one in agent.models.items()}).encode()
+        return NodeLoad(serves={name: space for agent in agents for name, space in agent.models.items()}).encode()
 
     async def peers_rate(self, space_id: bytes) -> dict[str, Any]:
         """The median prefill throughput of the peers that hold the most chunks of a namespace."""
-        held = self._discovery.map.chunks_by_node(self._local.catalog.base_of(space_id) if self._local else space_id)
+        base_id = self._local.catalog.base_of(space_id) if self._local else space_id
+        held = self._discovery.map.chunks_by_node(base_id)
         del held[self._discovery.identity.name]
-        loads = await self.route.loads([name for name, _ in held.most_common(RATE_PEERS_MAX)]) if held else {}
+        peers = [name for name, _ in held.most_common(RATE_PEERS_MAX)]
+        loads = await self.route.loads(peers) if peers else {}
+
         rates = [load.prefill_tokens_per_s for load in loads.values() if load.prefill_tokens_per_s]
         slowdown = common_slowdown(loads.values())
-        starts = [cost.tokens_per_s for load in loads.values() if (cost := load.prefill_cost(slowdown))]
+        costs = [load.prefill_cost(slowdown) for load in loads.values()]
+        starts = [cost.tokens_per_s for cost in costs if cost]
         return {
             "prefill_tokens_per_s": statistics.median(rates) if rates else None,
             "start_tokens_per_s": statistics.median(starts) if starts else None,
             "prefill_slowdown": slowdown,
+        }
+
+    # --- inside ----------------------------------------------------------------------------------------------------
+    def _own_load(self) -> NodeLoad:
+        return NodeLoad() if self._reports is None else self._reports.load()
+
+    async def _explain_with(
+        self, controllers: list[str], query: queries.ExplainQuery, keys: Sequence[bytes]
+    ) -> dict[str, Any]:
+        """`explain`, after asking these controllers for the chunks that are not in memory."""
+        if not controllers or self._local is None:
+            return self.explain(query)
+
+        directory = self._local.directory
+        missing = [key for key in keys if not self._local.held.is_in_memory(key)]
+        locations = await directory.ask(missing, controllers, query.deadline_s)
+        with directory.told(missing, locations):
+            return self.explain(query)
+
+    def _node_row(self, member: Member, totals: Totals | None, path: dict[str, Any], now: float) -> dict[str, Any]:
+        """A member's row in *nodes*. `totals`: its chunks in the index. `path`: the measured bandwidth from it."""
+        is_self = member.name == self._discovery.identity.name
+        return {
+            "name": member.name,
+            "role": member.role,
+            "cache_node": bool(queries.cache_bytes_of(member.meta)),
+            "state": member.state.value,
+            "version": member.meta.get("version") if member.protocol_version else None,
+            "address": member.address,
+            "epoch": member.epoch,
+            "seq": member.head.seq if member.head else 0,
+            "chunks": totals.chunks if totals else 0,
+            "bytes": totals.size_bytes if totals else 0,
+            "rtt_s": None if is_self else member.rtt_s,
+            "backend": path.get("backend"),
+            "bytes_per_s": path.get("bytes_per_s"),
+            "head_age_s": 0.0 if is_self and member.head else head_age_s(member, now),
+            "up_s": up_s(member),
+            "gossip_address": member.gossip_address or None,
+            "incarnation": member.incarnation,
+            "public_key": public_key_text(member.public_key) or None,
+            "meta": dict(member.meta),
         }
 
 
@@ -272,8 +310,8 @@ def head_age_s(member: Member, now: float) -> float | None:
     if member.head is None:
         return None
     # A static membership does not store the time of a head: each ping brings a new one.
-    told_at = member.last_seen if member.head_at is None else member.head_at
-    return round(max(0.0, now - told_at), 3)
+    received_at = member.last_seen if member.head_at is None else member.head_at
+    return round(max(0.0, now - received_at), 3)
 
 
 def up_s(member: Member) -> float | None:

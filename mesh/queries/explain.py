@@ -26,12 +26,12 @@ from kvmesh.store.extents import page_aligned
 from kvmesh.transport.errors import CallerError
 
 EXPLAINED_CHUNKS_MAX: Final = 4096
-"""Chunks of one prompt: a million tokens in chunks of the usual size."""
+"""The longest prompt that is explained: a million tokens in chunks of the usual size."""
 HOLDERS_NAMED_MAX: Final = 8
 
 
 class Explainer:
-    """Explains prompts, from the discovery of one process."""
+    """Answers *explain* queries from this process's cluster index."""
 
     def __init__(self, discovery: Discovery, misses: MissReasons, local: LocalNode | None) -> None:
         self._discovery = discovery
@@ -39,28 +39,37 @@ class Explainer:
         self._local = local
 
     def explain(self, query: queries.ExplainQuery, prefill: PrefillCost | None) -> dict[str, Any]:
-        """The JSON response. `prefill`: that of the local engines, used if the query has no throughput."""
+        """The JSON response. `prefill`: the local engines' cost model, used if the query has no throughput."""
         keys = unpack_keys(query.keys)
         if len(keys) > EXPLAINED_CHUNKS_MAX:
             raise CallerError(f"the prompt has {len(keys)} chunks: explain accepts at most {EXPLAINED_CHUNKS_MAX}")
+
         mean_rate = None if prefill is None else prefill.tokens_per_s_at(len(keys) * query.chunk_tokens / 2)
         rate = query.prefill_tokens_per_s or mean_rate
         now = time.monotonic()
         wanted = FetchRequest(query.space_id, query.chunk_bytes, query.chunk_tokens, now + query.deadline_s, rate)
+
         estimate = self._estimate(keys, wanted)
         found = estimate.chunks
         misses = self._misses.find(keys, found, estimate.reason, wanted.space_id, query.description)
         reasons = [miss.document(now) for miss in misses for _ in range(miss.chunks)]
+
+        local = None
+        label = ""
+        if self._local is not None:
+            local = found - sum(index < found for index in estimate.missing)
+            label = self._local.labels.of_prompt(keys)
+
         return {
             "node": self._discovery.identity.name,
             "chunks": len(keys),
             "found": found,
-            "local": None if self._local is None else found - sum(index < found for index in estimate.missing),
+            "local": local,
             "deadline_s": query.deadline_s,
             "prefill_tokens_per_s": rate,
             "map_complete": self._discovery.map.complete,
             "by_chunk": self._by_chunk(keys, estimate, wanted, reasons),
-            "label": "" if self._local is None else self._local.labels.of_prompt(keys),
+            "label": label,
         }
 
     def _by_chunk(
@@ -71,15 +80,23 @@ class Explainer:
         computing_s = prefill_s(wanted.chunk_tokens, rate or parameters.DEFAULT.prefill_tokens_per_s)
         fetches = _fetches(estimate, wanted.size_bytes)
         missing = set(estimate.missing)
-        runs = (self._discovery.map if self._local is None else self._local.directory).runs
+        runs = self._discovery.map.runs if self._local is None else self._local.directory.runs
+
         chunks = []
         for index, key in enumerate(keys):
             holders = [run.node for run in runs([key], exclude=(OWN_DISK,))]
             fetching_s, is_measured = fetches.get(index, (None, True))
             miss = reasons[index - estimate.chunks] if index >= estimate.chunks else {}
+            if miss:
+                action = "compute"
+            elif index in missing:
+                action = "fetch"
+            else:
+                action = "use"
+
             chunks.append(
                 {
-                    "does": "compute" if miss else "fetch" if index in missing else "use",
+                    "does": action,
                     "holders": holders[:HOLDERS_NAMED_MAX],
                     "copies": len(holders),
                     "fetch_s": fetching_s,
@@ -94,12 +111,15 @@ class Explainer:
         return chunks
 
     def _estimate(self, keys: Sequence[bytes], wanted: FetchRequest) -> Estimate:
-        """What a get would give."""
+        """The expected result of a get, limited by the free space of this node."""
         if self._local is None:  # the chunks that a node without any of them could get
-            reach, runs = self._discovery.reach, self._discovery.map.runs
+            reach = self._discovery.reach
+            runs = self._discovery.map.runs
             lacks = (index for index, key in enumerate(keys) if not any(reach(run.node) for run in runs([key])))
             found = next(lacks, len(keys))
-            return Estimate(found, Reason.ABSENT if found < len(keys) else None, range(len(keys)))
+            reason = Reason.ABSENT if found < len(keys) else None
+            return Estimate(found, reason, range(len(keys)))
+
         estimate = self._local.fetcher.estimate(keys, wanted)
         coming = [index for index in estimate.missing if index < estimate.chunks]
         room = self._local.held.room_bytes() // page_aligned(wanted.size_bytes) - (estimate.chunks - len(coming))
@@ -110,10 +130,13 @@ class Explainer:
 
 def _fetches(estimate: Estimate, size_bytes: int) -> dict[int, tuple[float, bool]]:
     """For each chunk to fetch: how long after the previous chunk it would arrive, and whether that was measured."""
-    found = {}
-    indexes, begin_s = iter(estimate.to_fetch), estimate.rtt_s
+    fetches = {}
+    indexes = iter(estimate.to_fetch)
+    latency_s = estimate.rtt_s  # only the first chunk waits for a round trip
+
     for count, rate in estimate.stretches:
+        bytes_per_s = rate or parameters.DEFAULT.link_bytes_per_s
         for index in islice(indexes, count):
-            found[index] = fetch_s(size_bytes, rate or parameters.DEFAULT.link_bytes_per_s, begin_s), rate is not None
-            begin_s = 0.0
-    return found
+            fetches[index] = fetch_s(size_bytes, bytes_per_s, latency_s), rate is not None
+            latency_s = 0.0
+    return fetches

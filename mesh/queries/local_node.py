@@ -47,7 +47,7 @@ class LocalNode(NamedTuple):
     relays: RelayTable
     adopt: Callable[[AdoptQuery], Awaitable[AdoptAnswer]]
     drain: Callable[[float], Awaitable[dict[str, Any]]]
-    """Takes the time limit, and returns the progress."""
+    """Starts or continues a drain with this time limit, and returns its progress."""
     purger: NodePurger
     roster: Roster
     tenants: Tenants
@@ -55,17 +55,23 @@ class LocalNode(NamedTuple):
     def inspect(self, chain: Sequence[bytes], label: str, prefill_tokens_per_s: float | None) -> list[dict[str, Any]]:
         """A row for each chunk of `chain`, or of those with the label. `prefill_tokens_per_s`: the engines' prefill
         throughput, to estimate the time that a chunk's reads have saved."""
-        fields_of = functools.cache(lambda one: descriptions.description_fields(self.catalog.description(one)))
-        now, rows = time.time(), []
-        keys = chain or (self.held.labelled(label) if label else [])
-        for key, known in zip(keys, self.labels.of(keys), strict=True):
-            chunk, tier = self.held.get(key), "ram" if self.held.is_in_memory(key) else "disk"
-            row: dict[str, Any] = {"key": key.hex(), "label": known, "tier": None}
+        fields_of = functools.cache(
+            lambda space_id: descriptions.description_fields(self.catalog.description(space_id))
+        )
+        now = time.time()
+        keys = chain
+        if not chain and label:
+            keys = self.held.labelled(label)
+
+        rows = []
+        for key, display_name in zip(keys, self.labels.of(keys), strict=True):
+            chunk = self.held.get(key)
+            row: dict[str, Any] = {"key": key.hex(), "label": display_name, "tier": None}
             if chunk is not None:
                 fields = fields_of(chunk.space_id)
                 tokens = fields.get("chunk_tokens") or 0
                 row |= {
-                    "tier": tier,
+                    "tier": "ram" if self.held.is_in_memory(key) else "disk",
                     "tail": str(fields.get("layout")).startswith(descriptions.TAIL_LAYOUT),
                     "bytes": chunk.size_bytes,
                     "age_s": round(now - chunk.made_s, 1) if chunk.made_s else None,
@@ -79,4 +85,7 @@ class LocalNode(NamedTuple):
                     "unwritten": self.held.is_unwritten(key),
                 }
             rows.append(row)
-        return rows if chain else sorted(rows, key=lambda row: row.get("tail", False))
+
+        if not chain:
+            rows.sort(key=lambda row: row.get("tail", False))
+        return rows

@@ -58,7 +58,7 @@ class Miss(msgspec.Struct):
 
 
 class MissReasons:
-    """Finds the reasons, from the discovery of one process."""
+    """Finds miss reasons in this process's cluster index."""
 
     def __init__(
         self,
@@ -75,20 +75,23 @@ class MissReasons:
         self._spaces: list[dict[str, Any]] = []
         """The fields of the held namespaces, without salts."""
         self._spaces_until_s = 0.0
-        """When `_spaces` must be made anew."""
+        """When `_spaces` must be rebuilt."""
 
     def find(
         self, keys: Sequence[bytes], start: int, reason: Reason | None, space_id: bytes, description: bytes = b""
     ) -> list[Miss]:
         """Why ``keys[start:]`` are missing. `reason`: why the first of them did not come; None: none is missing.
-        `description`: of the namespace, if it is not in this node's journal."""
+        `description`: the namespace's description, if it is not in this node's journal."""
         if reason is None:
             return []
+
         first = self._first(keys, start, reason)
         if first is None:
             differs = {} if start else self._differing(space_id, description)
-            return [Miss(Reason.OTHER_NAMESPACE if differs else Reason.ABSENT, len(keys) - start, differs=differs)]
-        found = [first]
+            never_stored = Reason.OTHER_NAMESPACE if differs else Reason.ABSENT
+            return [Miss(never_stored, len(keys) - start, differs=differs)]
+
+        misses = [first]
         index = start + 1
         while index < len(keys):
             held = max((run.run_chunks for run in self._map.runs(keys, index)), default=0)
@@ -97,13 +100,15 @@ class MissReasons:
                 miss = first
             chunks = held or 1
             if miss is None:
-                miss, chunks = Miss(Reason.ABSENT), len(keys) - index
-            if (miss.reason, miss.node) == (found[-1].reason, found[-1].node):
-                found[-1].chunks += chunks
+                miss = Miss(Reason.ABSENT)
+                chunks = len(keys) - index
+
+            if (miss.reason, miss.node) == (misses[-1].reason, misses[-1].node):
+                misses[-1].chunks += chunks
             else:
-                found.append(msgspec.structs.replace(miss, chunks=chunks))
+                misses.append(msgspec.structs.replace(miss, chunks=chunks))
             index += chunks
-        return found
+        return misses
 
     def notes(self, space: Namespace) -> list[str]:
         """Why a namespace will not find the chunks that peers hold of its model: see `mismatch_notes`."""
@@ -113,7 +118,10 @@ class MissReasons:
         """The first miss. None: the chunk was never stored, as far as this node knows."""
         departed = self._departed(keys, start)
         if reason is not Reason.ABSENT:
-            return departed if departed is not None and departed.reason is reason else Miss(reason)
+            if departed is not None and departed.reason is reason:
+                return departed
+            return Miss(reason)
+
         holders = [run.node for run in self._map.runs([keys[start]], exclude={self._discovery.identity.name})]
         if not holders:
             return departed
@@ -124,18 +132,25 @@ class MissReasons:
     def _departed(self, keys: Sequence[bytes], index: int) -> Miss | None:
         """How a chunk's last copy was lost. If that is forgotten, use a following chunk, which was stored later."""
         for key in keys[index : index + FORGOTTEN_MAX + 1]:
-            if (last := self._map.departure(key)) is not None:
+            last = self._map.departure(key)
+            if last is not None:
                 return Miss(_REASONS[last.how], node=last.node, at=last.at)
         return None
 
     def _differing(self, space_id: bytes, description: bytes) -> dict[str, Any]:
         """The fields that differ from the most similar known namespace, if no peer holds a chunk of this one."""
-        now, base, journal = time.monotonic(), self._base_of(space_id), self._discovery.journal
+        now = time.monotonic()
+        base = self._base_of(space_id)
         if self._map.chunks_by_node(base).keys() - {self._discovery.identity.name}:
             return {}
+
         if now >= self._spaces_until_s:
             self._spaces_until_s = now + SPACES_FRESH_S
             self._spaces = [description_fields(text) for text, _ in self._map.described().values()]
-        mine = description_fields((journal and journal.descriptions.get(base)) or description)
-        found = [differing_fields(mine, theirs) for theirs in self._spaces]
-        return min(filter(None, found), key=len, default={})
+
+        journal = self._discovery.journal
+        if journal:
+            description = journal.descriptions.get(base) or description
+        fields = description_fields(description)
+        differences = [differing_fields(fields, theirs) for theirs in self._spaces]
+        return min(filter(None, differences), key=len, default={})

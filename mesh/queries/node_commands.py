@@ -47,10 +47,13 @@ ImmediateCommand = (
 
 
 class NodeCommands:
-    """`agent` returns the agent of this process, and raises `CallerError` if there is none."""
+    """Runs commands on this node, or forwards them. `agent` returns the agent of this process, and raises `CallerError`
+    if there is none."""
 
     def __init__(self, discovery: Discovery, call: queries.Call, agent: Callable[[], LocalNode]) -> None:
-        self._discovery, self._call, self._agent = discovery, call, agent
+        self._discovery = discovery
+        self._call = call
+        self._agent = agent
 
     def run_now(self, query: ImmediateCommand) -> object:
         """The response to a command that needs no other node."""
@@ -100,12 +103,17 @@ class NodeCommands:
         local = self._agent()
         if query.node == self._discovery.identity.name:
             return queries.Awaited(await local.held.wait_for(unpack_keys(query.keys), query.known, query.wait_s))
-        return await local.directory.await_peer(query) if is_local else queries.Awaited()
+        if not is_local:
+            return queries.Awaited()
+        return await local.directory.await_peer(query)
 
     async def _signals(self, query: queries.EndHandoverQuery | queries.SignalsQuery, *, is_local: bool) -> object:
         handovers = self._agent().held.handovers
         if query.node not in ("", self._discovery.identity.name):
-            return await ask_prefill_node(self._discovery, self._call, query) if is_local else queries.Signals("lost")
+            if not is_local:
+                return queries.Signals("lost")
+            return await ask_prefill_node(self._discovery, self._call, query)
+
         if isinstance(query, queries.SignalsQuery):
             return await handovers.signals(query.cursor, query.wait_s)
         handovers.end(query.id, query.end)
@@ -114,7 +122,9 @@ class NodeCommands:
     def _forward_to(self, name: str) -> Member | None:
         """The member to forward a query to. None if this node has taken over its address: the query would loop."""
         member = self._discovery.member(name)
-        return None if member is None or member.address == self._discovery.identity.address else member
+        if member is None or member.address == self._discovery.identity.address:
+            return None
+        return member
 
     async def _purge(self, query: queries.PurgeQuery) -> dict[str, Any]:
         """The response of the node that the query names; empty if there is none."""
@@ -140,7 +150,7 @@ class NodeCommands:
 
 
 def keys_document(result: KeysResult) -> dict[str, Any]:
-    """The result of an operation on the gossip keys: by node, and by key over all nodes that answered."""
+    """The result of an operation on the gossip keys: by node, and by key over all nodes that responded."""
     held = Counter(key for node in result.nodes for key in node.fingerprints)
     primary = Counter(node.fingerprints[0] for node in result.nodes if node.fingerprints)
     return {

@@ -22,11 +22,11 @@ from kvmesh.queries.node_commands import Command, ImmediateCommand, NodeCommands
 from kvmesh.transport.errors import CallerError
 
 Later = Callable[[], Coroutine[Any, Any, bytes]]
-"""Waits for other nodes, and returns the response."""
+"""A deferred response: a function that waits for other nodes, and returns the JSON document."""
 
 
 class QueryHandler:
-    """The queries of one process."""
+    """Answers the queries that one process receives."""
 
     def __init__(
         self,
@@ -44,21 +44,23 @@ class QueryHandler:
 
     @property
     def reports(self) -> AgentReports:
-        """Raises `CallerError` unless this process is an agent."""
+        """The agent's own reports. Raises `CallerError` unless this process is an agent."""
         if self._reports is None:
             raise CallerError("only an agent has engines and chunks: send this query to one")
         return self._reports
 
     def answer(self, body: bytes, *, is_local: bool = False) -> bytes | Later:
         """The JSON document that answers `body`, or a function that gets it from other nodes. Raises `ProtocolError` if
-        `body` is no query. `is_local`: it came over the agent's socket."""
-        query, views = queries.decode(body), self.views
+        `body` is not a query. `is_local`: it came over the agent's socket."""
+        query = queries.decode(body)
+        views = self.views
         if isinstance(query, Command):
             return _later(partial(self._commands.run, query, is_local=is_local))
         if isinstance(query, ImmediateCommand):
             return msgspec.json.encode(self._commands.run_now(query))
         if isinstance(query, ChainQuery) and views.controllers_for(query):
             return _later(partial(views.about_chain, query))
+
         document: object
         match query:
             case queries.RouteQuery():
@@ -94,9 +96,8 @@ class QueryHandler:
             case queries.ChangesQuery():
                 document = self.reports.changes(unpack_keys(query.keys), query.epoch, query.seq)
             case queries.EngineQuery():
-                document = {
-                    "serves": self.reports.local.engines.served_at(query.url, query.is_loopback, time.monotonic())
-                }
+                engines = self.reports.local.engines
+                document = {"serves": engines.served_at(query.url, query.is_loopback, time.monotonic())}
         return msgspec.json.encode(document)
 
 

@@ -9,10 +9,14 @@ from kvmesh.protocol.queries import SIGNALS_FEATURE, Call, EndHandoverQuery, Sig
 
 async def ask_prefill_node(discovery: Discovery, call: Call, query: EndHandoverQuery | SignalsQuery) -> Signals:
     """The response of the agent that the query names, or why there is none."""
-    member, reached = discovery.member(query.node), discovery.reach(query.node)
+    member = discovery.member(query.node)
+    reached = discovery.reach(query.node)
     if member is None or reached is None:
         return Signals("lost")
     if not member.has_feature(SIGNALS_FEATURE):
         return Signals("unsupported")
-    timeout_s = max(query.wait_s + ANSWER_S if isinstance(query, SignalsQuery) else 0.0, ASK_TIMEOUT_S)
+
+    timeout_s = ASK_TIMEOUT_S
+    if isinstance(query, SignalsQuery):
+        timeout_s = max(query.wait_s + ANSWER_S, ASK_TIMEOUT_S)
     return await ask_peer(call, reached[0], query, Signals, timeout_s) or Signals("lost")

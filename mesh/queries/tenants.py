@@ -23,7 +23,7 @@ ROWS_MAX: Final = 50
 LABELLED_MAX: Final = 32
 """Tenants with their own metric labels, besides those with a quota: the first ones that this node sees."""
 COUNTED_MAX: Final = 4096
-"""Beyond so many, the counters of the tenants that hold least are added to `OTHERS`."""
+"""Beyond this many tenants, the counters of the tenants that hold least are added to `OTHERS`."""
 
 
 class TenantUsage(msgspec.Struct):
@@ -34,15 +34,15 @@ class TenantUsage(msgspec.Struct):
     quota: float | None = None
     """The tenant's share of each tier."""
     held_bytes: int = 0
-    """In memory."""
+    """The bytes of its chunks in memory."""
     disk_bytes: int = 0
     evicted_chunks: int = 0
-    """Evicted from memory."""
+    """Its chunks that were evicted from memory."""
     prompt_tokens: dict[str, int] = {}
     """The prompt tokens of the tenant's requests, by source."""
 
     def add(self, other: TenantUsage, times: int = 1) -> None:
-        """Add the counters of `other` to this row."""
+        """Add the counters of `other` to this row; with `times=-1`, subtract them."""
         self.held_bytes += times * other.held_bytes
         self.disk_bytes += times * other.disk_bytes
         self.evicted_chunks += times * other.evicted_chunks
@@ -53,7 +53,8 @@ class TenantUsage(msgspec.Struct):
 
 
 class Tenants:
-    """`origin_of` gives the owner of a namespace by its id. `tiers()`: the memory's store, then each disk's."""
+    """Counts usage by tenant. `origin_of` gives the owner of a namespace by its id. `tiers()`: the memory's store, then
+    each disk's."""
 
     def __init__(
         self,
@@ -63,8 +64,14 @@ class Tenants:
         *,
         by_salt: bool,
     ) -> None:
-        self._origin_of, self._tiers, self._quotas, self._by_salt = origin_of, tiers, quotas, by_salt
-        self._counted = {tag: TenantUsage(tag) for tag in (quotas.shares if quotas else ())}
+        self._origin_of = origin_of
+        self._tiers = tiers
+        self._quotas = quotas
+        self._by_salt = by_salt
+
+        self._counted: dict[str, TenantUsage] = {}
+        if quotas:
+            self._counted = {tag: TenantUsage(tag) for tag in quotas.shares}
         self._total = TenantUsage(OTHERS)
         self._spaces: dict[bytes, tuple[str, int, int]] = {}
         """By held namespace: its tenant, and its bytes in memory and on disk, as last counted."""
@@ -76,28 +83,37 @@ class Tenants:
     def of(self, space_id: bytes) -> str:
         """The tag of a namespace's tenant."""
         origin = self._origin_of(space_id)
-        tag = None if origin is None else origin.salt if self._by_salt else origin.tenant
-        return UNKNOWN_TENANT if tag is None else tag[:16] or NO_TENANT
+        if origin is None:
+            return UNKNOWN_TENANT
+
+        tag = origin.salt if self._by_salt else origin.tenant
+        if tag is None:
+            return UNKNOWN_TENANT
+        return tag[:16] or NO_TENANT
 
     def recount(self, space_id: bytes) -> None:
-        """A namespace's chunks or its tenant have changed."""
-        if (old := self._spaces.pop(space_id, None)) is not None:
-            self._add_bytes(old[0], -old[1], -old[2])
+        """Update the bytes of a namespace, after its chunks or its tenant have changed."""
+        counted = self._spaces.pop(space_id, None)
+        if counted is not None:
+            tag, in_memory, on_disk = counted
+            self._add_bytes(tag, -in_memory, -on_disk)
+
         in_memory, *on_disks = [store.space_bytes.get(space_id, 0) for store in self._tiers()]
         if in_memory or any(on_disks):
-            new = self._spaces[space_id] = self.of(space_id), in_memory, sum(on_disks)
-            self._add_bytes(*new)
+            counted = self.of(space_id), in_memory, sum(on_disks)
+            self._spaces[space_id] = counted
+            self._add_bytes(*counted)
 
     def count_eviction(self, space_id: bytes) -> None:
-        """A chunk was evicted from memory."""
+        """Count a chunk that was evicted from memory."""
         self._counters(self.of(space_id)).evicted_chunks += 1
         self._total.evicted_chunks += 1
 
     def count_request(self, space_id: bytes, tokens: Mapping[str, int]) -> None:
         """Count a request for its namespace's tenant. `tokens`: its prompt tokens, by source."""
-        for own in (self._counters(self.of(space_id)).prompt_tokens, self._total.prompt_tokens):
+        for sums in (self._counters(self.of(space_id)).prompt_tokens, self._total.prompt_tokens):
             for source, count in tokens.items():
-                own[source] = own.get(source, 0) + count
+                sums[source] = sums.get(source, 0) + count
 
     def largest(self) -> list[TenantUsage]:
         """The rows for *top*."""
@@ -116,16 +132,22 @@ class Tenants:
         self._total.disk_bytes += on_disk
 
     def _largest_counted(self, count: int) -> list[str]:
-        sizes, rows = self._sizes.sizes, self._counted
+        sizes = self._sizes.sizes
+        rows = self._counted
         return sorted(rows, key=lambda tag: (sizes.get(tag, 0), sum(rows[tag].prompt_tokens.values())))[-count:]
 
     def _counters(self, tag: str) -> TenantUsage:
-        if (row := self._counted.get(tag)) is None:
-            if len(self._counted) >= COUNTED_MAX:
-                kept = {*self._largest_counted(COUNTED_MAX // 2), *self._labelled}
-                self._counted = {name: one for name, one in self._counted.items() if name in kept}
-            row = self._counted[tag] = TenantUsage(tag)
-            self._label(tag)
+        row = self._counted.get(tag)
+        if row is not None:
+            return row
+
+        if len(self._counted) >= COUNTED_MAX:
+            kept = {*self._largest_counted(COUNTED_MAX // 2), *self._labelled}
+            self._counted = {name: usage for name, usage in self._counted.items() if name in kept}
+
+        row = TenantUsage(tag)
+        self._counted[tag] = row
+        self._label(tag)
         return row
 
     def _label(self, tag: str) -> None:
@@ -134,7 +156,8 @@ class Tenants:
 
     def _rows(self, tags: Iterable[str]) -> list[TenantUsage]:
         """The rows of these tenants, and one for all others."""
-        rows, others = [], msgspec.structs.replace(self._total)
+        rows = []
+        others = msgspec.structs.replace(self._total)
         for tag in sorted(tags):
             row = msgspec.structs.replace(self._counted.get(tag) or TenantUsage(tag))
             row.held_bytes = self._in_memory.sizes.get(tag, 0)
@@ -144,7 +167,10 @@ class Tenants:
                 row.quota = self._quotas.shares.get(tag, self._quotas.other_share)
             rows.append(row)
             others.add(row, -1)
-        return rows if others == TenantUsage(OTHERS) else [*rows, others]
+
+        if others != TenantUsage(OTHERS):
+            rows.append(others)
+        return rows
 
 
 def largest(rows: Iterable[TenantUsage]) -> list[TenantUsage]:
@@ -153,19 +179,28 @@ def largest(rows: Iterable[TenantUsage]) -> list[TenantUsage]:
     for row in rows:
         known = merged.setdefault(row.tag, TenantUsage(row.tag))
         known.add(row)
-        known.name, known.quota = known.name or row.name, row.quota if known.quota is None else known.quota
+        known.name = known.name or row.name
+        if known.quota is None:
+            known.quota = row.quota
+
     ranked = sorted(merged.values(), key=_size, reverse=True)
-    return _folded(ranked, set([row.tag for row in ranked if row.tag != OTHERS][:ROWS_MAX]))
+    tags = [row.tag for row in ranked if row.tag != OTHERS]
+    return _folded(ranked, set(tags[:ROWS_MAX]))
 
 
 def _folded(rows: Iterable[TenantUsage], kept: set[str]) -> list[TenantUsage]:
-    found, others = [], TenantUsage(OTHERS)
+    """The rows of the tenants in `kept`, and one row for all others."""
+    folded = []
+    others = TenantUsage(OTHERS)
     for row in rows:
         if row.tag in kept and row.tag != OTHERS:
-            found.append(row)
+            folded.append(row)
         else:
             others.add(row)
-    return found if others == TenantUsage(OTHERS) else [*found, others]
+
+    if others != TenantUsage(OTHERS):
+        folded.append(others)
+    return folded
 
 
 def _size(row: TenantUsage) -> tuple[int, int]:

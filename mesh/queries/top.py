@@ -83,30 +83,33 @@ class Top:
 
     async def routers(self) -> dict[str, RouterUsage]:
         """The statistics of the routers that respond, by name."""
-        members = [one for one in self._discovery.members() if one.role == "router" and one.state is MemberState.ALIVE]
-        asked = (ask_peer(self._call, one.address, StatsQuery(), _Stats, TOP_TIMEOUT_S) for one in members)
+        members = [member for member in self._members("router") if member.state is MemberState.ALIVE]
+        asked = (ask_peer(self._call, member.address, StatsQuery(), _Stats, TOP_TIMEOUT_S) for member in members)
         answers = zip(members, await asyncio.gather(*asked), strict=True)
         return {member.name: stats.router for member, stats in answers if stats and stats.router}
 
+    def _members(self, role: str) -> list[Member]:
+        return [member for member in self._discovery.members() if member.role == role]
+
     async def _ask_all(self) -> dict[str, Any]:
-        members = [
-            one for one in self._discovery.members() if one.role == "agent" and one.state is not MemberState.LEFT
-        ]
+        members = [member for member in self._members("agent") if member.state is not MemberState.LEFT]
         members.sort(key=lambda member: member.name)
         answers, routers = await asyncio.gather(asyncio.gather(*map(self._ask, members)), self.routers())
+
         nodes = []
         for member, usage in zip(members, answers, strict=True):
-            figures = {} if usage is None else asdict(usage)
-            figures.pop("prefixes", None)
-            figures.pop("tenants", None)
+            counters = {} if usage is None else asdict(usage)
+            counters.pop("prefixes", None)
+            counters.pop("tenants", None)
             is_cache_node = bool(cache_bytes_of(member.meta))
-            nodes.append({"name": member.name, "answers": usage is not None, "cache_node": is_cache_node, **figures})
+            nodes.append({"name": member.name, "answers": usage is not None, "cache_node": is_cache_node, **counters})
+
         answered = [usage for usage in answers if usage is not None]
         return {
             "nodes": nodes,
             "breaks": _breaks([router.breaks for router in routers.values() if router.breaks is not None]),
             "routing": _routing(routers.values()),
-            "prefixes": _together(usage.prefixes for usage in answered),
+            "prefixes": _merged_prefixes(usage.prefixes for usage in answered),
             "tenants": [asdict(row) for row in largest(row for usage in answered for row in usage.tenants)],
         }
 
@@ -119,14 +122,17 @@ class Top:
 
 
 def _breaks(by_router: list[list[_Breaks]]) -> list[dict[str, Any]] | None:
-    """The sums by model and cause, the costliest first. None if no router counts them."""
+    """The routers' prefix breaks, summed by model and cause, the costliest first. None if no router counts them."""
+    if not by_router:
+        return None
+
     sums: dict[tuple[str, str], _Breaks] = {}
     for row in chain.from_iterable(by_router):
         known = sums.setdefault((row.model, row.cause), replace(row, requests=0, lost_tokens=0))
         known.requests += row.requests
         known.lost_tokens += row.lost_tokens
         known.clients = list(dict.fromkeys(known.clients + row.clients))[:CLIENTS_SHOWN_MAX]
-    return [*map(asdict, sorted(sums.values(), key=lambda row: -row.lost_tokens))] if by_router else None
+    return [asdict(row) for row in sorted(sums.values(), key=lambda row: -row.lost_tokens)]
 
 
 def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
@@ -137,19 +143,33 @@ def _routing(routers: Iterable[RouterUsage]) -> dict[str, Any] | None:
         checks.update(router.recent_checks or {})
         warnings |= dict.fromkeys(router.warnings)
 
-    if not (requests := checks.total()):
+    requests = checks.total()
+    if not requests:
         return None
     shares = {f"{outcome}_share": checks[outcome] / requests for outcome in ("blind", "mispredicted", "unreported")}
     return {"requests": requests, **shares, "warnings": list(warnings)}
 
 
-def _together(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:
+def _merged_prefixes(answers: Iterable[list[Prefix]]) -> list[dict[str, Any]]:
     """The prefixes of all nodes, the best ones first."""
-    found: dict[bytes, Prefix] = {}
-    for one in chain.from_iterable(answers):
-        if (known := found.get(one.marks[-1])) is not None:
-            gets, saved_s = known.gets + one.gets, known.saved_prefill_s + one.saved_prefill_s
-            one = replace(one, gets=gets, saved_prefill_s=saved_s, label=known.label or one.label)
-        found[one.marks[-1]] = one
-    best = heapq.nlargest(PREFIXES_SHOWN_MAX, found.values(), key=lambda one: (one.saved_prefill_s, one.gets))
-    return [{"key": one.marks[-1].hex()} | asdict(one) | {"marks": [mark.hex() for mark in one.marks]} for one in best]
+    by_last_key: dict[bytes, Prefix] = {}
+    for prefix in chain.from_iterable(answers):
+        known = by_last_key.get(prefix.marks[-1])
+        if known is not None:
+            prefix = replace(
+                prefix,
+                gets=known.gets + prefix.gets,
+                saved_prefill_s=known.saved_prefill_s + prefix.saved_prefill_s,
+                label=known.label or prefix.label,
+            )
+        by_last_key[prefix.marks[-1]] = prefix
+
+    best = heapq.nlargest(
+        PREFIXES_SHOWN_MAX, by_last_key.values(), key=lambda prefix: (prefix.saved_prefill_s, prefix.gets)
+    )
+    return [_prefix_row(prefix) for prefix in best]
+
+
+def _prefix_row(prefix: Prefix) -> dict[str, Any]:
+    marks = [mark.hex() for mark in prefix.marks]
+    return {"key": marks[-1]} | asdict(prefix) | {"marks": marks}

@@ -1,4 +1,4 @@
-"""What the engines of one node get from the mesh: counters, the last gets, and the prefixes that save most.
+"""The cache usage of one node's engines: counters, the last gets, and the prefixes that save most.
 
 vLLM and `MeshModel` report each *request* once, when its prefill begins. Its prompt tokens are counted by their source,
 its row is listed, and its misses and the time that it saved are counted. The gets that load it count only as chunks.
@@ -38,7 +38,7 @@ Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class GetRecord(msgspec.Struct):
-    """One request, get or lookup, and what it gave."""
+    """One request, get or lookup, and its result."""
 
     kind: str
     engine: int
@@ -58,7 +58,7 @@ class GetRecord(msgspec.Struct):
     label: str = ""
     """The label of the prompt's longest labelled prefix."""
     last_key: bytes = b""
-    """For a request: that of its last whole chunk."""
+    """For a request: the key of its last whole chunk."""
 
     def document(self, now: float, loss: PrefixLoss | None = None) -> dict[str, Any]:
         """The record as JSON. With `loss`, it divides the chunks that nobody has stored into lost and new ones."""
@@ -105,7 +105,7 @@ class NodeUsage(msgspec.Struct):
     local_chunks: int
     fetched_chunks: int
     missed_chunks: dict[str, int]
-    """By reason."""
+    """Missed chunks, by reason."""
     saved_prefill_s: float
     bytes_in: int
     bytes_out: int
@@ -121,10 +121,10 @@ class NodeUsage(msgspec.Struct):
     """Bytes that retention hints protect, by label."""
     requests: int = 0
     prompt_tokens: dict[str, int] = {}
-    """Of these requests, by source. Empty: the node does not count them."""
+    """The prompt tokens of these requests, by source. Empty: the node does not count them."""
     tenants: Annotated[list[TenantUsage], msgspec.Meta(max_length=ROWS_MAX + 1)] = []
     spilled_chunks: int = 0
-    """Taken by cache nodes."""
+    """Chunks that cache nodes have taken over."""
     unspilled_chunks: int = 0
     """Last copies that were evicted before a cache node took them."""
     second_copy_bytes: int = 0
@@ -146,13 +146,14 @@ class Usage:
     def count_get(
         self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, shards: int, rate: float | None
     ) -> None:
-        """A get has ended. `shards`: how many processes of the engine share the prompt. `rate`: its prefill rate."""
+        """Count a get that has ended. `shards`: how many processes of the engine share the prompt. `rate`: its prefill
+        throughput."""
         self._last.append(get)
         self.count_chunks(get.found, get.fetched)
-        self._miss(get.misses)
+        self._count_misses(get.misses)
         if get.found:
             share = wanted.size_bytes / wanted.chunk_bytes / shards
-            self._save(get, keys, wanted, share * _saved_s(get.found * wanted.chunk_tokens, get.took_s, rate))
+            self._count_saving(get, keys, wanted, share * _saved_s(get.found * wanted.chunk_tokens, get.took_s, rate))
 
     def count_chunks(self, found: int, fetched: int) -> None:
         """Count one get, with its local and its fetched chunks."""
@@ -169,35 +170,45 @@ class Usage:
         self._last.append(request)
         if request.kind != "request":
             return
+
         tokens = request.prompt_tokens
         assert tokens is not None
         self._counts.update(("requests", "lookups"))
         self._prompt_tokens.update(tokens)
-        by_model, name = self._tokens_by_model, served_as or request.model
-        by_model[name if name and (name in by_model or len(by_model) < METRICS_MODELS_MAX) else OTHER_MODELS].update(
-            tokens
-        )
-        self._miss(request.misses)
-        if request.found and (loaded := tokens["memory"] + tokens["disk"] + tokens["peer"]):
-            self._save(request, keys, wanted, _saved_s(loaded, request.took_s, rate))
 
-    def _save(self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, saved_s: float) -> None:
-        found = get.found
+        model = served_as or request.model
+        if not model or (model not in self._tokens_by_model and len(self._tokens_by_model) >= METRICS_MODELS_MAX):
+            model = OTHER_MODELS
+        self._tokens_by_model[model].update(tokens)
+
+        self._count_misses(request.misses)
+        if not request.found:
+            return
+        loaded = tokens["memory"] + tokens["disk"] + tokens["peer"]
+        if loaded:
+            self._count_saving(request, keys, wanted, _saved_s(loaded, request.took_s, rate))
+
+    def _count_saving(self, get: GetRecord, keys: Sequence[bytes], wanted: FetchRequest, saved_s: float) -> None:
+        """Credit the saved prefill time to this node, and to the prefix that was found."""
         self._saved_s += saved_s
+
+        found = get.found
         prefix = self._prefixes.get(keys[found - 1])
         if prefix is None:
             if len(self._prefixes) >= 2 * PREFIXES_REMEMBERED_MAX:
-                self._prefixes = {one.marks[-1]: one for one in self.prefixes(PREFIXES_REMEMBERED_MAX)}
+                self._prefixes = {kept.marks[-1]: kept for kept in self.prefixes(PREFIXES_REMEMBERED_MAX)}
             marks = [bytes(keys[-(-found * part // PREFIX_MARKS) - 1]) for part in range(1, PREFIX_MARKS + 1)]
-            prefix = self._prefixes[marks[-1]] = Prefix(marks, get.model, wanted.space_id.hex(), found)
+            prefix = Prefix(marks, get.model, wanted.space_id.hex(), found)
+            self._prefixes[marks[-1]] = prefix
+
         prefix.gets += 1
         prefix.saved_prefill_s += saved_s
 
     def count_lookup(self, lookup: GetRecord) -> None:
-        """A lookup has ended, and the engine will get no more chunks than it found."""
+        """Count a lookup after which the engine will get only the chunks that it found."""
         self._last.append(lookup)
         self._counts["lookups"] += 1
-        self._miss(lookup.misses)
+        self._count_misses(lookup.misses)
 
     def stats(self) -> dict[str, Any]:
         """The counters."""
@@ -216,9 +227,9 @@ class Usage:
 
     def prefixes(self, count: int) -> list[Prefix]:
         """The prefixes that saved most."""
-        return heapq.nlargest(count, self._prefixes.values(), key=lambda one: (one.saved_prefill_s, one.gets))
+        return heapq.nlargest(count, self._prefixes.values(), key=lambda prefix: (prefix.saved_prefill_s, prefix.gets))
 
-    def _miss(self, misses: Sequence[Miss]) -> None:
+    def _count_misses(self, misses: Sequence[Miss]) -> None:
         for miss in misses:
             self._missed[miss.reason] += miss.chunks
 
