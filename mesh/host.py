@@ -1,4 +1,4 @@
-"""`kvmesh.node.host`, for programs written for 0.1.0, where it was this module."""
+"""Re-exports `kvmesh.node.host` under the name that it had in release 0.1.0."""
 
 from kvmesh.node.host import Gpu, HostFacts, host_facts
 

@@ -1,4 +1,4 @@
-"""Bounds that several modules share. A bound of one module stands in that module."""
+"""Bounds that several modules share. A bound that only one module uses is defined there."""
 
 from typing import Final
 
@@ -7,38 +7,39 @@ from kvmesh.transport.limits import GIB
 AGENT_PROTOCOL_VERSION_MIN: Final = 11
 """Clients and agents from this version on work with each other, in the lower one of their versions."""
 AGENT_PROTOCOL_VERSION: Final = 16
-"""Of the messages between a client and its agent, over the unix socket."""
+"""The version of the messages between a client and its agent, over the unix socket."""
 CHUNK_TOKENS_DEFAULT: Final = 256
 EXTENT_ALIGNMENT_BYTES: Final = 4096
 """A page. So an extent can be registered with a NIC, read with O_DIRECT, and given back to the kernel alone."""
 ARENA_BYTES_DEFAULT: Final = 4 * GIB
 AGENT_HELLO_TIMEOUT_S: Final = 5.0
 CLIENT_CONNECTIONS_MAX: Final = 32
-"""Connections that one client opens. So many calls can wait at once; a further call waits for a free connection."""
+"""The most connections that one client opens. That many calls can wait at once; a further call waits for a free
+connection."""
 CLIENT_REPLY_GRACE_S: Final = 5.0
-"""How long after its own deadline a client waits for the agent's answer before it closes the connection."""
+"""How long after its own deadline a client waits for the agent's reply before it closes the connection."""
 GET_DEADLINE_DEFAULT_S: Final = 0.5
 ENGINE_DEADLINE_MIN_S: Final = 0.05
 """The shortest deadline that an engine derives. With less, a busy scheduler alone would turn a hit into a miss."""
 ENGINE_STALL_S_MAX: Final = 30.0
 """How long an engine waits at most for a load that makes no progress."""
 SESSION_SPACES_MAX: Final = 256
-"""Namespaces that are open on one connection. For a further one, client and agent both forget the oldest."""
+"""The most namespaces that are open on one connection. Beyond that, client and agent both forget the oldest."""
 LEASE_S_DEFAULT: Final = 30.0
 """How long a client's leases last without being renewed. A client that runs renews them in time."""
 LEASE_S_MIN: Final = 0.05
 LEASE_S_MAX: Final = 3600.0
 RENEWALS_PER_MESSAGE_MAX: Final = 65_536
-"""Gets whose leases one message renews."""
+"""The most gets whose leases one message renews."""
 PREFETCH_DEADLINE_DEFAULT_S: Final = 10.0
 PREFILL_TOKENS_MIN_DEFAULT: Final = 512
 """A router sends a prompt through a prefill engine if more of its tokens are cached nowhere. Fewer stall the streams of
 a decode engine for less than a handover takes."""
 BODY_MEMORY_BYTES_DEFAULT: Final = 512 << 20
-"""The request bodies that a router holds at once."""
+"""The total size of the request bodies that a router holds at once."""
 
 METRICS_MODELS_MAX: Final = 32
-"""Models that have metrics of their own. Further ones count as `OTHER_MODELS`."""
+"""The most models that have metrics of their own. Further ones count as `OTHER_MODELS`."""
 OTHER_MODELS: Final = "other"
 STALL_TIMEOUT_S_DEFAULT: Final = 120.0
 """How long a router keeps the streams of an engine that has stalled. Compiling a kernel stalls an engine, too."""

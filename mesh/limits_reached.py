@@ -1,4 +1,4 @@
-"""Counts and logs the limits that this process has reached, so that none costs cache hits in silence.
+"""Counts and logs the limits that this process has reached, so that none silently costs cache hits.
 
 docs/sizing.md has the same names, each with its symptom and remedy. Any thread may call this.
 """

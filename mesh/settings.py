@@ -1,7 +1,7 @@
 """The settings of all long-running commands, as frozen values with their defaults and checks.
 
-`kvmesh.cli` reads them from flags, ``KVMESH_*`` variables and TOML files. This module opens no file and no socket, and
-imports little more than the standard library: ``kvmesh --help`` must stay quick.
+`kvmesh.cli` reads them from flags, ``KVMESH_*`` environment variables and TOML files. This module opens no file and no
+socket, and imports little more than the standard library: ``kvmesh --help`` must stay quick.
 """
 
 from __future__ import annotations
@@ -35,21 +35,21 @@ MESH_PORT_DEFAULT = 7950
 GOSSIP_PORT_DEFAULT = 7951
 HTTP_PORT_DEFAULT = 7952
 ROUTER_PORT_DEFAULT = 8000
-"""The same as vLLM's, so that clients of an engine can use the router without a change."""
+"""vLLM's default port, so that clients of an engine can use the router without a change."""
 NAME = r"[A-Za-z0-9][A-Za-z0-9._-]*"
 OWN_PORT = "the listening port"
 MEMBERSHIPS = ("gossip", "static")
 PROFILES = ("lan", "wan", "local", "memberlist-lan")
 """The names in `kvmesh.discovery.gossip.swim.profile`, which is not imported here."""
 TRANSPORTS = ("shm", "nixl", "zmq")
-"""What can move chunks between two agents, in the order of preference. The last one always works."""
+"""The backends that can move chunks between two agents, in the order of preference. The last one always works."""
 BULK = ("sealed", "clear")
 DISK_WRITES = ("asked", "all")
 QUOTA_GROUPS = ("tenant", "salt")
 CONTROLLER_MAP_ENTRIES = 10 * MAP_ENTRIES_MAX
 LOG_LEVELS = ("debug", "info", "warning", "error")
 SOCKET_PATH_BYTES_MAX = 107
-"""The size of the kernel's ``sockaddr_un``. With a longer path, bind fails with a message that says nothing."""
+"""The size of the kernel's ``sockaddr_un``. With a longer path, bind fails with an unhelpful message."""
 SIZE_UNITS = {"": 1, "B": 1, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30, "TIB": 1 << 40,
               "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}  # fmt: skip
 SIZE_UNITS |= {unit.removesuffix("B"): size for unit, size in SIZE_UNITS.items()}  # 64Gi and 64G, as in Kubernetes
@@ -62,17 +62,22 @@ def install_command(extra: str) -> str:
 
 def socket_default() -> Path:
     """The default path of the local agent's socket, in a directory that only this user can enter."""
-    if given := os.environ.get("KVMESH_SOCKET"):
+    given = os.environ.get("KVMESH_SOCKET")
+    if given:
         return Path(given)
-    if runtime := os.environ.get("XDG_RUNTIME_DIR"):
+
+    runtime = os.environ.get("XDG_RUNTIME_DIR")
+    if runtime:
         return Path(runtime) / "kvmesh" / "agent.sock"
     return Path("/tmp") / f"kvmesh-{os.getuid()}" / "agent.sock"  # noqa: S108 - the agent makes it 0700 and checks its owner
 
 
 def state_dir_default() -> Path:
     """The default folder for what processes need to know after a crash."""
-    if state := os.environ.get("XDG_STATE_HOME"):
+    state = os.environ.get("XDG_STATE_HOME")
+    if state:
         return Path(state) / "kvmesh"
+
     try:
         home = Path.home()
     except RuntimeError:
@@ -85,7 +90,9 @@ def state_dir_default() -> Path:
 def transports_default() -> tuple[str, ...]:
     """The default of ``--transports``: with NIXL only if an RDMA card is usable. Over plain TCP it is slower than zmq,
     and UCX does not check keys there."""
-    return TRANSPORTS if has_rdma() else tuple(name for name in TRANSPORTS if name != "nixl")
+    if has_rdma():
+        return TRANSPORTS
+    return tuple(name for name in TRANSPORTS if name != "nixl")
 
 
 def name_default() -> str:
@@ -100,11 +107,14 @@ def name_of_host(host: str) -> str:
     room = NAME_BYTES_MAX - len("-controller")
     if re.fullmatch(NAME, host) and len(host) <= room:
         return host
+    if not host:
+        return "node"
+
     from hashlib import blake2b  # imported here because `kvmesh --help` does not need it
 
     digits = blake2b(host.encode(errors="surrogateescape"), digest_size=4).hexdigest()
     kept = re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("-._")[: room - len(digits) - 1]
-    return f"{kept or 'node'}-{digits}" if host else "node"
+    return f"{kept or 'node'}-{digits}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +152,7 @@ class NodeSettings:
     """HTTP is also served on 127.0.0.1, with the same token."""
     state_dir: Path = field(default_factory=state_dir_default)
     map_entries: int = MAP_ENTRIES_MAX
-    """Chunks of other nodes in this node's map. Each takes 44 to 130 bytes of memory."""
+    """Chunks of other nodes in this node's cluster index. Each takes 44 to 130 bytes of memory."""
 
     @property
     def members_file(self) -> Path:
@@ -172,13 +182,14 @@ class NodeSettings:
             raise SettingsError(
                 f"--name {self.name!r}: use letters, digits, '.', '_' and '-', at most {NAME_BYTES_MAX} of them"
             )
+
         if _ip(self.bind) is not None:  # an interface's name is resolved later
             self.check_bind(self.bind)
         parse_port(str(self.mesh_port))
+        example_port = MESH_PORT_DEFAULT if self.membership == "static" else GOSSIP_PORT_DEFAULT
         for address in self.join:
-            parse_address(
-                address, flag="--join", port=MESH_PORT_DEFAULT if self.membership == "static" else GOSSIP_PORT_DEFAULT
-            )
+            parse_address(address, flag="--join", port=example_port)
+
         _one_of("--log-level", self.log_level, LOG_LEVELS)
         _one_of("--membership", self.membership, MEMBERSHIPS)
         parse_port(str(self.gossip_port), flag="--gossip-port")
@@ -187,6 +198,7 @@ class NodeSettings:
         if self.advertise:
             parse_advertise(self.advertise)
         parse_port(str(self.advertise_mesh_port), flag="--advertise-mesh-port", zero=OWN_PORT)
+
         _one_of("--profile", self.profile, PROFILES)
         _one_of("--bulk", self.bulk, BULK)
         if self.bulk == "clear" and self.key_file is None:
@@ -195,6 +207,7 @@ class NodeSettings:
             raise SettingsError(f"--label: use at most {LABEL_BYTES_MAX} bytes")
         if self.map_entries < 1:
             raise SettingsError(f"--map-entries {self.map_entries}: use 1 or more")
+
         if self.membership == "static":
             # --gossip-port and --profile have defaults, so it is unknown here whether they were given.
             for flag, given in (("--label", self.label), ("--advertise", self.advertise)):
@@ -211,31 +224,32 @@ class AgentSettings(NodeSettings):
     socket_group: str = ""
     """A group, by name or number, whose members may use the agent. Empty: only the agent's own user and root."""
     transports: tuple[str, ...] = field(default_factory=transports_default)
-    """What may move chunks between this agent and its peers, the best first. zmq is always the last."""
+    """The backends that may move chunks between this agent and its peers, the best first. zmq is always the last."""
     engine_events: tuple[str, ...] = ()
-    """Where engines publish their cache events: ``URL``, or ``URL,URL`` with the one that repeats lost messages."""
+    """Where engines publish their cache events: ``URL``, or ``URL,URL`` with the endpoint that replays lost
+    messages."""
     engine_space: Path | None = None
     """The namespace of these engines, as JSON. None: they report it through the connector."""
     engines: tuple[str, ...] = ()
     """The URLs of the engines that use this agent, for routers."""
     keep_share: float = 0.5
-    """The part of the memory that chunks may take that are kept for a time."""
+    """The largest fraction of the cache that retention hints may protect from eviction."""
     disks: tuple[str, ...] = ()
     """Folders for chunks, ``PATH:SIZE`` each."""
     disk_write: str = "asked"
-    """Which chunks are written there."""
+    """Which chunks are written to the disks."""
     shutdown_s: float = 20.0
-    """How long an agent that ends may write chunks of its memory to disk, or without one hand them to peers."""
+    """How long an agent that shuts down may write chunks of its memory to disk, or without one hand them to peers."""
     huge_pages: bool = False
     """Whether the arena is allocated from the host's pool of huge pages."""
     nixl: NixlSettings = NIXL_DEFAULTS
     is_cache_node: bool = False
-    """It has no engine, and takes what other agents are about to evict."""
+    """The agent has no engine, and takes what other agents are about to evict."""
     quotas: tuple[str, ...] = field(default=(), repr=False)
-    """Checked by `kvmesh.keys.quotas.parse_quotas`. They may contain salts."""
+    """The values of ``--quota``, which `kvmesh.keys.quotas.parse_quotas` checks. They may contain salts."""
     quota_by: str = QUOTA_GROUPS[0]
     has_ephemeral_disks: bool = False
-    """Its disks go away with its host, so it drains to its peers when it stops."""
+    """The agent's disks go away with its host, so it drains to its peers when it stops."""
 
     def __post_init__(self) -> None:
         # Not super(): a slotted dataclass is a second class, with which the zero-argument form does not work.
@@ -243,12 +257,14 @@ class AgentSettings(NodeSettings):
         if self.memory_bytes < EXTENT_ALIGNMENT_BYTES:
             raise SettingsError(f"--memory {self.memory_bytes}: too small to hold a chunk; write for example 4GiB")
         check_socket_path(self.socket)
+
         for urls in self.engine_events:
             parse_engine_events(urls)
         if self.engine_space is not None and not self.engine_events:
             raise SettingsError("--engine-space is for engines that publish KV events: give --engine-events, too")
         for url in self.engines:
             parse_url(url, flag="--engine")  # the agent does the same, since settings do not change
+
         if not 0 <= self.keep_share <= 1:
             raise SettingsError(f"--keep-share {self.keep_share:g}: use a fraction from 0 to 1")
         paths = [parse_disk(disk)[0] for disk in self.disks]
@@ -256,9 +272,11 @@ class AgentSettings(NodeSettings):
             raise SettingsError("--disk names a directory twice: give each device once, with its whole size")
         if self.is_cache_node and (self.engines or self.engine_events):
             raise SettingsError("--cache-node is for a host without engines: drop it, or --engine and --engine-events")
+
         _one_of("--quota-by", self.quota_by, QUOTA_GROUPS)
         _one_of("--disk-write", self.disk_write, DISK_WRITES)
         _check_shutdown(self.shutdown_s)
+
         for name in self.transports:
             _one_of("--transports", name, TRANSPORTS)
         if len(set(self.transports)) != len(self.transports) or self.transports[-1:] != TRANSPORTS[-1:]:
@@ -289,11 +307,11 @@ class RouterSettings(NodeSettings):
     gateway_tls: bool = False
     """Whether this port uses TLS."""
     shutdown_s: float = 20.0
-    """How long answers may go on after a signal to end."""
+    """How long responses may continue after a signal to shut down."""
     prefill_tokens: int = PREFILL_TOKENS_MIN_DEFAULT
     """A request goes through a prefill engine if it has more uncached tokens than this."""
     body_memory_bytes: int = BODY_MEMORY_BYTES_DEFAULT
-    """Of all request bodies that wait for their response."""
+    """The memory for all request bodies that wait for their response."""
     control_all: bool = False
     """Requests to sleep, wake or reset go to all engines, unless they name one."""
     access_log: bool = False
@@ -301,7 +319,7 @@ class RouterSettings(NodeSettings):
     analyses_breaks: bool = True
     sort_tools: bool = False
     stall_timeout_s: float = STALL_TIMEOUT_S_DEFAULT
-    """After so long, the streams of an engine that has stalled are ended."""
+    """After this long, the streams of an engine that has stalled are ended."""
 
     def __post_init__(self) -> None:
         NodeSettings.__post_init__(self)
@@ -348,6 +366,7 @@ def parse_url(text: str, *, flag: str) -> str:
         is_url = is_url and url.port != 0 and bool((url.hostname or "").encode("idna"))
     except ValueError:  # a port or a name that is not possible
         is_url = False
+
     if not is_url:
         raise SettingsError(f"{flag} {text!r} is not the URL of an engine: write for example http://127.0.0.1:8001")
     return text.rstrip("/").removesuffix("/v1").rstrip("/")
@@ -360,6 +379,7 @@ def parse_disk(text: str) -> tuple[Path, int]:
         raise SettingsError(f"--disk {text!r}: give --disk once for each directory")
     if not path:
         raise SettingsError(f"--disk {text!r}: write PATH:SIZE, for example /mnt/nvme:800GiB")
+
     size_bytes = parse_size(size, flag="--disk")
     if size_bytes < EXTENT_ALIGNMENT_BYTES:
         raise SettingsError(f"--disk {text!r}: too small to hold a chunk; write for example {path}:800GiB")
@@ -393,7 +413,9 @@ def parse_http_port(text: str | None) -> int | Literal["off"] | None:
     """The value of ``--http-port``; None if it was not given."""
     if text is None:
         return None
-    return "off" if text == "off" else parse_port(text, flag="--http-port", zero="any free one; off for none")
+    if text == "off":
+        return "off"
+    return parse_port(text, flag="--http-port", zero="any free one; off for none")
 
 
 def parse_transports(text: str) -> tuple[str, ...]:
@@ -408,7 +430,12 @@ def parse_advertise(text: str) -> tuple[str, int | None]:
     """(IP address, port or None) from ``IP``, ``IP:PORT``, ``[IPv6]`` or ``[IPv6]:PORT``. Gossip sends addresses, so a
     name is not possible."""
     match = re.fullmatch(r"(?:\[([^\[\]]+)\]|([^\[\]:]+))(?::(\d{1,5}))?", text)
-    host, port = (match[1] or match[2], match[3]) if match else (text, None)
+    host = text
+    port = None
+    if match:
+        host = match[1] or match[2]
+        port = match[3]
+
     address = _ip(host)
     if address is None or address.is_unspecified or (port is not None and not 0 < int(port) <= 65535):
         raise SettingsError(f"--advertise {text!r} is not an address: write IP or IP:PORT, for example 10.0.0.5:7951")
@@ -416,10 +443,14 @@ def parse_advertise(text: str) -> tuple[str, int | None]:
 
 
 def parse_engine_events(text: str) -> tuple[str, str]:
-    """(where an engine publishes its events, where it repeats them or "") from ``URL`` or ``URL,URL``."""
+    """(where an engine publishes its events, where it replays them or "") from ``URL`` or ``URL,URL``."""
     url, _, replay = map(str.strip, text.partition(","))
-    for one in (url, replay) if "," in text else (url,):
-        match = re.fullmatch(r"ipc://.+|tcp://(?:\[[0-9A-Fa-f:.%]+\]|[^\[\]:/;*\s]+):(\d{1,5})", one)
+    endpoints = [url]
+    if "," in text:
+        endpoints.append(replay)
+
+    for endpoint in endpoints:
+        match = re.fullmatch(r"ipc://.+|tcp://(?:\[[0-9A-Fa-f:.%]+\]|[^\[\]:/;*\s]+):(\d{1,5})", endpoint)
         if not match or (match[1] and not 0 < int(match[1]) <= 65535):
             raise SettingsError(
                 f"--engine-events {text!r}: give the engine's KV events endpoint, such as tcp://127.0.0.1:5557, and "

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 async def in_turns(items: Sequence[T], size: int) -> AsyncIterator[Sequence[T]]:
-    """`items` in slices of `size`, each in a turn of its own."""
+    """Yield `items` in slices of `size`, and let the event loop run between them."""
     for start in range(0, len(items), size):
         if start:
             await asyncio.sleep(0)

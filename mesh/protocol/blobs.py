@@ -13,13 +13,15 @@ def pack_keys(keys: Sequence[bytes]) -> bytes:
     """Keys as one blob. Raises `CallerError` if they are not keys, or too many."""
     if len(keys) > CHAIN_CHUNKS_MAX:
         raise CallerError(f"{len(keys)} chunk keys are too many: pass at most {CHAIN_CHUNKS_MAX}")
+
     try:
         blob = b"".join(keys)
-    except TypeError:
-        blob, keys = b"x", ()  # no bytes: refused below
-    if len(blob) != KEY_BYTES * len(keys) or max(map(len, keys), default=KEY_BYTES) > KEY_BYTES:
-        raise CallerError(f"a chunk key has {KEY_BYTES} bytes: pass what Namespace.chain returned")
-    return blob
+    except TypeError:  # the keys are not bytes
+        pass
+    else:
+        if len(blob) == KEY_BYTES * len(keys) and max(map(len, keys), default=KEY_BYTES) <= KEY_BYTES:
+            return blob
+    raise CallerError(f"a chunk key has {KEY_BYTES} bytes: pass what Namespace.chain returned")
 
 
 def check_keys(blob: bytes) -> None:

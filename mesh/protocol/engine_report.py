@@ -1,4 +1,4 @@
-"""What an engine tells routers of its load and health.
+"""An engine's report of its load and health, for routers.
 
 Its agent passes the report on as the JSON that it got. So a new field needs only the engine that fills it and the
 router code that reads it, and works through older agents. Every field has a default that means "unknown".
@@ -30,9 +30,9 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     slots: Count = 0
     """Requests that can run at once."""
     blocks: Count = 0
-    """The size of its KV cache."""
+    """The size of the engine's KV cache, in blocks."""
     free_blocks: Count = 0
-    """Those that no open request uses."""
+    """Blocks that no open request uses."""
     block_tokens: Count = 0
     """Prompt tokens for each block; 0 if a prompt's blocks do not follow from its length, as in hybrid models."""
     oldest_wait_s: Seconds = 0.0
@@ -43,9 +43,9 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     measured_tokens: Count | None = None
     """The tokens of all prefills that were timed."""
     measured_age_s: Seconds = 0.0
-    """The time since the last of them."""
+    """The time since the last timed prefill."""
     is_leaving: bool = False
-    """It finishes its open requests, and refuses new ones."""
+    """The engine finishes its open requests, and refuses new ones."""
     rank: Annotated[int, msgspec.Meta(ge=0, lt=4096)] = 0
     """The value of ``X-data-parallel-rank`` that selects it among the ranks behind its URL."""
     tag_header: str = ""
@@ -61,7 +61,7 @@ class EngineReport(msgspec.Struct, frozen=True, omit_defaults=True):
     step_tokens: Count = 0
     """The most tokens that a step computes."""
     prefill_slice_tokens: Count = 0
-    """The most of them that one prompt gets while other requests are open; 0: all."""
+    """The most tokens of a step that one prompt gets while other requests are open; 0: all."""
 
     @property
     def rate_weight(self) -> float:

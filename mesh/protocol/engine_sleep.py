@@ -1,4 +1,4 @@
-"""How engines say over HTTP that they sleep or are paused. No I/O."""
+"""How engines report over HTTP that they are asleep or paused. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ SLEEP_PATHS: Final = ("/is_sleeping", "/is_paused", "/ready")
 
 
 def says_asleep(path: str, status: int, answer: bytes) -> bool | None:
-    """What the answer from one of `SLEEP_PATHS` means. None: the engine does not have the path."""
+    """Whether the response from one of `SLEEP_PATHS` means asleep. None: the engine does not have the path."""
     if path == "/ready":
-        return status == 503 if status in (200, 503) and not answer else None
-    return b"true" in answer if status == 200 and path[1:].encode() in answer else None
+        if status not in (200, 503) or answer:
+            return None
+        return status == 503
+
+    if status != 200 or path[1:].encode() not in answer:
+        return None
+    return b"true" in answer

@@ -16,7 +16,7 @@ LENGTH = struct.Struct("<I")
 
 
 def framed(body: bytes) -> bytes:
-    """`body` behind its length. Raises `CallerError` if it is too large."""
+    """The frame of `body`: its length, then the body. Raises `CallerError` if it is too large."""
     if len(body) > AGENT_FRAME_BYTES_MAX:
         raise CallerError(f"a request of {len(body)} bytes is too large: request fewer chunks at once")
     return LENGTH.pack(len(body)) + body
@@ -29,12 +29,13 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The bodies that are complete with `data`."""
+        """Add `data` to the stream, and yield the bodies of the frames that it completes."""
         body = data[LENGTH.size :]
         whole = not self._buffer and data[: LENGTH.size] == LENGTH.pack(len(body))
         if whole and len(body) <= AGENT_FRAME_BYTES_MAX:
             yield body  # exactly one frame, as nearly always: nothing to keep
             return
+
         self._buffer += data
         while len(self._buffer) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._buffer)

@@ -21,7 +21,7 @@ CHAINS_MAX: Final = 256
 PREFILL_WAIT_S_MAX: Final = 1200.0
 """A prefill may have to wait for that of a million tokens."""
 PREFILL_WAIT_S_SAFE: Final = 60.0
-"""What a decode engine accepts that reports no `EngineReport.handover_wait_s_max`."""
+"""The longest wait that a decode engine accepts if it reports no `EngineReport.handover_wait_s_max`."""
 
 Role = Literal["prefill", "decode", "both"]
 ROLES: Final = get_args(Role)
@@ -33,15 +33,15 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Chain(msgspec.Struct, frozen=True, array_like=True):
-    """The chunks of one worker and form of layers."""
+    """The chunks of one worker and layer type."""
 
     space: Annotated[str, msgspec.Meta(max_length=16)]
     """A hash of the namespace."""
     node: _Node
     saving: _Count
-    """Up to so many chunks from the front were still being saved. Others are there already, or never."""
+    """Chunks within a prefix of this length were still being saved. Later ones are stored already, or never will be."""
     tail: _Count = 0
-    """The same for the short chunks of the tail."""
+    """Like `saving`, for the short chunks of the tail."""
 
 
 class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -60,12 +60,12 @@ class Handover(msgspec.Struct, frozen=True, omit_defaults=True):
     none."""
 
     def params(self) -> dict[str, Any]:
-        """For a decode engine."""
+        """The ``kv_transfer_params`` for the decode engine."""
         return {"do_remote_prefill": True, "do_remote_decode": False, FIELD: msgspec.to_builtins(self)}
 
 
 def new_handover_id() -> str:
-    """Random, so that no client can end the handover of another."""
+    """A random id, so that no client can end the handover of another."""
     return secrets.token_hex(ID_CHARS_MAX // 2)
 
 

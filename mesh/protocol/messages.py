@@ -45,23 +45,25 @@ from kvmesh.transport.errors import (
 from kvmesh.transport.limits import DEADLINE_MAX_S, KEY_BYTES
 
 LABELS_VERSION: Final = 12
-"""Has added the `label` of `ReserveRequest` and `RequestReport`."""
+"""The version that added the `label` of `ReserveRequest` and `RequestReport`."""
 SIGNALS_VERSION: Final = 12
-"""Has added the queries `EndHandoverQuery` and `SignalsQuery`."""
+"""The version that added the queries `EndHandoverQuery` and `SignalsQuery`."""
 SETS_VERSION: Final = 13
-"""Has added `Hello.process`, `LookupRequest.shards`, the last two fields of `LoadReport`, and `ModelSpacesQuery`."""
+"""The version that added `Hello.process`, `LookupRequest.shards`, the last two fields of `LoadReport`, and
+`ModelSpacesQuery`."""
 PROMPTS_VERSION: Final = 14
-"""Has added `PromptReport`."""
+"""The version that added `PromptReport`."""
 STREAMS_VERSION: Final = 15
-"""Has added `stall_s` to gets and prefetches, the last two fields of `GetRequest`, and `RequestReport.is_continued`."""
+"""The version that added `stall_s` to gets and prefetches, the last two fields of `GetRequest`, and
+`RequestReport.is_continued`."""
 REGISTERED_VERSION: Final = 16
-"""Has added `RegisteredReport`."""
+"""The version that added `RegisteredReport`."""
 URL_LENGTH_MAX: Final = 2048
 LABEL_CHARS_MAX: Final = 100
 ERROR_CHARS_MAX: Final = 500
 KEEP_S_MAX: Final = 366 * 86_400.0
 SERVED_MODELS_MAX: Final = 64
-"""Models and adapters that one engine reports."""
+"""The most models and LoRA adapters that one engine reports."""
 
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -128,7 +130,7 @@ class ScratchRequest(Message, frozen=True, tag="scratch"):
 
 
 class FallbackReport(Message, frozen=True, tag="fallback"):
-    """The client's process copies to and from its GPU as pageable, because of this error. No reply."""
+    """The client's process has fallen back to pageable GPU copies, because of this error. No reply."""
 
     error: Annotated[str, msgspec.Meta(max_length=ERROR_CHARS_MAX)]
 
@@ -141,7 +143,7 @@ class RegisteredReport(Message, frozen=True, tag="registered"):
 
 
 class GetRequest(Message, frozen=True, tag="get"):
-    """Lease the chunks of a chain from the front, fetching what peers hold; answered by `GetProgress`, the last one
+    """Lease the cached prefix of a chain, fetching what peers hold; answered by `GetProgress`, the last one
     final."""
 
     space_id: bytes
@@ -150,27 +152,28 @@ class GetRequest(Message, frozen=True, tag="get"):
     lease_s: float
     """How long the leases last unless they are renewed."""
     prefill_tokens_per_s: float | None = None
-    """How fast the engine computes. Chunks that would take longer to fetch than to compute are not fetched."""
+    """The engine's prefill throughput. Chunks that would take longer to fetch than to compute are not fetched."""
     part: tuple[Count, Count, Count, Count] | None = None
     """Only this slice of each chunk: offset, run, stride (bytes), number of runs."""
     is_reported: bool = False
     """A `RequestReport` follows, which is listed and counted in its place."""
     stall_s: StallSeconds | None = None
-    """End after so long without progress. Until then there is a report at least this often, if only an empty one."""
+    """End the get after this long without progress. Until then there is a report at least this often, if only an empty
+    one."""
     parent: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES)] = b""
     is_transient: bool = False
     """See `Mesh.get`."""
 
 
 class WatchRequest(Message, frozen=True, tag="watch"):
-    """The client waits for the next chunk of the get `get`. So report all that lands, and not only the first chunks and
-    the end. No reply of its own."""
+    """The client waits for the next chunk of the get `get`. So report each chunk that arrives, and not only the first
+    chunks and the end. No reply of its own."""
 
     get: int
 
 
 class StopGetRequest(Message, frozen=True, tag="stop_get"):
-    """The client wants nothing more of the get `get`. It keeps the leases of the first `known` chunks, and knows of no
+    """End the get `get` early. The client keeps the leases of the first `known` chunks, and knows of no
     others. No reply."""
 
     get: int
@@ -216,7 +219,7 @@ class LookupRequest(Message, frozen=True, tag="lookup"):
     prefill_tokens_per_s: float | None = None
     part: tuple[Count, Count, Count, Count] | None = None
     decides: bool = False
-    """The client will get no more than this gives, so the missing chunks count as missed."""
+    """The client will get only the chunks that this lookup finds, so the missing chunks count as missed."""
     each: bool = False
     """Reply for each chunk separately, too."""
     node: str = ""
@@ -226,20 +229,20 @@ class LookupRequest(Message, frozen=True, tag="lookup"):
 
 
 class PinRequest(Message, frozen=True, tag="pin"):
-    """Keep chunks from eviction, or no longer; answered by `CountReply`."""
+    """Pin chunks against eviction, or unpin them; answered by `CountReply`."""
 
     keys: bytes
     pinned: bool
 
 
 class KeepRequest(Message, frozen=True, tag="keep"):
-    """Keep a chain from eviction for a time, or give it a label; answered by `CountReply`."""
+    """Set a retention hint or a label on a chain; answered by `CountReply`."""
 
     keys: bytes
     keep_s: Annotated[float, msgspec.Meta(ge=0, le=KEEP_S_MAX)] | None
-    """0: nobody will ask for it again, so it is evicted first. None: no change."""
+    """0: the chain will not be requested again, so it is evicted first. None: no change."""
     until_used: bool = False
-    """The next get of a chunk ends it, too."""
+    """The next get of a chunk also ends that chunk's retention."""
     label: Label = ""
 
 
@@ -250,21 +253,20 @@ class DeleteRequest(Message, frozen=True, tag="delete"):
 
 
 class LoadReport(Message, frozen=True, tag="load"):
-    """How busy the engine is that sends this: the tokens that it has yet to compute, of running and waiting prompts. No
-    reply."""
+    """The sending engine's load: the tokens that it has yet to prefill, in running and waiting requests. No reply."""
 
     queue_tokens: Count
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
     serves: Annotated[dict[str, bytes], msgspec.Meta(max_length=SERVED_MODELS_MAX)] = {}
-    """The namespaces of the models that it serves, as JSON, by the models' names in requests."""
+    """The namespaces of the models that the engine serves, as JSON, by the models' names in requests."""
     url: Annotated[str, msgspec.Meta(max_length=URL_LENGTH_MAX)] = ""
-    """Where it takes requests. Empty: the agent's settings say it."""
+    """The engine's URL. Empty: the agent's ``--engine`` gives it."""
     open_requests: Count = 0
     serves_all: bool = False
     role: Role = "both"
     namespaces: NamespaceSet | None = None
     report: Annotated[bytes, msgspec.Meta(max_length=REPORT_BYTES_MAX)] = b""
-    """An `EngineReport` as JSON. Older agents have only the figures above."""
+    """An `EngineReport` as JSON. Older agents read only the fields above."""
 
 
 class RequestReport(Message, frozen=True, tag="request"):
@@ -284,7 +286,7 @@ class RequestReport(Message, frozen=True, tag="request"):
     is_handover: bool = False
     label: Label = ""
     is_continued: bool = False
-    """This only has further chains of a request, for which its report had no room."""
+    """This message only carries further chains, which did not fit into the request's first report."""
 
 
 class PromptReport(Message, frozen=True, tag="prompt"):
@@ -310,7 +312,7 @@ class Welcome(Message, frozen=True, tag="welcome"):
     """The connection is open. The arena's file descriptor comes with this frame."""
 
     version: int
-    """That of the connection."""
+    """The protocol version that the connection speaks."""
     node: str
     epoch: int
     arena_bytes: int
@@ -339,12 +341,12 @@ class CountReply(Message, frozen=True, tag="counted"):
 
 
 class LookupReply(Message, frozen=True, tag="found"):
-    """How many chunks of a chain, from the front, are here, and how many a get would probably give."""
+    """The length in chunks of a chain's prefix on this node, and of the prefix that a get would probably return."""
 
     local: int
     chunks: int
     fetch_s: list[float] = []
-    """For each chunk, what it adds to a fetch; infinite if no node has it. Only if the request says `each`."""
+    """For each chunk, the time that it adds to a fetch; infinite if no node has it. Only if the request says `each`."""
 
 
 class GetProgress(Message, frozen=True, tag="progress"):
@@ -365,8 +367,8 @@ class GetProgress(Message, frozen=True, tag="progress"):
 
 
 class RenewReply(Message, frozen=True, tag="renewed"):
-    """For each get of a `RenewLeasesRequest`: whether its leases go on. False: they are over, and the chunks may be
-    gone."""
+    """For each get of a `RenewLeasesRequest`: whether its leases continue. False: they have expired, and the chunks may
+    be gone."""
 
     lasting: list[bool]
 
@@ -462,9 +464,10 @@ def frame(message: Message) -> bytes:
 
 
 def request_frame(request: Message, version: int = AGENT_PROTOCOL_VERSION) -> bytes:
-    """The same for a client, on a connection of `version`. Raises `CallerError` for what the agent would not take."""
+    """A client's request as one frame of protocol `version`. Raises `CallerError` if the agent would reject it."""
     data = frame(request)
     check_fields(request, memoryview(data)[LENGTH.size :], _requests)
+
     for since, field in _ADDED.get(type(request), ()):
         if version < since:
             known = msgspec.structs.astuple(request)[: request.__struct_fields__.index(field)]
@@ -489,13 +492,15 @@ class OpenSpaces(dict[bytes, Namespace]):
     this list, and by this one rule both lists are always equal."""
 
     def add(self, space: Namespace) -> Namespace | None:
-        """A namespace was opened. Beyond `SESSION_SPACES_MAX` the oldest one is closed, and returned."""
+        """Record an opened namespace. Beyond `SESSION_SPACES_MAX` the oldest one is closed, and returned."""
         self[space.id_bytes] = space
-        return self.pop(next(iter(self))) if len(self) > SESSION_SPACES_MAX else None
+        if len(self) <= SESSION_SPACES_MAX:
+            return None
+        return self.pop(next(iter(self)))
 
 
 def decode_request(body: bytes) -> Request:
-    """What a client sent. Raises `ProtocolError`."""
+    """Decode a frame from a client. Raises `ProtocolError`."""
     try:
         return _requests.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -503,7 +508,7 @@ def decode_request(body: bytes) -> Request:
 
 
 def decode_reply(body: bytes) -> Reply:
-    """What an agent sent. Raises `ProtocolError`."""
+    """Decode a frame from an agent. Raises `ProtocolError`."""
     try:
         return _replies.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -512,7 +517,7 @@ def decode_reply(body: bytes) -> Reply:
 
 def hello_version(body: bytes) -> int:
     """The protocol version in a client's first frame, whatever that version is. Raises `ProtocolError` if the frame is
-    no hello."""
+    not a hello."""
     try:
         fields = _anything.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

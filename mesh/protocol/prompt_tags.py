@@ -19,7 +19,7 @@ TAG_BYTES: Final = 12
 VLLM_HEADER: Final = "x-session-id"
 SGLANG_HEADER: Final = "x-sgl-routing-key"
 SGLANG_0_HEADER: Final = "x-smg-routing-key"
-"""Its name before SGLang 1.0."""
+"""The name of `SGLANG_HEADER` before SGLang 1.0."""
 RESPONSE_ID_PREFIX: Final = "resp_"
 """SGLang's ``/v1/responses`` ignores the header, so there the tag ends a request id that begins so."""
 CHAINS_BYTES_MAX: Final = 5 << 19
@@ -36,25 +36,28 @@ class PromptTag(NamedTuple):
 
     prompt: bytes
     previous: bytes = b""
-    """That of the prompt which it continues, whose keys are hardly needed any more. Its own, if it repeats one or opens
-    a conversation. Empty if that is unknown."""
+    """The tag of the prompt that this one continues, whose keys are hardly needed any more. Equal to `prompt` if the
+    request repeats a prompt or opens a conversation. Empty if that is unknown."""
 
 
 def with_tag(value: str, tag: PromptTag | None) -> str:
     """A client's `value` for an engine that calls `split_tag`. Without a tag, a value that looks tagged is escaped."""
     if tag is not None:
         return value + _MARK + (tag.prompt + tag.previous).hex()
-    return value + _MARK if split_tag(value)[0] != (value or None) else value
+
+    looks_tagged = split_tag(value)[0] != (value or None)
+    return value + _MARK if looks_tagged else value
 
 
 def split_tag(value: str | None) -> tuple[str | None, PromptTag | None]:
     """The value that the client sent, and the router's tag. Either may be missing."""
-    own, mark, suffix = (value or "").rpartition(_MARK)
+    client_value, mark, suffix = (value or "").rpartition(_MARK)
     if not mark or not _SUFFIX.fullmatch(suffix):
         return value or None, None
 
     tags = bytes.fromhex(suffix)
-    return own or None, PromptTag(tags[:TAG_BYTES], tags[TAG_BYTES:]) if tags else None
+    tag = PromptTag(tags[:TAG_BYTES], tags[TAG_BYTES:]) if tags else None
+    return client_value or None, tag
 
 
 class ListedPrompt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -64,15 +67,15 @@ class ListedPrompt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     previous: TagBytes
     tokens: Count
     url: str
-    """Of the engine; empty if its agent does not know it."""
+    """The engine's URL; empty if its agent does not know it."""
     rank: Count
     age_s: Seconds
     is_prefill: bool
-    """The engine has prefilled it for another one."""
+    """The engine has prefilled the prompt for a decode engine."""
 
 
 class PromptList(msgspec.Struct):
-    """The answer to a `PromptListQuery`, the oldest prompt first."""
+    """The response to a `PromptListQuery`, the oldest prompt first."""
 
     seq: Count
     prompts: list[ListedPrompt]
@@ -87,7 +90,7 @@ class ReportedChain(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PromptKeys(msgspec.Struct):
-    """The answer to a `PromptKeysQuery`."""
+    """The response to a `PromptKeysQuery`."""
 
     prompt: ListedPrompt
     chains: list[ReportedChain]

@@ -1,7 +1,7 @@
 """Queries about the cluster, for `kvmesh nodes`, `map`, `locate`, `route`, `explain`, `top` and `keys`.
 
-An agent takes them on its unix socket. Agents and controllers take them on the mesh port, in a call that begins with
-`CALL_PREFIX`. A query is a tagged msgpack array. `kvmesh.queries.query_handler` answers with a JSON document.
+An agent accepts them on its unix socket. Agents and controllers accept them on the mesh port, in a call that begins
+with `CALL_PREFIX`. A query is a tagged msgpack array. `kvmesh.queries.query_handler` answers with a JSON document.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from kvmesh.transport.limits import CHAIN_CHUNKS_MAX, CHUNK_BYTES_MAX, DEADLINE_
 CALL_PREFIX = b"Q"
 ORDERED_DOCUMENTS_MAX: Final = 64
 PURGE_FEATURE: Final = "purge"
-"""In the meta of a node that takes a `PurgeQuery`."""
+"""The meta key of a node that accepts a `PurgeQuery`."""
 PURGE_STEP_S: Final = 7.0
 RELAY_FEATURE: Final = "relay"
-"""Among the features of a node that takes a `RelayQuery`."""
+"""The feature of a node that accepts a `RelayQuery`."""
 DRAIN_FEATURE: Final = "drain"
-"""The same for `AdoptQuery`."""
+"""The feature of a node that accepts `AdoptQuery`."""
 HANDOVER_FEATURE: Final = "handover"
-"""The same for `AwaitQuery`."""
+"""The feature of a node that accepts `AwaitQuery`."""
 SIGNALS_FEATURE: Final = "signals"
-"""The same for `EndHandoverQuery` and `SignalsQuery`."""
+"""The feature of a node that accepts `EndHandoverQuery` and `SignalsQuery`."""
 LABELS_FEATURE: Final = "labels"
-"""The same for `LabelsQuery` and `RosterQuery`."""
+"""The feature of a node that accepts `LabelsQuery` and `RosterQuery`."""
 PROMPTS_FEATURE: Final = "prompts"
-"""The same for `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
+"""The feature of a node that accepts `PromptListQuery`, `PromptKeysQuery`, `PromptBreakQuery` and `CopyPromptQuery`."""
 DISKS_META: Final = "disks"
-"""In the meta of an agent with `LABELS_FEATURE`: how many it has."""
+"""In the meta of an agent with `LABELS_FEATURE`: its number of disks."""
 CACHE_META: Final = "cache"
-"""In the meta of a cache node, which alone takes a `SpillQuery`: the bytes of its memory and disks."""
+"""In the meta of a cache node, which alone accepts a `SpillQuery`: the bytes of its memory and disks."""
 QUOTAS_META: Final = "quotas"
 """In the meta of an agent with ``--quota``: a digest of the shares."""
 AWAIT_S_MAX: Final = 2.0
@@ -53,7 +53,7 @@ AnswerT = TypeVar("AnswerT")
 
 
 class Call(Protocol):
-    """`Transport.call`: sends a request to the node at an address, and returns its answer."""
+    """`Transport.call`: sends a request to the node at an address, and returns its response."""
 
     def __call__(self, address: str, request: bytes, *, timeout_s: float) -> Awaitable[bytes]: ...
 
@@ -75,13 +75,13 @@ class MapQuery(_Query, frozen=True, tag="map"):
 
 
 class LocateQuery(_Query, frozen=True, tag="locate"):
-    """The holders of a chain's front. Keys as one blob."""
+    """The nodes that hold a prefix of a chain. Keys as one blob."""
 
     keys: bytes
 
 
 class RouteQuery(_Query, frozen=True, tag="route"):
-    """The node that would give the first token of a prompt soonest. Keys as one blob."""
+    """The node with the lowest expected TTFT for a prompt. Keys as one blob."""
 
     keys: bytes
     tokens: Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
@@ -90,11 +90,11 @@ class RouteQuery(_Query, frozen=True, tag="route"):
     nodes: list[str] = []
     """The candidates; empty: all agents."""
     will_send: bool = False
-    """The prompt will be sent to the chosen node, so the next answers take it into account."""
+    """The prompt will be sent to the chosen node, so later routing counts it as load."""
 
 
 class ExplainQuery(_Query, frozen=True, tag="explain"):
-    """What a get of a chain would do now, and why it would give no more. Keys as one blob."""
+    """What a get of a chain would do now, and why it would miss. Keys as one blob."""
 
     keys: bytes
     space_id: Annotated[bytes, msgspec.Meta(min_length=NAMESPACE_ID_BYTES, max_length=NAMESPACE_ID_BYTES)]
@@ -107,8 +107,7 @@ class ExplainQuery(_Query, frozen=True, tag="explain"):
 
 
 class OrderQuery(_Query, frozen=True, tag="order"):
-    """The order of documents behind `front` in which most of the prompt's beginning is cached. Tokens as uint32
-    blobs."""
+    """The order of documents after `front` that gives the longest cached prefix. Tokens as uint32 blobs."""
 
     space: bytes
     """The namespace as JSON."""
@@ -131,11 +130,11 @@ class LastGetsQuery(_Query, frozen=True, tag="gets"):
 
 
 class UsageQuery(_Query, frozen=True, tag="usage"):
-    """How much this node saves its engines."""
+    """This node's hits, misses and saved prefill time."""
 
 
 class TopQuery(_Query, frozen=True, tag="top"):
-    """How much all nodes save their engines."""
+    """The hits, misses and saved prefill time of all nodes."""
 
 
 class LoadQuery(_Query, frozen=True, tag="load"):
@@ -150,7 +149,7 @@ class EngineQuery(_Query, frozen=True, tag="engine"):
 
 
 class PeersRateQuery(_Query, frozen=True, tag="peers_rate"):
-    """The prefill rate of other nodes that hold chunks of this namespace. Only a client sends it, to its agent."""
+    """The prefill throughput of peers that hold chunks of this namespace. Only a client sends it, to its agent."""
 
     space_id: bytes
 
@@ -164,7 +163,7 @@ class PrefetchQuery(_Query, frozen=True, tag="prefetch"):
 
 
 class PrefetchSetQuery(_Query, frozen=True, tag="prefetch_set"):
-    """The same for all namespaces of the engine, each with its keys. Only for agents that have `SETS_FEATURE`."""
+    """A prefetch in all namespaces of the engine, each with its keys. Only for agents with `SETS_FEATURE`."""
 
     chains: Annotated[list[tuple[bytes, bytes, AttentionWindow]], msgspec.Meta(min_length=1, max_length=RANKS_MAX)]
     prefill_tokens_per_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
@@ -207,82 +206,85 @@ class PurgeQuery(_Query, frozen=True, tag="purge"):
     node: str = ""
     step: Literal["find", "count", "delete", "erase", "wait", "forget"] = "count"
     served: list[tuple[str, str, str]] = []
-    """Name, model and revision of all that any node's engines have served."""
+    """The served name, model and revision of each model that any node's engines have served."""
     keys: bytes = b""
     """Chunks to which any node has given the label. With an empty label: those whose labels are lost."""
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)] = 0
 
 
 class PurgeAnswer(msgspec.Struct):
-    """The result of a step."""
+    """The result of one step of a purge on one node."""
 
     chunks: int = 0
     size_bytes: int = 0
     unattributed: int = 0
     is_busy: bool = False
-    """It has more to delete or to erase."""
+    """The node has more to delete or to erase."""
     away: list[str] = []
-    """Disks and files that it has not reached."""
+    """Disks and files that the node could not reach."""
     epoch: int = 0
     keys: bytes = b""
     served: list[tuple[str, str, str]] = []
     models: list[str] = []
-    """Of its namespaces."""
+    """The models of the node's namespaces."""
     shared: int = 0
-    """Those of `chunks` that have so many labels that any may match."""
+    """How many of `chunks` have so many labels that any may match."""
     similar: list[str] = []
-    """After a count without matches: names that it knows in clear, and that may be meant."""
+    """After a count without matches: similar names that the node knows in plain text."""
 
 
 class LabelsQuery(_Query, frozen=True, tag="labels"):
-    """The labels of these chunks, for a peer that fetches them. With `added` (`pack_labels`): give them these."""
+    """The labels of these chunks, for a peer that fetches them. With `added` (`pack_labels`): add those labels to
+    them."""
 
     keys: bytes
     added: bytes = b""
 
 
 class LabelsAnswer(msgspec.Struct):
-    """Each different set (`pack_labels`), with the indexes of its keys. It lacks chunks whose labels are not here."""
+    """Each distinct set of labels (`pack_labels`), with the indexes of its keys. Unknown chunks are left out."""
 
     sets: list[tuple[bytes, list[int]]] = []
 
 
 class KnownAgent(msgspec.Struct, frozen=True, tag="agent"):
-    """One start of an agent, which may be over."""
+    """One run of an agent, which may have ended."""
 
     name: Annotated[str, msgspec.Meta(max_length=256)]
     epoch: int
     has_disks: bool
     is_gone: bool = False
-    """It cannot come back with chunks."""
+    """The agent cannot come back with chunks."""
 
     @classmethod
     def of_member(cls, name: str, epoch: int, state: str, meta: Mapping[str, str]) -> KnownAgent:
-        """An earlier release does not say whether it has disks."""
+        """The record of a member. An older release does not advertise its disks, so it is assumed to have some."""
         has_disks = meta.get(DISKS_META) != "0"
         return cls(name, epoch, has_disks, is_gone=state == "left" and not has_disks)
 
     def supersedes(self, other: KnownAgent | None) -> bool:
-        """Whether this is later news of the same name."""
+        """Whether this record is newer than `other`, which has the same name."""
         return other is None or (self.epoch, self.is_gone) > (other.epoch, other.is_gone)
 
 
 class RosterQuery(_Query, frozen=True, tag="roster"):
-    """The agents that the agent `node` knows of, present or not. Others pass it on. `gone`: to remember."""
+    """The agents that the agent `node` knows of, present or not. Other nodes forward the query. `gone`: agents that
+    `node` is to record as gone."""
 
     node: str
     gone: list[KnownAgent] = []
 
 
 class RosterAnswer(msgspec.Struct):
-    """The answer to a `RosterQuery`."""
+    """The response to a `RosterQuery`."""
 
     agents: list[KnownAgent] = []
-    """Those that it has saved."""
+    """The agents in the node's saved roster."""
     members: list[KnownAgent] = []
-    """The other agents of its membership."""
+    """The other agents in the node's membership."""
     is_joining: bool = False
-    """Its view of the cluster is not whole. Clients of release 0.3 and before read this instead of `view_gap`."""
+    """The node's view of the cluster is incomplete. Clients of release 0.3 and before read this instead of
+    `view_gap`."""
     view_gap: ViewGap | None = None
 
 
@@ -294,7 +296,7 @@ class RelayQuery(_Query, frozen=True, tag="relay"):
 
 
 class Referral(msgspec.Struct):
-    """The answer to a `RelayQuery`. The counts are of its keys, from the front."""
+    """The response to a `RelayQuery`. The counts are lengths of prefixes of the query's keys."""
 
     held: int = 0
     """Chunks that the holder has. Only for these may it refer others to the reader."""
@@ -314,7 +316,7 @@ class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     key: Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     idle_s: Seconds
-    """Since its last use. 0 for a pinned or kept chunk and those before it."""
+    """The time since its last use. 0 for a pinned or retained chunk and those before it."""
     pinned: bool = False
     ttl_s: Seconds | None = None
     keep: tuple[Seconds, bool, str] | None = None
@@ -323,7 +325,7 @@ class OfferedChunk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 class AdoptQuery(_Query, frozen=True, tag="adopt"):
     """The agent `node` drains: fetch these chunks from it, which follow `parent` in a chain. Without chunks it asks
-    for the room."""
+    for the free space."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     facts: list[bytes] = []
@@ -382,7 +384,7 @@ class PromptKeysQuery(_Query, frozen=True, tag="prompt_keys"):
     known_chunks: Annotated[int, msgspec.Meta(ge=0, le=CHAIN_CHUNKS_MAX)] = 0
     last_known_key: bytes = b""
     all_chains: bool = False
-    """Also those of the other shards and kinds of layers, for a prefetch."""
+    """Also send the chains of the other shards and layer types, for a prefetch."""
 
 
 def cache_bytes_of(meta: Mapping[str, str]) -> int:
@@ -392,25 +394,25 @@ def cache_bytes_of(meta: Mapping[str, str]) -> int:
 
 
 class AdoptAnswer(msgspec.Struct):
-    """The answer to an `AdoptQuery`."""
+    """The response to an `AdoptQuery`."""
 
     is_stopping: bool = False
     chunks: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """How many it holds afterwards, from the front."""
+    """The length of the prefix of the offered chunks that the node holds afterwards."""
     is_full: bool = False
-    """The next one would evict something hotter."""
+    """The next chunk would evict a hotter one."""
     free_bytes: int = 0
 
 
 class DrainQuery(_Query, frozen=True, tag="drain"):
-    """Begin to drain this agent, unless it has begun, and tell the progress. Only a client sends it, to its agent."""
+    """Begin to drain this agent, unless it has begun, and report the progress. Only a client sends it, to its agent."""
 
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=1e9)]
 
 
 class AwaitQuery(_Query, frozen=True, tag="await"):
     """Which of these chunks the agent `node` holds, as soon as they are more than `known`, or after `wait_s`. A
-    client's own agent passes it on, and then fetches from that node without waiting for its map."""
+    client's own agent passes it on, and then fetches from that node without waiting for the cluster index."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     keys: bytes
@@ -419,13 +421,14 @@ class AwaitQuery(_Query, frozen=True, tag="await"):
 
 
 class Awaited(msgspec.Struct):
-    """The indexes of the held chunks. None: the node is no live member, does not answer, or is draining."""
+    """The indexes of the held chunks. None: the node is not a live member, does not respond, or is draining."""
 
     held: list[Annotated[int, msgspec.Meta(ge=0)]] | None = None
 
 
 class EndHandoverQuery(_Query, frozen=True, tag="end_handover"):
-    """Tell the agent `node` that a prefill has ended. A client's own agent passes it on; empty: it is meant itself."""
+    """Tell the agent `node` that a prefill has ended. A client's own agent forwards it; an empty `node` means that
+    agent."""
 
     node: Annotated[str, msgspec.Meta(max_length=256)]
     id: HandoverId
@@ -442,11 +445,11 @@ class SignalsQuery(_Query, frozen=True, tag="signals"):
 
 
 class Signals(msgspec.Struct):
-    """The answer to a `SignalsQuery`. "unsupported": an agent on the way is of an older release."""
+    """The response to a `SignalsQuery`. "unsupported": an agent on the way is of an older release."""
 
     state: Literal["up", "draining", "lost", "unsupported"]
     cursor: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)] = 0
-    """For the next query."""
+    """The cursor for the next query."""
     ended: dict[HandoverId, PrefillEnd] = {}
 
 
@@ -497,8 +500,7 @@ def encode(query: ClusterQuery) -> bytes:
 
 
 def encode_checked(query: ClusterQuery) -> bytes:
-    """The same for a client, whose caller chose the fields. Raises `CallerError` for what the other side would not
-    take."""
+    """Encode a query whose fields a client's caller chose. Raises `CallerError` if the receiver would reject it."""
     body = encode(query)
     check_fields(query, body, _decoder)
     return body
@@ -515,7 +517,7 @@ def decode(body: bytes) -> ClusterQuery:
 async def ask_peer(
     call: Call, address: str, query: ClusterQuery, answer: type[AnswerT], timeout_s: float
 ) -> AnswerT | None:
-    """What the node at `address` answers. None if it does not answer in time, or with something else."""
+    """Query the node at `address`. None if it does not respond in time, or not with the type `answer`."""
     try:
         reply = await call(address, CALL_PREFIX + encode(query), timeout_s=timeout_s)
         return msgspec.json.decode(reply, type=answer)
@@ -524,7 +526,7 @@ async def ask_peer(
 
 
 class ChunkState(msgspec.Struct):
-    """A row of the answer to an `InspectQuery`. Without a `tier`, the node does not have the chunk."""
+    """A row of the response to an `InspectQuery`. Without a `tier`, the node does not have the chunk."""
 
     tier: str | None = None
     pinned: bool = False
@@ -539,6 +541,6 @@ class _Inspected(msgspec.Struct):
 async def ask_states(
     call: Call, address: str, keys: Sequence[bytes], timeout_s: float
 ) -> dict[bytes, ChunkState] | None:
-    """What the agent at `address` has of these chunks; None if it does not say."""
+    """The state of these chunks on the agent at `address`; None if it does not respond."""
     answer = await ask_peer(call, address, InspectQuery(pack_keys(keys)), _Inspected, timeout_s)
     return None if answer is None else dict(zip(keys, answer.chunks, strict=False))
