@@ -22,17 +22,17 @@ class FetchRequest(msgspec.Struct, frozen=True):
 
     space_id: bytes
     chunk_bytes: int
-    """Of a whole chunk."""
+    """The size of a whole chunk."""
     chunk_tokens: int
     deadline: float
-    """On the fetcher's clock."""
+    """When the fetch ends at the latest, on the fetcher's clock."""
     prefill_tokens_per_s: float | None = None
-    """How fast the engine that asks computes. None: fetching is not compared with computing."""
+    """The prefill throughput of the requesting engine. None: the fetch is not compared with a prefill."""
     part: Slice | None = None
     shards: int = 1
-    """For an estimate: the caller adds up the times of so many reads, which run together as one load."""
+    """For an estimate: the caller adds up the times of this many reads, which run together as one load."""
     stall_s: float = math.inf
-    """Its caller gives up if the holders send nothing for so long."""
+    """The caller gives up if the holders send nothing for this long."""
     is_transient: bool = False
     """See `Chunk.is_transient`."""
 
@@ -53,7 +53,7 @@ class Holder(msgspec.Struct, eq=False):
     """A node that holds chunks of a chain."""
 
     spans: list[range]
-    """Which chunks, by their indexes in the chain."""
+    """The chunks that it holds, by their indexes in the chain."""
     bytes_per_s: float | None = None
     rtt_s: float = 0.0
     name: str = ""
@@ -64,7 +64,7 @@ class Holder(msgspec.Struct, eq=False):
 
     @property
     def end(self) -> int:
-        """Where its last run ends."""
+        """The end of the holder's last span."""
         return self.spans[-1].stop
 
     def has(self, index: int) -> bool:
@@ -85,7 +85,7 @@ class ChunksReceived(msgspec.Struct, frozen=True):
 
 
 class ChunkFailed(msgspec.Struct, frozen=True):
-    """A read will not deliver a chunk: the holder does not have it, or it is damaged."""
+    """A read will not deliver a chunk: the holder does not have it, or it is corrupt."""
 
     read: int
     chunk: int
@@ -113,12 +113,12 @@ class ReadFinished(msgspec.Struct, frozen=True):
 
 
 class TimerFired(msgspec.Struct, frozen=True):
-    """The time that `SetTimer` named has come."""
+    """The timer of `SetTimer` has expired."""
 
 
 class Referred(msgspec.Struct, frozen=True):
-    """A holder has answered: the first `chunks` chunks come from a relay (`kvmesh.fetch.relay`), whose index follows
-    those of the holders. 0: there is none."""
+    """A holder's referral: the first `chunks` chunks come from a relay (`kvmesh.fetch.relay`), whose index follows
+    those of the holders. 0 chunks: there is no relay."""
 
     holder: int
     chunks: int = 0
@@ -147,21 +147,21 @@ class CommitChunks(msgspec.Struct, frozen=True):
 
 
 class StopRead(msgspec.Struct, frozen=True):
-    """Nothing of the read is wanted any more. `late`: it did not deliver in time."""
+    """Cancel a read. `late`: it did not deliver in time."""
 
     read: int
     late: bool
 
 
 class FailChunks(msgspec.Struct, frozen=True):
-    """These chunks do not come."""
+    """Report these chunks as misses."""
 
     chunks: tuple[int, ...]
     reason: Reason
 
 
 class SetTimer(msgspec.Struct, frozen=True):
-    """Send a `TimerFired` at this time. It replaces the timer before it."""
+    """Send a `TimerFired` at this time. This replaces the previous timer."""
 
     at: float
 

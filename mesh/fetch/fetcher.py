@@ -4,10 +4,10 @@
                                   └── read, read, …      landings → plan → commit
 
 `Fetcher.fetch` asks which peers hold the missing chunks of a chain (`kvmesh.fetch.survey`) and whether fetching them
-pays (`kvmesh.fetch.price`). A driver (`kvmesh.fetch.driver`) does the rest, as its plan decides. A chunk that is on its
-way already is not fetched again (`kvmesh.fetch.flights`).
+is faster than a prefill (`kvmesh.fetch.price`). A driver (`kvmesh.fetch.driver`) does the rest, as its plan decides. A
+chunk that is on its way already is not fetched again (`kvmesh.fetch.flights`).
 
-A fetch never raises for what a peer does: a chunk that has not landed by the deadline is a miss. Runs on the agent's
+A peer's failure never raises an exception: a chunk that has not arrived by the deadline is a miss. Runs on the agent's
 loop.
 """
 
@@ -46,33 +46,33 @@ from kvmesh.store.store import Owner, Store
 from kvmesh.transport.limits import DEADLINE_MAX_S
 
 FETCHES_MAX: Final = 1024
-"""Fetches that one node has under way at once. The chunks of a further chain are missing."""
+"""The most concurrent fetches of one node. The chunks of a further chain are misses."""
 PREFETCHES_SHARE: Final = 1 / 2
-"""Beyond this share of them no prefetch begins, so that loads find room."""
+"""No prefetch starts beyond this share of `FETCHES_MAX`, which leaves the rest to loads."""
 SETTLED_S: Final = 1.1 * RATE_LAPSE_S
 SETTLE_SHARE: Final = 1 / 4
 """See `Fetcher._estimated_at`."""
 SURVEYS_MAX: Final = 16
-"""Surveys of one chain for one estimate."""
+"""The most surveys that one estimate makes."""
 
 log = logging.getLogger(__name__)
 
 
 class Estimate(NamedTuple):
-    """What a get would give now. Chunks are named by their indexes in the chain."""
+    """The result that a get would have now. Chunks are named by their indexes in the chain."""
 
     chunks: int
-    """How many chunks, from the front."""
+    """The length of the prefix that it would return."""
     reason: Reason | None
     """Why the next chunk is missing; None: there is no next one."""
     missing: Sequence[int]
     """The chunks that this node does not hold."""
     to_fetch: Sequence[int] = ()
-    """Those of `missing` that are not on their way yet."""
+    """The chunks of `missing` that are not in flight yet."""
     stretches: Sequence[Stretch] = ()
     """How fast the holders send the chunks of `to_fetch`."""
     rtt_s: float = 0.0
-    """The round trip to the nearest holder of the first one."""
+    """The round trip to the nearest holder of the first chunk to fetch."""
 
 
 class Fetcher:
@@ -92,21 +92,22 @@ class Fetcher:
         referrals: Referrals | None = None,
         named: NamedHolders | None = None,
     ) -> None:
-        """`node`: the name of this node, which is never asked. Make it on the loop that it runs on."""
+        """`node`: the name of this node, which is never read from. Construct it on the loop that it runs on."""
         self.flights = FlightTable(store, clock)
         self.reads = ReadRegistry(store, arena, transport, holders, clock)
         self._store = store
         self._clock = clock
-        self._referrals, self._named = referrals, named
+        self._referrals = referrals
+        self._named = named
         self._surveyor = Surveyor(holders, self.reads.rates, transport.backend, reach, shuffle, node)
         self._fetches: set[FetchDriver] = set()
         self.is_closed = False
-        """It begins no more fetches."""
+        """No further fetch starts."""
         self.unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys
         """See `NodePurger.unfenced`."""
 
     def fetch(self, owner: Owner | None, keys: Sequence[bytes], request: FetchRequest) -> dict[bytes, Flight]:
-        """Start to fetch `keys` from the front, as far as some node has them and it pays.
+        """Start to fetch the longest prefix of `keys` that peers have and that is worth fetching.
 
         `keys` are those of whole chunks, even if only parts are fetched. The result has the flights, also of chunks
         that were on their way already. If the last one is done, it has the reason why no more is fetched. `owner` gets
@@ -117,42 +118,36 @@ class Fetcher:
         fresh = [key for key, name in zip(keys, stored, strict=True) if name not in self.flights]
         now = self._clock()
         survey, count = self._look(fresh, request, now)
-        refused = survey.chunks > 0 and not count
-        if refused and now < request.deadline:
-            self.reads.counts["refused_by_price"] += 1
-        if owner is None:  # without leases, more chunks than fit would evict their own front
+
+        refusal = None
+        if survey.chunks > 0 and not count:
+            refusal = Reason.DEADLINE
+            if now < request.deadline:
+                refusal = Reason.SLOWER_THAN_COMPUTING
+                self.reads.counts["refused_by_price"] += 1
+        if owner is None:  # without leases, more chunks than fit would evict their own prefix
             count = min(count, self._store.room_bytes() // page_aligned(request.size_bytes))
+
         begun: dict[bytes, Flight] = {}
         joined: dict[bytes, Flight] = {}
         for key, name in zip(keys, stored, strict=True):
             flight = self.flights.get(name)
             if flight is None:
-                if refused:
-                    joined[key] = flight = Flight(name, request)
-                    flight.is_done = True
-                    flight.reason = Reason.SLOWER_THAN_COMPUTING if now < request.deadline else Reason.DEADLINE
+                if refusal is not None:
+                    joined[key] = _refused_flight(name, request, refusal)
                     break
                 if len(begun) == count:
                     break
                 flight = begun[key] = Flight(name, request)
+
             joined[key] = flight
             if owner is not None:
                 flight.waiters.append(owner)
             else:
                 flight.is_prefetch = True
+
         if begun:
-            fetch = FetchDriver(
-                reads=self.reads,
-                table=self.flights,
-                flights=begun,
-                holders=survey.holders,
-                request=request,
-                on_end=self._fetches.discard,
-                referrals=self._referrals,
-                named=self._named,
-            )
-            self._fetches.add(fetch)
-            fetch.begin()
+            self._begin(begun, survey, request)
         return joined
 
     def prefetch(self, chain: Sequence[bytes], request: FetchRequest) -> int:
@@ -171,22 +166,28 @@ class Fetcher:
         stall_s: float,
         tokens_per_s: float | None,
     ) -> int:
-        """`prefetch` for one prompt in all namespaces of an engine, under one price: the same prefix in each. It may
-        take as long as that prefix's prefill, and at least `stall_s`."""
-        chunk_tokens, times = chains[0][0].chunk_tokens, []
+        """`prefetch` for one prompt in all namespaces of an engine, with one cost estimate: it fetches the same prefix
+        in each. It may take as long as that prefix's prefill, and at least `stall_s`."""
+        chunk_tokens = chains[0][0].chunk_tokens
         if len(self._fetches) + len(chains) > PREFETCHES_SHARE * FETCHES_MAX:
             return 0
 
-        full = [page_aligned(space.chunk_bytes) for space, _, window in chains if window.reach is None] or [1]
-        length = min(self._store.room_bytes() // sum(full), *(len(keys) for _, keys, _ in chains))
-        prefill = None if tokens_per_s is None else PrefillCost(tokens_per_s)
-        prefill_s = 0.0 if prefill is None else prefill.seconds(0, length * chunk_tokens)
+        # The chunk sizes of the namespaces with full attention, which need the whole prefix.
+        full_sizes = [page_aligned(space.chunk_bytes) for space, _, window in chains if window.reach is None] or [1]
+        length = min(self._store.room_bytes() // sum(full_sizes), *(len(keys) for _, keys, _ in chains))
+
+        prefill = None
+        prefill_s = 0.0
+        if tokens_per_s is not None:
+            prefill = PrefillCost(tokens_per_s)
+            prefill_s = prefill.seconds(0, length * chunk_tokens)
         within_s = min(max(prefill_s, stall_s), DEADLINE_MAX_S)
 
         deadline = self._clock() + within_s
         requests = [replace(FetchRequest.of(space, deadline), stall_s=stall_s) for space, _, _ in chains]
+        times = []
         for request, (_, keys, window) in zip(requests, chains, strict=True):
-            times.append((window, self.fetch_times(keys, range(length), replace(request, shards=len(full)))))
+            times.append((window, self.fetch_times(keys, range(length), replace(request, shards=len(full_sizes)))))
 
         count = chunks_worth_loading(prefix_costs_s(times, length, chunk_tokens), chunk_tokens, prefill, within_s)
         return sum(
@@ -195,45 +196,48 @@ class Fetcher:
         )
 
     def estimate(self, keys: Sequence[bytes], request: FetchRequest, node: str = "") -> Estimate:
-        """What a get of `keys` would give now. Leases and fetches nothing.
+        """The result that a get of `keys` would have now. Leases and fetches nothing.
 
-        `node`: the get is made at that other node. It is taken to fetch what it lacks as fast as this one would.
+        `node`: the get is made at that other node, which is assumed to fetch as fast as this one would.
         """
-        get, stored = self._store.get, _stored(keys, request)
-        missing = asked = [index for index, key in enumerate(keys) if not (get(key) or get(stored[index]))]
-        if node:
-            there, absent = self._surveyor.held_by(node, keys), set(missing)
-            missing = [index for index in range(len(keys)) if not there[index]]
-            asked = [index for index in missing if index in absent]
-        asked = [index for index in asked if stored[index] not in self.flights]
-        fresh = [keys[index] for index in asked]
+        missing, to_fetch = self._missing(keys, request, node)
+        fresh = [keys[index] for index in to_fetch]
+
         stretches: list[Stretch] = []
-        count, rtt_s, now = 0, 0.0, self._estimated_at(request)
+        count = 0
+        rtt_s = 0.0
+        now = self._estimated_at(request)
         for _ in range(SURVEYS_MAX):  # like a get, which makes a new survey when the holders of one have sent all
             survey, chunks = self._look(fresh[count:], request, now)
             stretches += survey.stretches
-            rtt_s = rtt_s if count else survey.rtt_s
+            if not count:
+                rtt_s = survey.rtt_s
             count += chunks
-            sizes = [(one.chunks * request.size_bytes, one.bytes_per_s) for one in survey.stretches]
-            now += survey.rtt_s + sum(fetch_s(size_bytes, rate, 0.0) for size_bytes, rate in sizes)
+
+            transfer_s = sum(
+                fetch_s(stretch.chunks * request.size_bytes, stretch.bytes_per_s, 0.0) for stretch in survey.stretches
+            )
+            now += survey.rtt_s + transfer_s
             if not chunks or chunks < survey.chunks:
                 break
-        if count == len(asked):
-            return Estimate(len(keys), None, missing, asked, stretches, rtt_s)
+
+        if count == len(to_fetch):
+            return Estimate(len(keys), None, missing, to_fetch, stretches, rtt_s)
         reason = self.refusal(fresh[count:], request) if chunks < survey.chunks else Reason.ABSENT
-        return Estimate(asked[count], reason, missing, asked, stretches, rtt_s)
+        return Estimate(to_fetch[count], reason, missing, to_fetch, stretches, rtt_s)
 
     def refusal(self, keys: Sequence[bytes], request: FetchRequest) -> Reason:
         """Why `keys`, which peers hold, are not worth fetching: it depends on whether more time would help."""
         if request.prefill_tokens_per_s is not None:
             patient = replace(request, deadline=self._clock() + DEADLINE_MAX_S)
-            if not self._look(keys, patient, self._clock())[1]:
+            _, count = self._look(keys, patient, self._clock())
+            if not count:
                 return Reason.SLOWER_THAN_COMPUTING
         return Reason.DEADLINE
 
     @property
     def is_full(self) -> bool:
-        """Whether it begins no further fetch for now."""
+        """Whether `FETCHES_MAX` fetches are running, so that no further one starts."""
         return len(self._fetches) >= FETCHES_MAX
 
     def fetch_times(
@@ -241,16 +245,20 @@ class Fetcher:
     ) -> list[float]:
         """For each of `keys`, the seconds that it adds to a fetch; infinite if no reachable node has it. `missing` and
         `node`: as in `estimate`."""
-        times, stored, now = [0.0] * len(keys), _stored(keys, request), self._estimated_at(request)
-        sent_s = (
-            fetch_s(request.size_bytes, self._surveyor.bytes_per_s(node, now, request.shards), 0.0) if node else 0.0
-        )
+        stored = _stored(keys, request)
+        now = self._estimated_at(request)
+        sent_s = 0.0  # the time to send a local chunk to `node`
+        if node:
+            sent_s = fetch_s(request.size_bytes, self._surveyor.bytes_per_s(node, now, request.shards), 0.0)
+
+        times = [0.0] * len(keys)
         remote = []
         for index in missing:
             if self._store.get(keys[index]) or self._store.get(stored[index]) or stored[index] in self.flights:
                 times[index] = sent_s
             else:
                 remote.append(index)
+
         rates = self._surveyor.rates([keys[index] for index in remote], now, request.shards)
         for index, rate in zip(remote, rates, strict=True):
             times[index] = math.inf if rate == 0 else fetch_s(request.size_bytes, rate, 0.0)
@@ -261,7 +269,7 @@ class Fetcher:
         return self.reads.stats() | {"flights": len(self.flights)}
 
     def cancel(self, keys: Collection[bytes]) -> None:
-        """These chunks were deleted: end the fetches that would bring them back."""
+        """End the fetches that would bring back these deleted chunks."""
         for fetch in list(self._fetches):
             if fetch.brings(keys):
                 fetch.stop(Reason.EVICTED)
@@ -273,14 +281,43 @@ class Fetcher:
             fetch.stop()
         await self.reads.close()
 
+    def _begin(self, flights: dict[bytes, Flight], survey: Survey, request: FetchRequest) -> None:
+        fetch = FetchDriver(
+            reads=self.reads,
+            table=self.flights,
+            flights=flights,
+            holders=survey.holders,
+            request=request,
+            on_end=self._fetches.discard,
+            referrals=self._referrals,
+            named=self._named,
+        )
+        self._fetches.add(fetch)
+        fetch.begin()
+
+    def _missing(self, keys: Sequence[bytes], request: FetchRequest, node: str) -> tuple[list[int], list[int]]:
+        """The `missing` and `to_fetch` of an `Estimate`."""
+        get = self._store.get
+        stored = _stored(keys, request)
+        missing = to_fetch = [index for index, key in enumerate(keys) if not (get(key) or get(stored[index]))]
+
+        if node:
+            is_held_there = self._surveyor.held_by(node, keys)
+            missing_here = set(missing)
+            missing = [index for index in range(len(keys)) if not is_held_there[index]]
+            to_fetch = [index for index in missing if index in missing_here]
+
+        return missing, [index for index in to_fetch if stored[index] not in self.flights]
+
     def _estimated_at(self, request: FetchRequest) -> float:
         """The time whose rates an estimate uses. After a stall of either agent, a path counts as slow for a moment. A
         long load can wait that out, and must not be refused for it."""
         now = self._clock()
-        return now + SETTLED_S if SETTLE_SHARE * (request.deadline - now) >= SETTLED_S else now
+        can_wait = SETTLE_SHARE * (request.deadline - now) >= SETTLED_S
+        return now + SETTLED_S if can_wait else now
 
     def _look(self, keys: Sequence[bytes], request: FetchRequest, now: float) -> tuple[Survey, int]:
-        """Which nodes hold `keys`, and how many of them, from the front, are worth fetching."""
+        """Which nodes hold `keys`, and the length of the prefix that is worth fetching."""
         if not keys or self.is_closed:
             return NO_SURVEY, 0
         if self.is_full:
@@ -298,7 +335,17 @@ class Fetcher:
         )
 
 
+def _refused_flight(key: bytes, request: FetchRequest, reason: Reason) -> Flight:
+    """A flight that has already ended, to tell the caller why its chunk is not fetched."""
+    flight = Flight(key, request)
+    flight.is_done = True
+    flight.reason = reason
+    return flight
+
+
 def _stored(keys: Sequence[bytes], request: FetchRequest) -> Sequence[bytes]:
     """The keys under which the chunks, or the wanted parts of them, are stored."""
     part = request.part
-    return keys if part is None else [part_key(key, part) for key in keys]
+    if part is None:
+        return keys
+    return [part_key(key, part) for key in keys]

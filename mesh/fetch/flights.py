@@ -32,27 +32,30 @@ class Flight:
         self.key = key
         """The key under which the chunk is stored."""
         self.request = request
-        """What began the flight. It ends at the latest at the deadline in there."""
+        """The request that began the flight, which ends by its deadline at the latest."""
+
         self.chunk: Chunk | None = None
         self.is_done = False
         self.is_from_disk = False
-        """It came from this node's own disk, and no other node has sent it."""
+        """The chunk came from this node's own disk, not from a peer."""
         self.reason: Reason | None = None
         """Why the chunk did not come; None if it has landed, or may still land."""
+
         self.waiters: list[Owner] = []
         self.watchers: list[Callable[[], None]] = []
         """Called once at the end of the flight, after all flights that ended with it."""
         self.is_prefetch = False
-        """The flight goes on even if nobody waits for it."""
+        """The flight continues even if nobody waits for it."""
         self.on_left: Callable[[], None] | None = None
         """Called when the last waiter leaves before the end."""
         self.progress_at: Callable[[], float] | None = None
-        """Until the end: see `FetchDriver.progress_at`."""
+        """See `FetchDriver.progress_at`. None once the flight has ended."""
         self.offer: asyncio.Future[None] | None = None
-        """Peers may wait for the chunk (`kvmesh.fetch.relay`), until this is done."""
+        """Peers that use this node as their relay (`kvmesh.fetch.relay`) wait for the chunk until this future is
+        done."""
 
     def end_offer(self) -> None:
-        """Peers wait for the chunk no longer."""
+        """Wake the peers that wait for the chunk."""
         if self.offer is not None:
             self.offer.set_result(None)
             self.offer = None
@@ -83,16 +86,18 @@ class FlightTable:
         return {flight.request.space_id for flight in self._by_key.values()}
 
     def offers(self, keys: Sequence[bytes]) -> list[asyncio.Future[None]]:
-        """What a peer that reads these chunks has to wait for."""
-        flights = map(self._by_key.get, keys if self._by_key else ())
+        """The futures that a peer must wait for before it reads these chunks."""
+        if not self._by_key:
+            return []
+        flights = map(self._by_key.get, keys)
         return [flight.offer for flight in flights if flight is not None and flight.offer is not None]
 
     def begin(self, flight: Flight) -> None:
-        """The flight is under way."""
+        """Register a new flight."""
         self._by_key[flight.key] = flight
 
     def land(self, flight: Flight, chunk: Chunk | None) -> None:
-        """The chunk of the flight is in the store."""
+        """End a flight whose chunk is in the store, and lease the chunk for each waiter."""
         flight.chunk = chunk
         now = self._clock()
         for waiter in flight.waiters:
@@ -100,10 +105,11 @@ class FlightTable:
         self.end(flight)
 
     def end(self, flight: Flight, reason: Reason | None = None) -> None:
-        """The flight is over. `reason`: why its chunk does not come."""
+        """End a flight. `reason`: why its chunk is a miss."""
         if not flight.is_done:
             del self._by_key[flight.key]
-            flight.is_done, flight.reason = True, reason
+            flight.is_done = True
+            flight.reason = reason
             flight.end_offer()
             flight.on_left = flight.progress_at = None  # breaks a cycle, so the flight is freed at once
             if flight.watchers:
@@ -111,7 +117,7 @@ class FlightTable:
                 flight.watchers = []
 
     def leave(self, owner: Owner, flight: Flight) -> None:
-        """`owner` does not wait for the flight any more. If the flight gave it a lease, the lease is returned."""
+        """Remove `owner` from the waiters of a flight. If the flight gave it a lease, the lease is returned."""
         if not flight.is_done:
             flight.waiters.remove(owner)
             if not flight.waiters and flight.on_left is not None:
@@ -122,7 +128,8 @@ class FlightTable:
     def notify(self) -> None:
         """Call the watchers of the flights that have ended."""
         if self._is_notifying:
-            return  # called by a watcher: the loop below goes on when that one is done
+            return  # called by a watcher: the loop below continues when that one returns
+
         self._is_notifying = True
         try:
             while self._to_notify:

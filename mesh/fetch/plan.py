@@ -3,24 +3,25 @@
 The states of a chunk: *waiting* (no holder was asked) → *asked* (one or more reads have it) → *done*, or *lost* with a
 `Reason`. `kvmesh.fetch.shares` decides which holder sends which chunks next. This module handles what goes wrong:
 
-| what happens | what the plan does |
+| event | reaction |
 |---|---|
-| a holder does not have a chunk, or it is damaged | asks another holder, if possible one that is already sending |
-| the same | asks this holder for other chunks only if the others cannot send them |
-| a read ends early: the holder is dead, or refuses | leaves the holder, and asks others for all that it owed |
-| the front is *late*, and another holder would be sooner | a *hedge*: asks that one for the first chunks as well |
-| a late holder is *slow*: the others would be done sooner | asks it only for what nobody else can send |
-| a relay fails a chunk, or is late | goes back to the holders for all that it owed |
+| a holder lacks a chunk, or its copy is corrupt | ask another holder, if possible one that is already sending; |
+| | ask the first one for further chunks only if no other can send them |
+| a read ends early: the holder is dead, or refuses | drop the holder, and ask others for all that it owed |
+| the front is *late*, and another holder would be sooner | a *hedge*: ask that one for the first chunks as well |
+| a late holder is *slow*: the others would be done sooner | ask it only for chunks that no other can send |
+| a relay fails a chunk, or is late | go back to the holders for all that it owed |
 | two holders failed a chunk, or no other one has it | the chunk is lost, with those that wait behind it |
-| two holders did not have it, and no other one is sending | the same |
+| two holders lacked a chunk, and no other one is sending | the chunk is lost, with those that wait behind it |
 | there is no room to receive a chunk | the chunk is lost, with those that wait behind it |
-| the deadline | all chunks that are not done are lost |
-| no holder can deliver the front by the deadline | the same, at once: waiting costs, too |
+| the deadline passes | all chunks that are not done are lost |
+| no holder can deliver the front by the deadline | all those are lost at once, since waiting has a cost, too |
 
-Late: a chunk took `PLAN_LATE_FACTOR` times as long as expected. Slow: a holder needs `PLAN_SLOW_FACTOR` times as long
-for its remaining chunks as the others would need for their own and for these. A plan has at most one hedge, and the
-first holder that delivers a chunk wins. If a chunk is lost, the chunks behind it that still wait are lost, too: a chain
-without its front is useless. Chunks that were already asked for still land.
+The *front* is the first chunk that is neither done nor lost. Late: a chunk took `PLAN_LATE_FACTOR` times as long as
+expected. Slow: a holder needs `PLAN_SLOW_FACTOR` times as long for its remaining chunks as the others would need for
+their own and for these. A plan has at most one hedge, and the first holder that delivers a chunk wins. If a chunk is
+lost, the later chunks that still wait are lost, too: they are useless without their prefix. Chunks that were already
+requested still arrive.
 
 So a plan always ends, at its deadline at the latest, and a chunk is read at most 1 + hedge + relay + failed or
 slow holders times.
@@ -72,11 +73,11 @@ from kvmesh.protocol.reasons import Reason
 from kvmesh.transport.limits import MIB
 
 FETCH_FAILED_HOLDERS_MAX: Final = 2
-"""After so many holders have failed a chunk, it is lost: a stale map must not cost more than that. A holder that
+"""After this many holders have failed a chunk, it is lost: a stale map must not cost more than that. A holder that
 already sends for this fetch is still asked. Otherwise a chunk that it holds would be a miss if two others had just
 evicted it."""
 PLAN_SLOW_FACTOR: Final = 2
-"""A late holder is slow if the others would deliver its remaining chunks so many times sooner."""
+"""A late holder is slow if the others would deliver its remaining chunks this many times sooner."""
 PLAN_HEDGE_BYTES_MAX: Final = 4 * MIB
 """How much a hedge reads a second time (at least one chunk): the front, not the whole share."""
 
@@ -90,7 +91,10 @@ class ReadPlan:
     def __init__(self, chunks: int, chunk_bytes: int, holders: Sequence[Holder], deadline: float) -> None:
         self._chunk_bytes = chunk_bytes
         self._deadline = deadline
-        self._holders = [HolderState(i, chunk_bytes, h.bytes_per_s, h.rtt_s) for i, h in enumerate(holders)]
+        self._holders = [
+            HolderState(index, chunk_bytes, holder.bytes_per_s, holder.rtt_s) for index, holder in enumerate(holders)
+        ]
+
         self._masks = [0] * chunks
         """Which holders may be asked for each chunk, as bits."""
         for state, holder in zip(self._holders, holders, strict=True):
@@ -102,6 +106,7 @@ class ReadPlan:
         self._window: int | None = None
         """How many chunks may be asked for at once, until a referral comes."""
         self._relay: Relay | None = None
+
         self._states = bytearray(chunks)
         self._askers = bytearray(chunks)
         """How many open reads have the chunk."""
@@ -109,10 +114,12 @@ class ReadPlan:
         """By chunk: how many holders failed it, and how many did not have it."""
         self._waiting = list(range(chunks))
         self._open = chunks
+        """How many chunks are neither done nor lost."""
         self._front = 0
         """All chunks before this one are done or lost."""
         self._hole = chunks
         """The first chunk that is lost. No chunk behind it is asked for any more."""
+
         self._reads: dict[int, OpenRead] = {}
         self._next_read = 0
         self._check_from = deadline
@@ -122,7 +129,7 @@ class ReadPlan:
         """Chunks that were asked for again because a holder was dead or slow, or did not have them."""
 
     def await_referral(self) -> None:
-        """A `Referred` will come. Read little until then: of several holders, enough to measure each."""
+        """Read little until the `Referred` event: with several holders, just enough to measure each."""
         each_bytes = RELAY_FIRST_BYTES if len(self._holders) == 1 else PLAN_FIRST_SHARE_BYTES
         self._window = max(1, each_bytes // self._chunk_bytes) * len(self._holders)
 
@@ -131,6 +138,7 @@ class ReadPlan:
         ignored."""
         if not self._open:
             return []
+
         actions: list[Action] = []
         match event:
             case ChunksReceived():
@@ -138,7 +146,7 @@ class ReadPlan:
             case TimerFired():
                 self._tick(now, actions)
             case FetchStarted():
-                self._lose([c for c, mask in enumerate(self._masks) if not mask], Reason.ABSENT, actions)
+                self._lose([chunk for chunk, mask in enumerate(self._masks) if not mask], Reason.ABSENT, actions)
                 self._fill(now, actions)
                 if self._open:
                     self._wake(now, actions)
@@ -148,6 +156,7 @@ class ReadPlan:
                 read = self._reads.get(event.read)
                 if read is not None:
                     self._handle_change(event, read, now, actions)
+
         if not self._open:
             actions += [StopRead(read.id, late=False) for read in self._reads.values()]
             self._reads.clear()
@@ -159,9 +168,13 @@ class ReadPlan:
         read = self._reads.get(event.read)
         if read is None:
             return
-        holder, owed, states, askers = read.holder, read.owed, self._states, self._askers
+
+        holder = read.holder
+        owed = read.owed
+        states = self._states
+        askers = self._askers
         settled = len(owed)
-        came: list[int] = []
+        received: list[int] = []
         raced: list[int] = []
         for chunk in event.chunks:
             if chunk not in owed:
@@ -170,27 +183,30 @@ class ReadPlan:
             askers[chunk] -= 1
             if states[chunk] == _ASKED:
                 states[chunk] = _DONE
-                came.append(chunk)
+                received.append(chunk)
                 if askers[chunk]:
                     raced.append(chunk)
+
         settled -= len(owed)
         if not settled:
             return
+
         holder.settle(now, settled, landed=True)
         if not owed:
             self._close(read)
-        if came:
-            self._open -= len(came)
-            actions.append(CommitChunks(read.id, came))
+        if received:
+            self._open -= len(received)
+            actions.append(CommitChunks(read.id, received))
         for chunk in raced:
             self._drop_useless(chunk, now, actions)
+
         if self._waiting and holder.in_flight <= holder.refill_below:
             self._fill(now, actions)
         if now >= self._check_from:
             self._tick(now, actions)
 
     def _settle(self, read: OpenRead, chunk: int, now: float) -> None:
-        """The read does not owe the chunk any more, and did not deliver it."""
+        """Take a chunk that was not delivered off the read's list."""
         del read.owed[chunk]
         self._askers[chunk] -= 1
         read.holder.settle(now)
@@ -202,7 +218,7 @@ class ReadPlan:
         read.holder.reads -= 1
 
     def _drop_useless(self, chunk: int, now: float, actions: list[Action]) -> None:
-        """The chunk is done. End the other reads that have it, unless they have a chunk that is still wanted."""
+        """Cancel the other reads of a chunk that is done, unless they owe a chunk that is still wanted."""
         for read in [read for read in self._reads.values() if chunk in read.owed]:
             if all(self._states[other] != _ASKED for other in read.owed):
                 self._cancel(read, now, actions, late=not read.hedge)
@@ -212,9 +228,8 @@ class ReadPlan:
         match event:
             case ChunkFailed() | ReadFinished() if self._is_relayed(read):
                 self._relay = None
-                self._take_back(
-                    read.holder, now, actions, late=False, ended=read if type(event) is ReadFinished else None
-                )
+                ended = read if type(event) is ReadFinished else None
+                self._take_back(read.holder, now, actions, late=False, ended=ended)
             case ChunkFailed() if event.chunk in read.owed:
                 self._settle(read, event.chunk, now)
                 self._doubt(read.holder)
@@ -233,18 +248,19 @@ class ReadPlan:
                 self._give_up(now, actions)
             case ReadFinished():
                 self._leave(read, now, actions)
+
         if self._open:
             self._fill(now, actions)
             self._wake(now, actions)
 
     def _leave(self, ended: OpenRead, now: float, actions: list[Action]) -> None:
-        """A read has ended early. Ask its holder for nothing more, and others for all that it owes."""
+        """Drop the holder of a read that has ended early, and ask others for all that it owes."""
         ended.holder.failed = True
         owed = self._cancel_all(ended.holder, now, actions, late=False, ended=ended)
         self._ask_again(owed, ended.holder, actions, Reason.HOLDER_GONE)
 
     def _set_aside(self, holder: HolderState, now: float, actions: list[Action]) -> None:
-        """A holder is slow. It keeps the chunks that only it has."""
+        """Use a slow holder only for the chunks that no other one has."""
         for chunk in range(self._front, len(self._masks)):
             if any(other is not holder for other in self._others(chunk)):
                 self._make_spare(chunk, holder)
@@ -258,14 +274,16 @@ class ReadPlan:
     def _take_back(
         self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
     ) -> None:
-        """All that a slow holder or a relay owes waits again. That counts as no failure."""
+        """Requeue the chunks that a slow holder or a relay owes. This does not count as a failure."""
         owed = set(self._cancel_all(holder, now, actions, late=late, ended=ended))
         again = [chunk for chunk in owed if self._states[chunk] == _ASKED and not self._askers[chunk]]
         for chunk in again:
             self._states[chunk] = _WAITING
         self.reassigned += len(again)
         self._waiting = sorted([*again, *self._waiting])
-        self._lose([c for c in again if c > self._hole or not any(self._others(c))], Reason.HOLDER_GONE, actions)
+
+        lost = [chunk for chunk in again if chunk > self._hole or not any(self._others(chunk))]
+        self._lose(lost, Reason.HOLDER_GONE, actions)
 
     def _cancel_all(
         self, holder: HolderState, now: float, actions: list[Action], *, late: bool, ended: OpenRead | None
@@ -287,38 +305,56 @@ class ReadPlan:
             actions.append(StopRead(read.id, late))
 
     def _ask_again(self, chunks: Sequence[int], failed: HolderState, actions: list[Action], why: Reason) -> None:
-        """These chunks did not come from `failed`."""
-        missed = why is not Reason.HOLDER_GONE  # this cost a round trip only
+        """Requeue the chunks that the holder `failed` did not deliver, or lose them if no other holder may be tried."""
+        for chunk in chunks:
+            self._masks[chunk] &= ~failed.bit
+
+        affected = list(self._spares) if failed.failed else chunks
+        for chunk in affected:
+            if not any(self._others(chunk)):
+                self._masks[chunk] |= self._spares.pop(chunk, 0)
+
         lost: list[int] = []
         again: list[int] = []
         for chunk in chunks:
-            self._masks[chunk] &= ~failed.bit
-        for chunk in list(self._spares) if failed.failed else chunks:
-            if not any(self._others(chunk)):
-                self._masks[chunk] |= self._spares.pop(chunk, 0)
-        for chunk in chunks:
             failures, misses = self._failures.get(chunk, (0, 0))
-            failures, misses = self._failures[chunk] = (failures + (not missed), misses + missed)
+            if why is Reason.HOLDER_GONE:
+                failures += 1
+            else:  # this has cost only a round trip
+                misses += 1
+            self._failures[chunk] = failures, misses
+
             if self._askers[chunk] or self._states[chunk] != _ASKED:
                 continue  # the other read of a hedge has it, or delivered it
-            # Holders that already send for this plan: the map was right about them so far.
-            sending = sum(s.bit for s in self._others(chunk) if not s.doubtful and (s.landed or s.in_flight))
-            tried = failures + (0 if sending else misses)
-            if tried >= FETCH_FAILED_HOLDERS_MAX or chunk > self._hole or not any(self._others(chunk)):
-                lost.append(chunk)
-            else:
-                self._masks[chunk] = sending or self._masks[chunk]
-                self._states[chunk] = _WAITING
+            if self._retry(chunk, failures, misses):
                 again.append(chunk)
+            else:
+                lost.append(chunk)
+
         if again:
             self.reassigned += len(again)
             self._waiting = sorted([*again, *self._waiting])
-        # The chunks that only this holder had.
-        lost += [c for c in self._waiting if failed.failed and not any(self._others(c))]
+        if failed.failed:  # the chunks that only this holder had
+            lost += [chunk for chunk in self._waiting if not any(self._others(chunk))]
         self._lose(lost, why, actions)
 
+    def _retry(self, chunk: int, failures: int, misses: int) -> bool:
+        """Mark a failed chunk as waiting for another holder. False if none may be tried."""
+        # Holders that already send for this plan: the map was right about them so far.
+        sending = sum(
+            other.bit for other in self._others(chunk) if not other.doubtful and (other.landed or other.in_flight)
+        )
+        tried = failures if sending else failures + misses
+        if tried >= FETCH_FAILED_HOLDERS_MAX or chunk > self._hole or not any(self._others(chunk)):
+            return False
+
+        if sending:
+            self._masks[chunk] = sending
+        self._states[chunk] = _WAITING
+        return True
+
     def _doubt(self, holder: HolderState) -> None:
-        """The holder did not have a chunk. It becomes a spare for chunks that other holders have, too."""
+        """Make a holder that lacked a chunk a spare for the chunks that other holders have, too."""
         if holder.doubtful:
             return
         holder.doubtful = True
@@ -327,39 +363,55 @@ class ReadPlan:
                 self._make_spare(chunk, holder)
 
     def _lose(self, chunks: Sequence[int], reason: Reason, actions: list[Action]) -> None:
-        """These chunks do not come. The waiting chunks behind the first of them are lost, too."""
-        gone = {c for c in chunks if self._states[c] < _DONE and not self._askers[c]}
+        """Fail these chunks, and the waiting chunks behind the first of them."""
+        gone = {chunk for chunk in chunks if self._states[chunk] < _DONE and not self._askers[chunk]}
         if not gone:
             return
+
         self._hole = min(self._hole, *gone)
-        gone.update(c for c in self._waiting if c > self._hole)
+        gone.update(chunk for chunk in self._waiting if chunk > self._hole)
         for chunk in gone:
             self._states[chunk] = _LOST
+
         self._open -= len(gone)
-        self._waiting = [c for c in self._waiting if c not in gone]
+        self._waiting = [chunk for chunk in self._waiting if chunk not in gone]
         actions.append(FailChunks(tuple(sorted(gone)), reason))
 
     def _others(self, chunk: int) -> Iterator[HolderState]:
         """The holders that may be asked for the chunk."""
-        return (s for s in self._holders if self._masks[chunk] & s.bit and not s.failed)
+        return (holder for holder in self._holders if self._masks[chunk] & holder.bit and not holder.failed)
 
     # --- assigning chunks --------------------------------------------------------------------------------------------
     def _fill(self, now: float, actions: list[Action]) -> None:
+        """Start reads of the waiting chunks, at each holder that is due for a share."""
         if not self._waiting:
             return
         if not self._reads and self._too_late(self._waiting[0], None, now):
             self._give_up(now, actions)
             return
+
         live = [holder for holder in self._holders if not holder.failed]
-        first = 0 if self._relay is None else self._fill_relay(self._relay, now, actions)
-        end = None if self._window is None else max(0, self._window - sum(holder.in_flight for holder in live))
-        if offered := self._waiting[first:end]:
+        first = 0
+        if self._relay is not None:
+            first = self._fill_relay(self._relay, now, actions)
+        end = None
+        if self._window is not None:
+            end = max(0, self._window - sum(holder.in_flight for holder in live))
+
+        offered = self._waiting[first:end]
+        if offered:
             urgent = offered[0] == self._first_open() and bool(self._reads)
-            shares, self._waiting[first:end] = assign_chunks(
-                offered, self._masks, live, now, self._deadline - now, urgent=urgent
-            )
+            shares, rest = assign_chunks(offered, self._masks, live, now, self._deadline - now, urgent=urgent)
+            self._waiting[first:end] = rest
             for holder, share in shares:
                 self._start(holder, share, now, actions)
+
+        self._set_thresholds(live, now)
+        if self._waiting and not self._reads:
+            self._give_up(now, actions)
+
+    def _set_thresholds(self, live: Sequence[HolderState], now: float) -> None:
+        """Decide when each holder gets its next share, and from when on each landing checks the deadline."""
         for holder in live:
             # At most half of what it owes now: a holder that got no more than this is not checked at every landing.
             holder.refill_below = holder.in_flight // 2
@@ -367,15 +419,15 @@ class ReadPlan:
             if rate is not None:
                 soon = int(rate * (holder.rtt_s + PLAN_SHARE_S_MIN) / self._chunk_bytes)
                 holder.refill_below = min(holder.refill_below, soon)
-        self._check_from = self._deadline - max((s.chunk_s(now) for s in live), default=0.0)
-        if self._waiting and not self._reads:
-            self._give_up(now, actions)
+
+        self._check_from = self._deadline - max((holder.chunk_s(now) for holder in live), default=0.0)
 
     def _refer(self, event: Referred, now: float, actions: list[Action]) -> None:
         self._window = None
         if event.chunks:
             state = HolderState(len(self._holders), self._chunk_bytes, None, 0.0)
             self._relay = Relay(state, self._holders[event.holder], event.chunks, event.depth, now)
+
         for holder in self._holders:
             holder.refill_below = holder.in_flight
         self._fill(now, actions)
@@ -383,10 +435,11 @@ class ReadPlan:
             self._wake(now, actions)
 
     def _fill_relay(self, relay: Relay, now: float, actions: list[Action]) -> int:
-        """Returns how many of the waiting chunks, the first ones, go on waiting for the relay."""
-        left, most = bisect_left(self._waiting, relay.chunks), max(1, RELAY_SHARE_BYTES // self._chunk_bytes)
+        """Start reads from the relay. Returns how many of the first waiting chunks still wait for it."""
+        left = bisect_left(self._waiting, relay.chunks)
+        share_max = max(1, RELAY_SHARE_BYTES // self._chunk_bytes)
         while left and relay.state.reads < RELAY_READS_MAX:
-            count = min(left, most)
+            count = min(left, share_max)
             self._start(relay.state, self._waiting[:count], now, actions)
             del self._waiting[:count]
             left -= count
@@ -419,11 +472,11 @@ class ReadPlan:
 
     def _reader(self, chunk: int) -> OpenRead | None:
         """The read that has the chunk; of several, the one that was started last."""
-        found = None
+        latest = None
         for read in self._reads.values():
             if chunk in read.owed:
-                found = read
-        return found
+                latest = read
+        return latest
 
     def _tick(self, now: float, actions: list[Action]) -> None:
         if not self._open:
@@ -431,11 +484,13 @@ class ReadPlan:
         if now >= self._deadline:
             self._give_up(now, actions)
             return
+
         front = self._first_open()
         read = self._reader(front)
         if self._too_late(front, read, now):
             self._give_up(now, actions)
             return
+
         if read is not None and front < self._hole and now >= self._due(read, front, now):
             self._handle_late(read, front, now, actions)
         if self._open:
@@ -450,30 +505,37 @@ class ReadPlan:
         actions.append(SetTimer(at))
 
     def _due(self, read: OpenRead, chunk: int, now: float) -> float:
-        return (
-            self._relay.due(chunk, now, self._deadline) if self._relay and self._is_relayed(read) else read.due(chunk)
-        )
+        if self._relay is not None and self._is_relayed(read):
+            return self._relay.due(chunk, now, self._deadline)
+        return read.due(chunk)
 
     def _handle_late(self, read: OpenRead, front: int, now: float, actions: list[Action]) -> None:
-        """The front is late. Ask another holder as well, or instead."""
+        """Request a late front from another holder as well (a hedge), or instead."""
         holder = read.holder
         if self._is_relayed(read):
             self._relay = None
             self._take_back(holder, now, actions, late=False, ended=None)
             self._fill(now, actions)
             return
+
         others = [other for other in self._others(front) if other is not holder]
         if not others:
             return
+
         best = min(others, key=lambda other: other.rtt_s + other.chunk_s(now))
         if not self.hedges and 2 * (best.rtt_s + best.chunk_s(now)) < holder.late_chunk_s(now):
             self.hedges += 1
-            most = max(1, PLAN_HEDGE_BYTES_MAX // self._chunk_bytes)
-            first = [c for c in read.owed if c >= front and self._masks[c] & best.bit and self._states[c] == _ASKED]
-            self._start(best, sorted(first)[:most], now, actions, hedge=True)
+            hedged_max = max(1, PLAN_HEDGE_BYTES_MAX // self._chunk_bytes)
+            hedged = sorted(
+                chunk
+                for chunk in read.owed
+                if chunk >= front and self._masks[chunk] & best.bit and self._states[chunk] == _ASKED
+            )
+            self._start(best, hedged[:hedged_max], now, actions, hedge=True)
             return
-        together = sum(self._chunk_bytes / other.chunk_s(now) for other in others)
-        rest_s = (holder.in_flight + sum(other.in_flight for other in others)) * self._chunk_bytes / together
+
+        others_bytes_per_s = sum(self._chunk_bytes / other.chunk_s(now) for other in others)
+        rest_s = (holder.in_flight + sum(other.in_flight for other in others)) * self._chunk_bytes / others_bytes_per_s
         if holder.in_flight * holder.late_chunk_s(now) > PLAN_SLOW_FACTOR * (rest_s + best.rtt_s):
             self._set_aside(holder, now, actions)
             if self._open:
@@ -489,9 +551,10 @@ class ReadPlan:
         return all(other.rtt_s + other.least_chunk_s(now) > left_s for other in self._others(front))
 
     def _give_up(self, now: float, actions: list[Action]) -> None:
-        """All open chunks are lost: it is too late, or will be."""
+        """Fail all open chunks, because the deadline has passed or cannot be met."""
         reason = Reason.DEADLINE if now >= self._deadline else Reason.SLOWER_THAN_COMPUTING
-        lost = tuple(c for c in range(self._first_open(), len(self._states)) if self._states[c] < _DONE)
+        lost = tuple(chunk for chunk in range(self._first_open(), len(self._states)) if self._states[chunk] < _DONE)
+
         actions += [StopRead(read.id, late=True) for read in self._reads.values()]
         self._reads.clear()
         self._waiting = []

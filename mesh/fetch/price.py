@@ -1,4 +1,4 @@
-"""The price of a fetch against the price of computing: whether fetching chunks is faster than prefilling their tokens.
+"""The cost model: whether fetching chunks is faster than prefilling their tokens.
 
     fetch    = round trip + bytes / rate
     prefill  = tokens / tokens a second
@@ -7,10 +7,10 @@ Both grow with the length of the prefix; only the fetch has a fixed cost. So eit
 worth fetching (`crossover_tokens`), or none is. Chunks that would land after the deadline do not count.
 
 Later tokens of a long prompt take longer to prefill (`PrefillCost`). The engines' connectors, the router and `kvmesh
-replay` price whole prompts by that. An agent prices one get, at the throughput that its caller gives.
+replay` estimate whole prompts by that. An agent estimates one get, at the throughput that its caller gives.
 
 Missing knowledge never refuses a fetch. An unknown rate counts as fast, and an unknown round trip as zero. If the
-engine's prefill rate is unknown, fetching is not compared with computing. Pure functions: no clock, no state.
+engine's prefill rate is unknown, the fetch is not compared with a prefill. Pure functions: no clock, no state.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ DEADLINE_OPTIMISM: Final = 2.0
 """How much faster than measured a holder may be, before chunks count as too late for a deadline. A chunk that is not
 asked for is certainly missed."""
 PRICE_SHARE: Final = 0.8
-"""The part of the computing time that a fetch may take, as far as expected. Measured rates vary by a fifth from read to
-read, and the time of computing does not: a fetch that wins by less than that loses half of the time."""
+"""The share of the prefill time that a fetch may be expected to take. Measured rates vary by a fifth from read to
+read, and the prefill time does not: a fetch that wins by less than that loses half of the time."""
 
 
 class Stretch(NamedTuple):
@@ -42,7 +42,7 @@ class PrefillCost(NamedTuple):
     """How long an engine prefills. The token at position p takes ``(1 + slowdown * p) / tokens_per_s``."""
 
     tokens_per_s: float
-    """At the start of a prompt."""
+    """The throughput at the start of a prompt."""
     slowdown: float = 0.0
 
     @classmethod
@@ -65,11 +65,13 @@ class PrefillCost(NamedTuple):
 
 def fetch_s(size_bytes: float, bytes_per_s: float | None, rtt_s: float) -> float:
     """How long it takes to read `size_bytes`. If the rate is None, this is the round trip alone."""
-    return rtt_s + (size_bytes / bytes_per_s if bytes_per_s is not None else 0.0)
+    if bytes_per_s is None:
+        return rtt_s
+    return rtt_s + size_bytes / bytes_per_s
 
 
 def prefill_s(tokens: float, tokens_per_s: float) -> float:
-    """How long it takes to compute `tokens`."""
+    """How long it takes to prefill `tokens`."""
     return tokens / tokens_per_s
 
 
@@ -81,7 +83,7 @@ def prefill_work(first: float, end: float, slowdown: float) -> float:
 def crossover_tokens(
     kv_bytes_per_token: float, bytes_per_s: float, rtt_s: float, prefill_tokens_per_s: float, chunk_tokens: int
 ) -> int | None:
-    """The shortest prefix, in whole chunks, that is faster to fetch than to compute; None if there is none."""
+    """The shortest prefix, in whole chunks, that is faster to fetch than to prefill; None if there is none."""
     won_s = prefill_s(chunk_tokens, prefill_tokens_per_s) - chunk_tokens * kv_bytes_per_token / bytes_per_s
     if won_s <= 0:
         return None
@@ -97,9 +99,9 @@ def chunks_worth_fetching(
     prefill_tokens_per_s: float | None,
     left_s: float,
 ) -> int:
-    """How many chunks from the front to fetch, so that the most time is saved. 0: computing them is faster.
+    """The length of the prefix whose fetch saves the most time, in chunks. 0: a prefill is faster.
 
-    A fetch may take `PRICE_SHARE` of the computing time. Without a prefill rate only the deadline counts: the chunks
+    A fetch may take `PRICE_SHARE` of the prefill time. Without a prefill rate only the deadline counts: the chunks
     that can land within `left_s`, at `DEADLINE_OPTIMISM` times the rate.
     """
     best = count = 0
@@ -108,6 +110,7 @@ def chunks_worth_fetching(
     computing_s = None
     if prefill_tokens_per_s is not None:
         computing_s = PRICE_SHARE * prefill_s(chunk_tokens, prefill_tokens_per_s)
+
     for stretch in stretches:
         chunk_s = fetch_s(chunk_bytes, stretch.bytes_per_s, 0.0)
         fits = stretch.chunks
@@ -117,10 +120,14 @@ def chunks_worth_fetching(
             fits = 0
         count += fits
         taken_s += fits * chunk_s
+
         # Each chunk of a stretch saves the same, so the best end is always that of a stretch.
-        saved_s = count * computing_s - taken_s if computing_s is not None else float(count)
+        saved_s = float(count)
+        if computing_s is not None:
+            saved_s = count * computing_s - taken_s
         if saved_s > best_saved_s:
-            best, best_saved_s = count, saved_s
+            best = count
+            best_saved_s = saved_s
         if fits < stretch.chunks:
             break
     return best
@@ -137,11 +144,11 @@ def prefix_costs_s(
     costs_s = [0.0] * chunks
     for window, fetch_s in times:
         if window.reach is None:
-            own = list(itertools.accumulate(fetch_s[:chunks]))
+            space_costs_s = list(itertools.accumulate(fetch_s[:chunks]))
         else:
             starts = (window.needed_chunks(first + end, chunk_tokens).start - first for end in range(1, chunks + 1))
-            own = [sum(fetch_s[max(start, 0) : end]) for end, start in enumerate(starts, 1)]
-        costs_s = [before + more for before, more in zip(costs_s, own, strict=True)]
+            space_costs_s = [sum(fetch_s[max(start, 0) : end]) for end, start in enumerate(starts, 1)]
+        costs_s = [before + more for before, more in zip(costs_s, space_costs_s, strict=True)]
     return costs_s
 
 
@@ -153,11 +160,13 @@ def chunks_worth_loading(
     ``costs_s[n - 1]``: how long it takes to fetch everything that a prefix of n chunks needs; infinite if some of it is
     missing. `first_token`: the position at which the chunks begin.
     """
-    best, best_saved_s = 0, 0.0
+    best = 0
+    best_saved_s = 0.0
     for count, cost_s in enumerate(costs_s, 1):
         saved_s = float(count)
         if prefill is not None:
             saved_s = PRICE_SHARE * prefill.seconds(first_token, first_token + count * chunk_tokens) - cost_s
         if saved_s > best_saved_s and cost_s <= DEADLINE_OPTIMISM * deadline_s:
-            best, best_saved_s = count, saved_s
+            best = count
+            best_saved_s = saved_s
     return best

@@ -1,8 +1,8 @@
-"""Rates: how fast each peer sends and how far away it is, as measured by this node's own reads.
+"""Rates: the bandwidth and the round-trip time of each peer, as measured by this node's own reads.
 
 A *path* is (peer, backend): shared memory and TCP to the same peer are two paths. The rate of a path is measured in
 *windows*: the bytes that landed, of all reads that were open on the path, over the time in which at least one was open.
-So the rates of simultaneous reads add up. A window that is too short to be measured goes on with the next landings.
+So the rates of simultaneous reads add up. A window that is too short to be measured continues with the next landings.
 
 | the window | what it does |
 |---|---|
@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple, Self
 from kvmesh.transport.limits import MIB, PEERS_MAX
 
 RATE_PATHS_MAX: Final = PEERS_MAX
-"""Paths whose rates are kept."""
+"""The most paths whose rates are kept."""
 
 RATE_NEW_SHARE: Final = 0.3
 """The weight of a new sample in the average of a rate."""
@@ -44,15 +44,15 @@ RATE_SAMPLE_S_MIN: Final = 0.002
 RATE_AGREES_FACTOR: Final = 2.0
 """A sample within this factor of the average confirms it."""
 RATE_STALE_S: Final = 30.0
-"""After so long without a sample a rate is unknown again, and a peer that was slow is tried once more."""
+"""After this long without a sample a rate is unknown again, and a peer that was slow is tried once more."""
 RATE_LAPSE_S: Final = 1.0
 """How long a peer that did not deliver in time is expected to be late again. Most stopped peers are back by then."""
 RATE_WINDOW_S_LONG: Final = 0.1
-"""A window of so much time is a lapse while it has too few bytes for a sample."""
+"""A window this long is a lapse while it has too few bytes for a sample."""
 
 
 class PeerPath(NamedTuple):
-    """A way to a peer."""
+    """A peer, with the backend and tier that its chunks are read through."""
 
     peer: str
     backend: str
@@ -86,7 +86,7 @@ class _PathState:
     def __init__(self) -> None:
         self.s_per_byte: float | None = None
         self.best_s_per_byte: float | None = None
-        """What counts if no sample follows soon: the average itself, if it is confirmed."""
+        """The estimate to use if no sample follows soon: the average itself, if it is confirmed."""
         self.sampled_at = 0.0
         self.rtt_s: float | None = None
         self.active = 0
@@ -103,7 +103,13 @@ class _PathState:
     def pace(self, now: float) -> float | None:
         """Seconds per byte; None if it is unknown, or too old."""
         age_s = now - self.sampled_at
-        known = None if age_s > RATE_STALE_S else self.s_per_byte if age_s <= RATE_LAPSE_S else self.best_s_per_byte
+        if age_s > RATE_STALE_S:
+            known = None
+        elif age_s > RATE_LAPSE_S:
+            known = self.best_s_per_byte
+        else:
+            known = self.s_per_byte
+
         if now >= self.lapse_until:
             return known
         return self.lapse_s_per_byte if known is None else max(known, self.lapse_s_per_byte)
@@ -117,13 +123,14 @@ class Rates:
 
     # --- events of reads ---------------------------------------------------------------------------------------------
     def began(self, path: PeerPath, now: float) -> None:
-        """A read was started. `ended` must follow."""
+        """Record the start of a read. `ended` must follow."""
         state = self._paths.get(path)
         if state is None:
             while len(self._paths) >= RATE_PATHS_MAX:
                 self._paths.popitem(last=False)
             state = self._paths[path] = _PathState()
         self._paths.move_to_end(path)
+
         state.active += 1
         if state.active == 1:
             state.bytes = 0
@@ -131,7 +138,7 @@ class Rates:
             state.window_at = now + (state.rtt_s or 0.0)
 
     def answered(self, path: PeerPath, size_bytes: int, now: float) -> None:
-        """`size_bytes` landed; 0 for an answer without bytes."""
+        """Record that `size_bytes` have arrived; 0 for a response without bytes."""
         state = self._paths.get(path)
         if state is None:
             return
@@ -139,26 +146,31 @@ class Rates:
             self._time_trip(state, size_bytes, now)
         if not size_bytes:
             return
+
         state.bytes += size_bytes
         state.total_bytes += size_bytes
         window_s = now - state.window_at
         if state.bytes < RATE_SAMPLE_BYTES_MIN and window_s >= RATE_WINDOW_S_LONG:
             self._lapse(state, state.bytes, now)
             return
+
         state.lapses_s = state.lapse_until = 0.0
         if state.bytes >= RATE_SAMPLE_BYTES_MIN and window_s >= RATE_SAMPLE_S_MIN:
             self._sample(state, state.bytes, now)
 
     def ended(self, path: PeerPath, now: float, *, late_bytes: int = 0) -> None:
-        """A read is over. `late_bytes`: the size of the chunk that it waited for, if it was given up because it took
-        too long."""
+        """Record the end of a read. `late_bytes`: the size of the chunk that it waited for, if it was given up because
+        it took too long."""
         state = self._paths.get(path)
         if state is None:
             return
+
         if late_bytes and now - state.window_at >= RATE_SAMPLE_S_MIN:
             if now >= state.lapse_until:  # else the lapse was reported already
                 self._lapse(state, state.bytes + late_bytes, now)
-            state.window_at, state.bytes = now, 0
+            state.window_at = now
+            state.bytes = 0
+
         state.active = max(0, state.active - 1)
         if not state.active:
             state.first = 0.0
@@ -167,13 +179,18 @@ class Rates:
     def bytes_per_s(self, path: PeerPath, now: float) -> float | None:
         """The rate of all reads on the path together; None if it is unknown, or too old."""
         state = self._paths.get(path)
-        pace = state.pace(now) if state is not None else None
+        if state is None:
+            return None
+
+        pace = state.pace(now)
         return None if pace is None else 1.0 / pace
 
     def one_more(self, path: PeerPath, now: float, reads: int = 1) -> float | None:
         """The rate that one more load, with all its `reads` together, can expect beside the open reads."""
         rate = self.bytes_per_s(path, now)
-        return None if rate is None else rate / (1 + self._paths[path].active / reads)
+        if rate is None:
+            return None
+        return rate / (1 + self._paths[path].active / reads)
 
     def rtt_s(self, path: PeerPath, pinged_s: float | None) -> float:
         """The round trip: the shorter one of what reads took to answer and what membership measured (`pinged_s`), since
@@ -185,7 +202,7 @@ class Rates:
         return min(pinged_s, read_s)
 
     def document(self, now: float) -> list[dict[str, Any]]:
-        """All that is known, for people: one row a path, by name."""
+        """The measurements for display: one row for each path, sorted by peer."""
         return [
             {
                 "peer": path.peer,
@@ -212,12 +229,15 @@ class Rates:
 
     def _sample(self, state: _PathState, size_bytes: int, now: float) -> None:
         s_per_byte = (now - state.window_at) / size_bytes
-        if (old := state.s_per_byte) is None or now - state.sampled_at > RATE_STALE_S:
-            state.s_per_byte, state.best_s_per_byte = s_per_byte, None
+        old = state.s_per_byte
+        if old is None or now - state.sampled_at > RATE_STALE_S:
+            state.s_per_byte = s_per_byte
+            state.best_s_per_byte = None
         else:
             state.s_per_byte = old + RATE_NEW_SHARE * (s_per_byte - old)
             fast, slow = sorted((old, s_per_byte))
             state.best_s_per_byte = state.s_per_byte if slow <= RATE_AGREES_FACTOR * fast else fast
+
         state.sampled_at = now
         state.window_at = now
         state.bytes = 0

@@ -1,4 +1,4 @@
-"""Reads: one read from one holder, and what all reads of a node share.
+"""Reads: one read from one holder, and the state that all reads of a node share.
 
 A `HolderRead` asks one holder for some chunks of a fetch. It owns their extents in the store. These stay reserved (or
 quarantined, after the read was dropped) until the transport reports that nothing can write there any more; nobody waits
@@ -24,6 +24,7 @@ from kvmesh.store.arena import Arena
 from kvmesh.store.store import Store
 from kvmesh.transport.interface import CancelRead, Landing, OnLandings, OnReadEnded, Outcome, Want
 from kvmesh.transport.limits import READ_GRACE_S
+from kvmesh.transport.throttle import Throttle
 
 READS_CLOSE_S: Final = 5.0
 """How long a node that closes waits until its last reads have stopped writing."""
@@ -32,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 class Reader(Protocol):
-    """As much of a `Transport` as a fetch uses."""
+    """The methods of a `Transport` that a fetch uses."""
 
     def start(
         self, address: str, wants: Sequence[Want], *, lease_s: float, landed: OnLandings, ended: OnReadEnded
@@ -44,7 +45,7 @@ class Reader(Protocol):
 
 
 class ReadRegistry:
-    """What the reads of one node share, and the reads that may still write to its arena."""
+    """The shared state of one node's reads, and the reads that may still write to its arena."""
 
     def __init__(
         self, store: Store, arena: Arena, transport: Reader, holders: HolderMap, clock: Callable[[], float]
@@ -54,18 +55,20 @@ class ReadRegistry:
         self.transport = transport
         self.holders = holders
         self.clock = clock
+
         self.rates = Rates()
         self.on_peer_read: Callable[[str, Sequence[bytes]], Callable[[bytes], None]] | None = None
         """See `PeerLabels.reading`."""
         self.counts: Counter[str] = Counter()
         self.landed_at: dict[str, float] = {}
         """By holder with open reads: when a chunk from it has last landed."""
+
         self._reads_by_holder: Counter[str] = Counter()
         self._open: set[HolderRead] = set()
         self._closed = False
         self._quiet = asyncio.Event()
-        """Closed, and nothing writes to the arena any more."""
-        self._warned: dict[str, float] = {}
+        """Set after `close`, once nothing writes to the arena any more."""
+        self._warnings = Throttle(WIRE_WARNING_INTERVAL_S)
 
     def stats(self) -> dict[str, Any]:
         """Counters since the start, and what is known of the paths to peers."""
@@ -76,15 +79,16 @@ class ReadRegistry:
         }
 
     def opened(self, read: HolderRead) -> None:
-        """A read is under way."""
+        """Register a read that has started."""
         self._open.add(read)
         self._reads_by_holder[read.maker] += 1
         self.counts["reads"] += 1
 
     def closed(self, read: HolderRead) -> None:
-        """Nothing can write to the extents of the read any more."""
+        """Unregister a read, and free its extents. Nothing may write to them any more."""
         self._open.discard(read)
-        if (others := self._reads_by_holder.pop(read.maker, 0) - 1) > 0:
+        others = self._reads_by_holder.pop(read.maker, 0) - 1
+        if others > 0:
             self._reads_by_holder[read.maker] = others
         else:
             self.landed_at.pop(read.maker, None)
@@ -103,10 +107,7 @@ class ReadRegistry:
 
     def warn(self, peer: str, key: bytes, outcome: Outcome) -> None:
         """Log that a chunk from a peer was not usable: at most once a minute for each peer."""
-        now = self.clock()
-        if now - self._warned.get(peer, -WIRE_WARNING_INTERVAL_S) >= WIRE_WARNING_INTERVAL_S:
-            self._warned = {name: at for name, at in self._warned.items() if now - at < WIRE_WARNING_INTERVAL_S}
-            self._warned[peer] = now
+        if self._warnings.is_due(peer, self.clock()):
             log.warning("chunk %s from peer %s: %s; discarded", key.hex()[:16], peer, outcome.value)
 
 
@@ -123,15 +124,16 @@ class HolderRead:
         on_error: Callable[[], None],
     ) -> None:
         """`on_event` takes the events of the read, which has the number `number` in its plan. `on_error` ends the fetch
-        after an error of our own."""
+        after an internal error."""
         self.maker = holder.name
-        """Who has the chunks from before."""
+        """The holder's name, which becomes the `Chunk.maker` of its chunks."""
         self.is_over = False
-        """Nobody wants anything of this read any more."""
+        """The read has ended or was cancelled, so further landings are ignored."""
         self.checksums: dict[int, int] = {}
-        """Of the chunks that have landed, by their indexes."""
+        """The checksums of the chunks that have arrived, by their indexes."""
         self.on_commit: Callable[[bytes], None] | None = None
-        """Gets the key of each chunk that it has brought, or a part of which it has."""
+        """Called with the key of each chunk that the read has delivered, whole or as a slice."""
+
         self._reads = reads
         self._request = request
         self._number = number
@@ -140,7 +142,7 @@ class HolderRead:
         self._on_error = on_error
         self._path = PeerPath.of(holder.name, reads.transport.backend(holder.address), holder.tier)
         self._indexes: list[int] = []
-        """Of each want: the index of its chunk in the fetch."""
+        """For each want: the index of its chunk in the fetch."""
         self._wants: list[Want] = []
         self._owed = 0
         self._cancel: Callable[[], None] = _do_nothing
@@ -168,29 +170,31 @@ class HolderRead:
         self._indexes.append(index)
 
     def begin(self) -> None:
-        """Ask the holder."""
+        """Send the request to the holder."""
         reads = self._reads
         now = reads.clock()
         self._owed = len(self._wants)
         reads.rates.began(self._path, now)
+
         # The plan ends at the deadline by itself. The transport's limit comes later, so it does not look like a failure
         # of the holder.
         left_s = max(0.0, self._request.deadline - now) + READ_GRACE_S
         self._cancel = reads.transport.start(
             self._holder.address, self._wants, lease_s=left_s, landed=self._on_landings, ended=self._on_ended
         )
+
         reads.opened(self)
         if reads.on_peer_read is not None and not self.is_from_disk:
             self.on_commit = reads.on_peer_read(self.maker, [want.key for want in self._wants])
 
     def drop(self, *, late: bool) -> None:
-        """Nobody wants anything of it any more. `late`: it did not deliver in time."""
+        """Cancel the read. `late`: it did not deliver in time."""
         if not self.is_over:
             self._end(late=late)
             self._cancel()
 
     def abandon(self) -> None:
-        """Its holder is silent: end it as if that had died."""
+        """End the read of a silent holder, as if that had died."""
         if not self.is_over:
             self.drop(late=False)
             self._on_event(ReadFinished(self._number))
@@ -211,7 +215,7 @@ class HolderRead:
             self.drop(late=False)
 
     def _on_ended(self) -> None:
-        """From here on nothing writes to the extents."""
+        """Called by the transport once nothing writes to the extents any more."""
         self._cancel = _do_nothing  # the transport's function refers to this read
         if not self.is_over:
             self._end(late=False)
@@ -220,7 +224,10 @@ class HolderRead:
 
     def _take(self, landings: Sequence[Landing]) -> None:
         """Report all chunks with a good checksum in one event. Most often these are all."""
-        reads, indexes, size_bytes = self._reads, self._indexes, self._request.size_bytes
+        reads = self._reads
+        indexes = self._indexes
+        size_bytes = self._request.size_bytes
+
         good = {indexes[landing.index]: landing.checksum for landing in landings if landing.outcome is Outcome.LANDED}
         if good:
             self._owed -= len(good)
@@ -230,23 +237,29 @@ class HolderRead:
             reads.rates.answered(self._path, len(good) * size_bytes, now)
             reads.counts["landed"] += len(good)
             reads.counts["bytes"] += len(good) * size_bytes
+
         if len(good) < len(landings):
             for landing in landings:
                 if landing.outcome is not Outcome.LANDED:
                     self._fail(landing)
 
     def _fail(self, landing: Landing) -> None:
-        reads, key = self._reads, self._wants[landing.index].key
+        reads = self._reads
+        key = self._wants[landing.index].key
         self._owed -= 1
         reads.counts[landing.outcome.value] += 1
-        # A chunk that arrived damaged took the time of its bytes. One that the holder itself found damaged was not
+
+        # A chunk that arrived corrupt took the time of its bytes. One that the holder itself found corrupt was not
         # sent, and has no checksum.
-        moved = landing.outcome is Outcome.CORRUPT and landing.checksum
-        reads.rates.answered(self._path, self._request.size_bytes if moved else 0, reads.clock())
-        why = Reason.EVICTED if landing.outcome is Outcome.NOT_HELD else Reason.DAMAGED
-        if why is Reason.EVICTED:
+        was_sent = landing.outcome is Outcome.CORRUPT and landing.checksum
+        sent_bytes = self._request.size_bytes if was_sent else 0
+        reads.rates.answered(self._path, sent_bytes, reads.clock())
+
+        if landing.outcome is Outcome.NOT_HELD:
+            why = Reason.EVICTED
             reads.holders.forget(self._holder.name, key)
         else:
+            why = Reason.DAMAGED
             reads.holders.damaged(self._holder.name, key)
             reads.warn(self._holder.name, key, landing.outcome)
         self._on_event(ChunkFailed(self._number, self._indexes[landing.index], why))

@@ -2,7 +2,8 @@
 
     holder ── first reader ── second reader ── …        each sends a chunk on once it is verified and committed
 
-A reader of a large chain with few holders tells one of them, beside its first read, and reads little until the answer.
+A reader of a large chain with few holders queries one of them in parallel with its first read, and reads little until
+the response.
 So a lone get waits for no round trip. If the holder is busy, it refers the reader to the last one that began the same
 chunks, unless that would close a cycle. A relay that fails or is late costs time only: the plan goes back to the
 holders. Runs on the agent's loop.
@@ -24,18 +25,18 @@ from kvmesh.transport.limits import MIB
 RELAY_BYTES_MIN: Final = 8 * MIB
 """A smaller fetch is over before a referral could help."""
 RELAY_HOLDERS_MAX: Final = 3
-"""With more holders, the readers spread over these."""
+"""With more holders, the readers spread over them, and need no relay."""
 RELAY_CHUNKS_MAX: Final = 4096
 ASK_TIMEOUT_S: Final = 1.0
 READER_FRESH_S: Final = 1.0
-"""For so long a reader counts as reading. After that only while the holder is sending."""
+"""How long a reader counts as active. After that it does only while the holder is sending."""
 READER_KEPT_S: Final = 30.0
 READ_KEYS_MAX: Final = 65_536
 
 
 class _Reader(NamedTuple):
     line: tuple[str, ...]
-    """The readers that its chunks pass, itself last."""
+    """The chain of relays that its chunks pass through, ending with this reader."""
     keys: frozenset[bytes]
     began_s: float
 
@@ -49,20 +50,25 @@ class RelayTable:
         self._readers: OrderedDict[bytes, _Reader] = OrderedDict()
 
     def refer(self, node: str, keys: Sequence[bytes], now: float) -> Referral:
-        """`node` begins to read `keys`."""
+        """Record that `node` begins to read `keys`, and refer it to the previous reader if that helps."""
         held = list(takewhile(self._holds, keys[:RELAY_CHUNKS_MAX]))
         last = self._readers.get(held[0]) if held else None
+        active_s = READER_KEPT_S if self._is_sending() else READER_FRESH_S
+
         line: tuple[str, ...] = ()
         referral = Referral(len(held))
-        if last is not None and now - last.began_s < (READER_KEPT_S if self._is_sending() else READER_FRESH_S):
+        if last is not None and now - last.began_s < active_s:
             chunks = sum(1 for _ in takewhile(last.keys.__contains__, held))
             # Each reader in a line adds the time of one chunk. A line longer than the chain costs more than a copy.
             if node not in last.line and len(last.line) <= chunks:
-                line, referral = last.line, Referral(len(held), last.line[-1], chunks, len(last.line))
+                line = last.line
+                referral = Referral(len(held), line[-1], chunks, len(line))
+
         reader = _Reader((*line, node), frozenset(held), now)
         for key in held:
             self._readers[key] = reader
             self._readers.move_to_end(key)
+
         while self._readers and (
             len(self._readers) > READ_KEYS_MAX or now - next(iter(self._readers.values())).began_s > READER_KEPT_S
         ):
@@ -71,7 +77,7 @@ class RelayTable:
 
 
 class Referrals:
-    """The reader's side."""
+    """The reader's side: queries a holder for a relay."""
 
     def __init__(self, discovery: Discovery, call: Call, backend_of: Callable[[str], str]) -> None:
         self._discovery = discovery
@@ -79,7 +85,7 @@ class Referrals:
         self._backend_of = backend_of
 
     def whom_to_ask(self, holders: Sequence[Holder], chunks: int, request: FetchRequest) -> Holder | None:
-        """The holder to tell of a fetch; None if relays cannot help. All readers of a chain choose the same one.
+        """The holder to query for a relay; None if relays cannot help. All readers of a chain choose the same one.
 
         The reader of a slice cannot pass chunks on. A copy on one host takes the reader's time, not the holder's.
         """
@@ -93,6 +99,7 @@ class Referrals:
             or len(best) > RELAY_HOLDERS_MAX
         ):
             return None
+
         for holder in best:
             member = self._discovery.member(holder.name)
             if member is None or not member.has_feature(RELAY_FEATURE) or self._backend_of(holder.address) == "shm":
@@ -103,7 +110,10 @@ class Referrals:
         """The holder's answer, and the relay if it can be reached."""
         query = RelayQuery(self._discovery.identity.name, pack_keys(keys[:RELAY_CHUNKS_MAX]))
         referral = await ask_peer(self._call, holder.address, query, Referral, ASK_TIMEOUT_S) or Referral()
-        reached = self._discovery.reach(referral.node) if referral.chunks > 0 else None
+        if referral.chunks <= 0:
+            return referral, None
+
+        reached = self._discovery.reach(referral.node)
         if reached is None:
             return referral, None
         return referral, Holder([range(min(referral.chunks, len(keys)))], name=referral.node, address=reached[0])

@@ -1,8 +1,8 @@
 """Shares: which of several holders sends which chunks next.
 
 Each chunk goes to the holder that is expected to deliver it first. So the first chunks are spread over all holders by
-their rates, and the front grows at the rate of all of them together. If a busy holder would deliver a chunk sooner than
-an idle slow one, the chunk waits.
+their bandwidth (*rate*), and the received prefix grows at their combined rate. If a busy holder would deliver a chunk
+sooner than an idle slow one, the chunk waits.
 
 Not all chunks are assigned at once. A holder gets at most half of what its rate entitles it to, and the next share
 shortly before it has delivered this one. So a wrong rate corrects itself, and the last shares are small enough for all
@@ -33,13 +33,13 @@ PLAN_SHARE_CHUNKS_MAX: Final = 512
 PLAN_SHARE_S_MIN: Final = 0.002
 """The shortest share, in time. Shorter ones would balance better, but the reads themselves cost more than that."""
 PLAN_LATE_S_MIN: Final = 0.02
-"""A chunk that is late by less than this does not count as late: its sender may only have waited for a processor."""
+"""A chunk that is late by less than this does not count as late: its sender may only have waited for a CPU."""
 PLAN_PRIOR_S_MIN: Final = 0.01
-"""After a holder has worked for so long, its rate in this plan weighs as much as its rate before."""
+"""After a holder has sent for this long, its rate in this plan weighs as much as its prior rate."""
 PLAN_LATE_FACTOR: Final = 3
-"""A chunk is late when it takes so many times as long as expected, and `PLAN_LATE_S_MIN` longer."""
+"""A chunk is late when it takes this many times as long as expected, and `PLAN_LATE_S_MIN` longer."""
 RELAY_FIRST_BYTES: Final = MIB // 2
-"""What a plan has asked of its only holder at any time, at least one chunk, while it waits for a referral."""
+"""The most bytes in flight from a plan's only holder (at least one chunk) while the plan waits for a referral."""
 RELAY_SHARE_BYTES: Final = MIB
 """One read from a relay, at least one chunk. It is short, since a one-sided read waits for all of its chunks."""
 RELAY_READS_MAX: Final = 4
@@ -49,7 +49,7 @@ _ABOUT_AS_GOOD = 1.25
 """Holders whose expected times differ by less than this factor are taken in the order given. The order of equal ones is
 random, and measured rates are never equal."""
 _PROBE_PART = 4
-"""A probe takes at most one part in so many of the chunks that wait."""
+"""A probe takes at most this fraction (1/n) of the waiting chunks."""
 
 
 @dataclass(slots=True)
@@ -59,30 +59,30 @@ class HolderState:
     index: int
     chunk_bytes: int
     prior_bytes_per_s: float | None
-    """Its rate before this plan, if it was known."""
+    """The holder's rate before this plan, if it was known."""
     rtt_s: float
     landed: int = 0
     in_flight: int = 0
-    """Chunks that it was asked for and still owes."""
+    """Chunks that were requested from the holder and have not arrived."""
     refill_below: int = 0
-    """It gets more chunks when it owes no more than so many."""
+    """The holder gets its next share when it owes no more than this many chunks."""
     reads: int = 0
     failed: bool = False
     doubtful: bool = False
-    """It did not have a chunk that the map says it holds. So the map may be wrong about its other chunks, too."""
+    """The holder lacked a chunk that the map lists for it. So the map may be wrong about its other chunks, too."""
     asked: bool = False
     busy_s: float = 0.0
-    """How long it was sending, up to when it last had nothing to do."""
+    """How long the holder has been sending, up to when it was last idle."""
     busy_since: float = 0.0
     last_progress: float = 0.0
-    """When it last delivered a chunk, or could first have done so."""
+    """When the holder last delivered a chunk, or could first have done so."""
     bit: int = field(init=False)
 
     def __post_init__(self) -> None:
         self.bit = 1 << self.index
 
     def ask(self, chunks: int, now: float) -> None:
-        """It was asked for so many chunks."""
+        """Count a new read of `chunks` chunks."""
         if not self.in_flight:
             self.busy_since = self.last_progress = now + self.rtt_s
         self.in_flight += chunks
@@ -90,7 +90,7 @@ class HolderState:
         self.asked = True
 
     def settle(self, now: float, chunks: int = 1, *, landed: bool = False) -> None:
-        """It owes so many chunks less."""
+        """Count `chunks` chunks as no longer owed. `landed`: they were delivered."""
         self.in_flight -= chunks
         if landed:
             self.landed += chunks
@@ -98,8 +98,14 @@ class HolderState:
         if not self.in_flight:
             self.busy_s += max(0.0, now - self.busy_since)
 
+    def is_due(self, *, urgent: bool) -> bool:
+        """Whether the holder may get another share now. `urgent`: see `assign_chunks`."""
+        if urgent:
+            return self.reads <= PLAN_READS_PER_HOLDER_MAX
+        return self.reads < PLAN_READS_PER_HOLDER_MAX and self.in_flight <= self.refill_below
+
     def rate(self, now: float) -> float | None:
-        """Bytes a second: the rate before and the rate in this plan, weighted by time. None: both are unknown."""
+        """Bytes a second: the prior rate and the rate in this plan, weighted by time. None: both are unknown."""
         busy_s = self._busy_s(now)
         seen = self.landed * self.chunk_bytes
         prior = self.prior_bytes_per_s
@@ -111,7 +117,7 @@ class HolderState:
         return self.chunk_bytes / busy_s if busy_s > PLAN_LATE_S_MIN else None  # less than one chunk in this time
 
     def chunk_s(self, now: float) -> float:
-        """The time of one chunk."""
+        """The expected time of one chunk."""
         return self.chunk_bytes / (self.rate(now) or PLAN_RATE_ASSUMED_BYTES_PER_S)
 
     def least_chunk_s(self, now: float) -> float:
@@ -125,7 +131,9 @@ class HolderState:
         return max(self._busy_s(now) / (self.landed + 1), now - self.last_progress)
 
     def _busy_s(self, now: float) -> float:
-        return self.busy_s + (max(0.0, now - self.busy_since) if self.in_flight else 0.0)
+        if not self.in_flight:
+            return self.busy_s
+        return self.busy_s + max(0.0, now - self.busy_since)
 
 
 class OpenRead:
@@ -145,7 +153,7 @@ class OpenRead:
         self.positions = {chunk: position for position, chunk in enumerate(chunks, 1)}
 
     def due(self, chunk: int) -> float:
-        """From when on the chunk is late."""
+        """The time after which the chunk is late."""
         expected_s = (self.ahead + self.positions[chunk]) * self.chunk_s
         return self.started + self.holder.rtt_s + PLAN_LATE_FACTOR * expected_s + PLAN_LATE_S_MIN
 
@@ -161,7 +169,8 @@ class Relay:
     began_s: float
 
     def due(self, chunk: int, now: float, deadline: float) -> float:
-        """From when on a chunk is late: by the holder's rate, and so that it has half of the remaining time."""
+        """The time after which a chunk is late: by the holder's rate, but early enough to leave the holder half of the
+        remaining time."""
         first = max(1, RELAY_FIRST_BYTES // self.holder.chunk_bytes)
         expected_s = (chunk + (self.depth + 1) * first) * self.holder.chunk_s(now)
         late_at = self.began_s + RELAY_LATE_S_MIN + PLAN_LATE_FACTOR * expected_s
@@ -171,21 +180,21 @@ class Relay:
 def assign_chunks(
     waiting: list[int], masks: Sequence[int], holders: Sequence[HolderState], now: float, left_s: float, *, urgent: bool
 ) -> tuple[list[tuple[HolderState, list[int]]], list[int]]:
-    """The next share of each holder that is due for one, and the chunks that go on waiting. `masks`: the holders of
+    """The next share of each holder that is due for one, and the chunks that keep waiting. `masks`: the holders of
     each chunk, as bits.
 
     `urgent`: the front itself waits. Then a holder may get a share before it has delivered the last one.
     """
     if len(holders) == 1:
         holder = holders[0]
-        if holder.reads >= PLAN_READS_PER_HOLDER_MAX + urgent or (
-            holder.in_flight > holder.refill_below and not urgent
-        ):
+        if not holder.is_due(urgent=urgent):
             return [], waiting
+
         # The first read is short: while its chunks are on their way the next read is prepared, which takes time if the
         # chunks are small and many.
         share = PLAN_SHARE_CHUNKS_MAX if holder.asked else PLAN_SHARE_CHUNKS_MAX // 2
         return [(holder, waiting[:share])], waiting[share:]
+
     assignment = _Assignment(len(waiting), holders, now, left_s, urgent=urgent)
     holder_of_all = assignment.undivided(waiting, masks)
     if holder_of_all is not None:
@@ -194,7 +203,7 @@ def assign_chunks(
 
 
 class _Assignment:
-    """One assignment. The lists are by index in `holders`."""
+    """The state of one call of `assign_chunks`. The lists are by index in `holders`."""
 
     def __init__(
         self, waiting: int, holders: Sequence[HolderState], now: float, left_s: float, *, urgent: bool
@@ -202,95 +211,120 @@ class _Assignment:
         self._holders = holders
         rates = [holder.rate(now) for holder in holders]
         self._pace_s = [holder.chunk_s(now) for holder in holders]
-        self._ready_s = [s.rtt_s + s.in_flight * pace_s for s, pace_s in zip(holders, self._pace_s, strict=True)]
+        self._ready_s = [
+            holder.rtt_s + holder.in_flight * pace_s for holder, pace_s in zip(holders, self._pace_s, strict=True)
+        ]
+        """When each holder can begin to send another chunk."""
+
         self._unknown = [index for index, rate in enumerate(rates) if rate is None]
         self._known = [index for index, rate in enumerate(rates) if rate is not None]
         if self._unknown:  # holders that are known to be too slow must not hide those of unknown rate
             soon_s = left_s * DEADLINE_OPTIMISM
             self._known = [index for index in self._known if self._ready_s[index] + self._pace_s[index] <= soon_s]
-        total = sum(rates[index] or 0.0 for index in self._known)
+
         self._least: list[int] = []
         """The smallest share that is worth a read."""
         self._quota: list[int] = []
-        for index, (holder, rate) in enumerate(zip(holders, rates, strict=True)):
+        """The largest share; 0 for a holder that is not due for one."""
+        self._size_shares(waiting, rates, urgent=urgent)
+
+    def _size_shares(self, waiting: int, rates: Sequence[float | None], *, urgent: bool) -> None:
+        total = sum(rates[index] or 0.0 for index in self._known)
+        for index, (holder, rate) in enumerate(zip(self._holders, rates, strict=True)):
             least = quota = 0
             if rate is None:
                 least = quota = max(1, PLAN_FIRST_SHARE_BYTES // holder.chunk_bytes)
             elif index in self._known:
                 least = math.ceil(max(holder.rtt_s, PLAN_SHARE_S_MIN) / self._pace_s[index])
                 quota = max(least, math.ceil(waiting * rate / total / 2))
-            free = holder.reads < PLAN_READS_PER_HOLDER_MAX + urgent and (
-                urgent or holder.in_flight <= holder.refill_below
-            )
+
             self._least.append(least)
-            self._quota.append(quota if free else 0)
+            self._quota.append(quota if holder.is_due(urgent=urgent) else 0)
 
     def undivided(self, waiting: Sequence[int], masks: Sequence[int]) -> HolderState | None:
         """The holder that takes all waiting chunks, if they are too few to divide."""
         count = len(waiting)
-        open_ = [p for p in self._known or self._unknown if self._quota[p] and count <= self._least[p]]
-        if not open_:
+        candidates = [
+            index for index in self._known or self._unknown if self._quota[index] and count <= self._least[index]
+        ]
+        if not candidates:
             return None
+
         common = -1
         for chunk in waiting:
             common &= masks[chunk]
-        took_s = {p: self._ready_s[p] + count * self._pace_s[p] for p in open_ if common & self._holders[p].bit}
-        if not took_s:
+        done_s = {index: self._done_s(index, count) for index in candidates if common & self._holders[index].bit}
+        if not done_s:
             return None
-        best = min(took_s.values()) * _ABOUT_AS_GOOD
-        # A busy holder may still deliver sooner. Then `divide` lets the chunks wait for it.
-        busy = [p for p in self._known if not self._quota[p] and self._ready_s[p] + count * self._pace_s[p] < best]
-        return None if busy else next(self._holders[p] for p, s in took_s.items() if s <= best)
+
+        limit_s = min(done_s.values()) * _ABOUT_AS_GOOD
+        if any(not self._quota[index] and self._done_s(index, count) < limit_s for index in self._known):
+            return None  # a busy holder would deliver sooner, so `divide` lets the chunks wait for it
+        return next(self._holders[index] for index, seconds in done_s.items() if seconds <= limit_s)
 
     def divide(
         self, waiting: Sequence[int], masks: Sequence[int], left_s: float
     ) -> tuple[list[tuple[HolderState, list[int]]], list[int]]:
-        """As `assign_chunks`."""
-        holders, pace_s, ready_s, quota = self._holders, self._pace_s, self._ready_s, self._quota
+        """Give each chunk to the holder that would deliver it first. Returns what `assign_chunks` returns."""
+        holders = self._holders
+        quota = self._quota
         shares: list[list[int]] = [[] for _ in holders]
         rest: list[int] = []
-        open_ = {p for p in self._known or self._unknown if quota[p]}
-        at = 0
-        for at, chunk in enumerate(waiting):  # noqa: B007 - `at` is used after the loop
-            if not open_:
+        below_quota = {index for index in self._known or self._unknown if quota[index]}
+
+        for position, chunk in enumerate(waiting):
+            if not below_quota:
+                rest += waiting[position:]
                 break
-            mask = masks[chunk]
-            index, soonest_s = self._soonest(mask, self._known)
+
+            index, soonest_s = self._soonest(masks[chunk], self._known)
             if index < 0:
-                index, _ = self._soonest(mask, self._unknown)
+                index, _ = self._soonest(masks[chunk], self._unknown)
                 soonest_s = math.inf if index < 0 else holders[index].rtt_s  # see `HolderState.least_chunk_s`
             if soonest_s >= left_s * DEADLINE_OPTIMISM:
+                rest += waiting[position:]
                 break
-            ready_s[index] += pace_s[index]
+
+            self._ready_s[index] += self._pace_s[index]
             if len(shares[index]) < quota[index]:
                 shares[index].append(chunk)
                 if len(shares[index]) == quota[index]:
-                    open_.discard(index)
+                    below_quota.discard(index)
             else:
                 rest.append(chunk)
-        else:
-            at = len(waiting)
-        rest.extend(waiting[at:])
+
         if self._known:
-            for index in self._unknown:
-                if not holders[index].asked and not shares[index]:
-                    shares[index] = self._probe(holders[index], rest, masks)
+            self._add_probes(shares, rest, masks)
         return [(holder, share) for holder, share in zip(holders, shares, strict=True) if share], rest
 
+    def _add_probes(self, shares: list[list[int]], rest: list[int], masks: Sequence[int]) -> None:
+        """Give each unmeasured holder without a share a small one from the end of `rest`."""
+        for index in self._unknown:
+            holder = self._holders[index]
+            if not holder.asked and not shares[index]:
+                shares[index] = self._probe(holder, rest, masks)
+
+    def _done_s(self, index: int, chunks: int) -> float:
+        """When a holder would have delivered `chunks` further chunks."""
+        return self._ready_s[index] + chunks * self._pace_s[index]
+
     def _soonest(self, mask: int, indexes: Sequence[int]) -> tuple[int, float]:
-        best, best_s = -1, math.inf
+        """The holder among `indexes` and in `mask` that would deliver a chunk first, and when. -1 if there is none."""
+        best = -1
+        best_s = math.inf
         for index in indexes:
             if mask & self._holders[index].bit:
                 done_s = self._ready_s[index] + self._pace_s[index]
                 if done_s < best_s:
-                    best, best_s = index, done_s
+                    best = index
+                    best_s = done_s
         return best, best_s
 
     @staticmethod
     def _probe(holder: HolderState, rest: list[int], masks: Sequence[int]) -> list[int]:
         """Take the last chunks of `rest` that the holder has, but only a small part of those that wait."""
-        most = min(max(1, PLAN_FIRST_SHARE_BYTES // holder.chunk_bytes), len(rest) // _PROBE_PART)
+        share_max = min(max(1, PLAN_FIRST_SHARE_BYTES // holder.chunk_bytes), len(rest) // _PROBE_PART)
         share: list[int] = []
-        while rest and len(share) < most and masks[rest[-1]] & holder.bit:
+        while rest and len(share) < share_max and masks[rest[-1]] & holder.bit:
             share.append(rest.pop())
         return share[::-1]

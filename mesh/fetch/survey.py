@@ -1,8 +1,8 @@
-"""The survey before a fetch: which nodes hold what of a chain, where they are reached, and how fast they are.
+"""The survey before a fetch: which nodes hold which chunks of a chain, with their addresses and bandwidths.
 
 The map answers with runs: how many chunks in a row a node holds from some index on. So the survey walks along the
-chain. It asks for the nodes that hold the front, and at the end of each run for those that go on from there. A node
-with a gap in its chunks is found again behind the gap. At most `PLAN_HOLDERS_MAX` nodes are kept: first those that
+chain. It asks for the nodes that hold the first chunk, and at the end of each run for those that continue from there. A
+node with a gap in its chunks is found again behind the gap. At most `PLAN_HOLDERS_MAX` nodes are kept: first those that
 carry the chain furthest, then those that hold most of it, the faster tier before the slower; equal ones in random
 order. A node that cannot be reached is left out here and costs nothing.
 
@@ -22,10 +22,9 @@ from kvmesh.fetch.price import Stretch
 from kvmesh.fetch.rates import PeerPath, Rates
 
 PLAN_HOLDERS_MAX: Final = 8
-"""Holders that one plan reads from. More of them would only make shares smaller."""
+"""The most holders that one plan reads from. More of them would only make shares smaller."""
 PLAN_STRETCHES_MAX: Final = 64
-"""Indexes of one chain at which the map is asked for further holders."""
-
+"""The most positions of one chain at which the map is queried for further holders."""
 
 _TIER_ORDER = {"gpu": 0, "ram": 1, "disk": 2}
 Reach = Callable[[str], tuple[str, float | None] | None]
@@ -36,24 +35,24 @@ class HolderMap(Protocol):
     """What a fetch needs to know of the cluster."""
 
     def runs(self, keys: Sequence[bytes], start: int = 0, *, exclude: Collection[str] = ()) -> list[Run]:
-        """For each node outside `exclude` that holds ``keys[start]`` in more than a GPU: how many chunks in a row it
+        """For each node outside `exclude` that holds ``keys[start]`` in memory or on disk: how many chunks in a row it
         holds from there."""
 
     def forget(self, node: str, key: bytes) -> bool:
-        """`node` does not hold `key`, as it said itself."""
+        """Remove an entry, because `node` has reported that it does not hold `key`."""
 
     def damaged(self, node: str, key: bytes) -> None:
-        """The bytes that `node` has for `key` do not match their checksum."""
+        """Record that the copy of `key` on `node` does not match its checksum."""
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """The result. `chunks`: how many the holders have together, from the front."""
+    """The holders of a chain. `chunks`: the length of the prefix that they have together."""
 
     chunks: int
     holders: list[Holder]
     stretches: list[Stretch]
     rtt_s: float
-    """To the nearest holder of the front."""
+    """The round trip to the nearest holder of the first chunk."""
 
 
 NO_SURVEY: Final = Survey(0, [], [], 0.0)
@@ -80,52 +79,53 @@ class Surveyor:
         self._node = node
 
     def survey(self, keys: Sequence[bytes], now: float, shards: int = 1) -> Survey:
-        """The holders of the chain `keys`, from its front to the first chunk that none of them has."""
+        """The holders of the chain `keys`, from its start to the first chunk that none of them has."""
         holders = self._walk(keys, now, shards)
         if not holders:
             return NO_SURVEY
-        if len(holders) == 1 and not holders[0].on_disk:  # its one run begins at the front
+        if len(holders) == 1 and not holders[0].on_disk:  # its one run begins at the first chunk
             holder = holders[0]
             return Survey(holder.end, holders, [Stretch(holder.end, holder.bytes_per_s)], holder.rtt_s)
+
         holders = self._choose(holders)
         if not holders:
             return NO_SURVEY
-        stretches: list[Stretch] = []
-        at = 0
-        spans = [span for holder in holders for span in (*holder.spans, *holder.on_disk)]
-        for edge in sorted({edge for span in spans for edge in (span.start, span.stop)} - {0}):
-            rates = [self._rate_at(holder, at, now, shards) for holder in holders if holder.has(at)]
-            if not rates:
-                break
-            known = [rate for rate in rates if rate is not None]
-            stretches.append(Stretch(edge - at, sum(known) if len(known) == len(rates) else None))
-            at = edge
-        return Survey(at, holders, stretches, min(holder.rtt_s for holder in holders if holder.has(0)))
+
+        stretches = self._stretches(holders, now, shards)
+        chunks = sum(stretch.chunks for stretch in stretches)
+        return Survey(chunks, holders, stretches, min(holder.rtt_s for holder in holders if holder.has(0)))
 
     def rates(self, keys: Sequence[bytes], now: float, shards: int = 1) -> list[float | None]:
         """For each of `keys`, the bandwidth of its reachable holders together: 0 without any, None if it is unknown."""
-        found: list[float | None] = []
+        rates: list[float | None] = []
         left_out = {self._node}
-        while len(found) < len(keys):
-            runs = self._map.runs(keys, len(found), exclude=left_out)
+        while len(rates) < len(keys):
+            runs = self._map.runs(keys, len(rates), exclude=left_out)
             left_out.update(run.node for run in runs if self._reach(run.node) is None)
-            runs = [Run(run.node, run.fast_chunks, "ram", 0) if run.fast_chunks else run for run in runs]
-            held = [(run.run_chunks, holder.bytes_per_s) for run in runs if (holder := self._holder(run, now, shards))]
+
+            held = []
+            for run in runs:
+                if run.fast_chunks:  # only the part in memory has this rate
+                    run = Run(run.node, run.fast_chunks, "ram", 0)
+                holder = self._holder(run, now, shards)
+                if holder is not None:
+                    held.append((run.run_chunks, holder.bytes_per_s))
+
             known = [rate for _, rate in held if rate is not None]
             rate = sum(sorted(known)[-PLAN_HOLDERS_MAX:]) if len(known) == len(held) else None
-            found += [rate] * min((chunks for chunks, _ in held), default=1)
-        return found
+            rates += [rate] * min((chunks for chunks, _ in held), default=1)
+        return rates
 
     def held_by(self, node: str, keys: Sequence[bytes]) -> list[bool]:
-        """For each of `keys`, whether this node has it."""
-        found: list[bool] = []
+        """For each of `keys`, whether `node` has it."""
+        is_held: list[bool] = []
         others: set[str] = set()
-        while len(found) < len(keys):
-            runs = self._map.runs(keys, len(found), exclude=others)
+        while len(is_held) < len(keys):
+            runs = self._map.runs(keys, len(is_held), exclude=others)
             others.update(run.node for run in runs if run.node != node)
             chunks = next((run.run_chunks for run in runs if run.node == node), 0)
-            found += [True] * chunks or [False]
-        return found
+            is_held += [True] * chunks if chunks else [False]
+        return is_held
 
     def bytes_per_s(self, node: str, now: float, shards: int = 1) -> float | None:
         """The measured bandwidth from a node's memory."""
@@ -137,10 +137,30 @@ class Surveyor:
         reached = self._reach(run.node)
         if reached is None:
             return None
+
         address, pinged_s = reached
         path = PeerPath.of(run.node, self._backend_of(address), run.tier)
-        rate, rtt_s = self._rates.one_more(path, now, shards), self._rates.rtt_s(path, pinged_s)
+        rate = self._rates.one_more(path, now, shards)
+        rtt_s = self._rates.rtt_s(path, pinged_s)
         return Holder([], rate, rtt_s, run.node, address, run.tier)
+
+    def _stretches(self, holders: Sequence[Holder], now: float, shards: int) -> list[Stretch]:
+        """Split the chain wherever a holder or its tier changes, up to the first chunk that no holder has."""
+        spans = [span for holder in holders for span in (*holder.spans, *holder.on_disk)]
+        edges = sorted({edge for span in spans for edge in (span.start, span.stop)} - {0})
+
+        stretches: list[Stretch] = []
+        at = 0
+        for edge in edges:
+            rates = [self._rate_at(holder, at, now, shards) for holder in holders if holder.has(at)]
+            if not rates:
+                break
+
+            known = [rate for rate in rates if rate is not None]
+            total = sum(known) if len(known) == len(rates) else None
+            stretches.append(Stretch(edge - at, total))
+            at = edge
+        return stretches
 
     def _rate_at(self, holder: Holder, index: int, now: float, shards: int = 1) -> float | None:
         """The measured bandwidth from the tier on which a holder has the chunk at `index`."""
@@ -157,6 +177,7 @@ class Surveyor:
             if len(runs) > 1:
                 self._shuffle(runs)
                 runs.sort(key=lambda run: (-run.run_chunks, run.disk_chunks, _TIER_ORDER[run.tier]))
+
             for run in runs:
                 holder = holders.get(run.node)
                 if holder is None:
@@ -168,25 +189,28 @@ class Surveyor:
                 holder.spans.append(range(at, at + run.run_chunks))
                 if run.disk_chunks:
                     holder.on_disk.append(holder.spans[-1][-run.disk_chunks :])
+
             at = min([holder.end for holder in holders.values() if holder.end > at], default=len(keys))
             if at >= len(keys):
                 break
-            still = [name for name, holder in holders.items() if holder.end > at]
-            runs = self._map.runs(keys, at, exclude={self._node, *unreachable, *still})
+            continuing = [name for name, holder in holders.items() if holder.end > at]
+            runs = self._map.runs(keys, at, exclude={self._node, *unreachable, *continuing})
         return list(holders.values())
 
     def _choose(self, holders: list[Holder]) -> list[Holder]:
+        """At most `PLAN_HOLDERS_MAX` of `holders`: first those that carry the chain furthest."""
         chosen: list[Holder] = []
         at = 0
         while len(chosen) < PLAN_HOLDERS_MAX:
             ends = [(span.stop, holder) for holder in holders for span in holder.spans if at in span]
             if not ends:
                 break
-            at, holder = max(ends, key=lambda found: found[0])
+            at, holder = max(ends, key=lambda end: end[0])
             if holder not in chosen:
                 chosen.append(holder)
         if not chosen:
             return []
+
         others = [holder for holder in holders if holder not in chosen]
         others.sort(key=lambda holder: (-sum(map(len, holder.spans)), sum(map(len, holder.on_disk))))
         return chosen + others[: PLAN_HOLDERS_MAX - len(chosen)]
