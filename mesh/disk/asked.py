@@ -57,8 +57,8 @@ class AskedKeys:
 
 def _fingerprints(chain: Sequence[bytes]) -> tuple[NDArray[np.uint32], NDArray[np.uint8]]:
     """The slot of each key, and its fingerprint, which is never 0."""
-    fronts = np.frombuffer(b"".join([key[:4] for key in chain]), "<u4")
-    return fronts % PLACES, (1 + fronts // PLACES % 255).astype(np.uint8)
+    prefixes = np.frombuffer(b"".join([key[:4] for key in chain]), "<u4")
+    return prefixes % PLACES, (1 + prefixes // PLACES % 255).astype(np.uint8)
 
 
 def _proven_length(is_known: NDArray[np.bool_]) -> int:

@@ -1,5 +1,5 @@
-"""What a disk's threads do in one call. Handing work to a thread and back costs the agent's loop more than the
-bookkeeping of a chunk, so each call takes several chunks."""
+"""The batches of reads and writes that a disk's threads run. Handing work to a thread and back costs the agent's loop
+more than the bookkeeping of a chunk, so each call takes several chunks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def batched(items: Iterable[T], size_of: Callable[[T], int], items_max: int, byt
     for item in items:
         if batch and (len(batch) >= items_max or batch_bytes + size_of(item) > bytes_max):
             yield batch
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
 
         batch.append(item)
         batch_bytes += size_of(item)
@@ -55,13 +56,13 @@ def write_chunks(volume: Volume, writes: Sequence[tuple[int, memoryview]]) -> tu
 
 def read_chunks(volume: Volume, reads: Sequence[tuple[Chunk, Want]]) -> list[Found]:
     """Read each chunk, or its wanted part, into the want's buffer."""
-    found: list[Found] = []
+    results: list[Found] = []
     for chunk, want in reads:
         try:
-            found.append(_read(volume, chunk, want))
+            results.append(_read(volume, chunk, want))
         except OSError as error:
-            found.append(error.with_traceback(None))
-    return found
+            results.append(error.with_traceback(None))
+    return results
 
 
 def _read(volume: Volume, chunk: Chunk, want: Want) -> int | None:

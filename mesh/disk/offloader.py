@@ -29,7 +29,7 @@ COLDEST_LOOKED_AT: Final = 64
 PLACED_AT_ONCE: Final = 2048
 """Chunks that are assigned to disks in one turn of the loop. All of memory may wait while a disk loads or rests."""
 RETAINED_AT_ONCE: Final = 4096
-"""After so many retained chunks at the latest, their prefixes are put in order again."""
+"""At the latest after this many retained chunks are written, the retention of their prefixes is renewed."""
 RETRY_S: Final = 0.1
 """How often waiting chunks are retried on the writable disks."""
 
@@ -37,14 +37,16 @@ log = logging.getLogger(__name__)
 
 
 class Offloader:
-    """The writes of one node."""
+    """The queues and writers of one node's disks."""
 
     def __init__(self, disks: Sequence[Disk], arena: Arena, store: Store) -> None:
         self.lost = 0
         self._disks = disks
         self._arena = arena
         self._store = store
+
         self._unplaced: dict[bytes, None] = {}
+        """Chunks that wait to be assigned to a disk."""
         self._queues: dict[Disk, dict[bytes, None]] = {disk: {} for disk in disks}
         self._writing: dict[Disk, set[bytes]] = {}
         self._refused_by: dict[bytes, set[Disk]] = {}
@@ -77,7 +79,12 @@ class Offloader:
     def discard(self, key: bytes) -> bool:
         """Do not write a chunk. Returns whether it was waiting."""
         self._refused_by.pop(key, None)
-        return sum(queue.pop(key, 0) is None for queue in (self._unplaced, *self._queues.values())) > 0
+        was_waiting = False
+        for queue in (self._unplaced, *self._queues.values()):
+            if key in queue:
+                del queue[key]
+                was_waiting = True
+        return was_waiting
 
     async def finish(self, keys: Sequence[bytes], within_s: float) -> bool:
         """Write `keys`, the most valuable first, for at most `within_s` seconds. Returns whether the time sufficed."""
@@ -88,12 +95,16 @@ class Offloader:
             for disk in self._disks:
                 disk.index.begin_copy(key)  # protect it from eviction by the colder chunks written later
             self.add(key)
+
         while time.monotonic() < self._ends_s + DISK_END_S:  # a write is never cancelled: its thread uses the arena
             self._place_all()
-            if not (workers := [task for disk, task in self._workers.items() if disk.takes_chunks]):
+            workers = [task for disk, task in self._workers.items() if disk.takes_chunks]
+            if not workers:
                 break
             await asyncio.wait(workers, timeout=RETRY_S)
-        is_late, self._ends_s = time.monotonic() >= self._ends_s and self.waiting > 0, 0.0
+
+        is_late = time.monotonic() >= self._ends_s and self.waiting > 0
+        self._ends_s = 0.0  # no further write starts
         return not is_late
 
     def _place_all(self) -> None:
@@ -111,47 +122,64 @@ class Offloader:
         is_stopping = self._ends_s is not None
         can_place = bool(usable) and (is_stopping or not any(disk.is_loading for disk in self._disks))
         if can_place:
-            self._place_some(usable, len(self._unplaced) if is_stopping else PLACED_AT_ONCE)
-
-        for disk in usable:
-            if self._queues[disk] and disk not in self._workers and self._may_write(disk):
-                self._workers[disk] = asyncio.create_task(self._work(disk))
+            count = len(self._unplaced) if is_stopping else PLACED_AT_ONCE
+            self._place_some(usable, count)
+        self._start_writers(usable)
 
         if self.waiting and not is_stopping and not all(disk.is_out for disk in self._disks):
             delay_s = 0.0 if can_place and self._unplaced else RETRY_S
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._place_all)
 
+    def _start_writers(self, usable: Sequence[Disk]) -> None:
+        for disk in usable:
+            if self._queues[disk] and disk not in self._workers and self._may_write(disk):
+                self._workers[disk] = asyncio.create_task(self._work(disk))
+
     def _place_some(self, usable: Sequence[Disk], count: int) -> None:
         for key in list(itertools.islice(self._unplaced, count)):
-            for chunk in self._front_first(key, self._unplaced, set()):
+            for chunk in self._prefix_first(key, self._unplaced, set()):
                 del self._unplaced[chunk.key]
                 refusing = self._refused_by.get(chunk.key, ())
                 self._place(chunk, [disk for disk in usable if disk not in refusing])
 
     def _place(self, chunk: Chunk, disks: Sequence[Disk]) -> None:
-        if self._is_written(chunk.key) or not disks:
-            self.lost += not disks
+        """Queue a chunk for one of `disks`, with the part of its prefix that must be copied there."""
+        if not disks:
+            self.lost += 1
+        if not disks or self._is_written(chunk.key):
             self._refused_by.pop(chunk.key, None)
             return
-        homes = [disk for disk in disks if self._has(chunk.parent, disk)]
-        stores = (self._store, *(disk.index for disk in self._disks))
-        is_branch = any(store.order.followers(chunk.parent) > (store is self._store) for store in stores)
-        choices = homes if homes and not is_branch else disks
-        lines = {disk: line for disk in choices if (line := self._line(chunk, disk))} or {disks[0]: [chunk]}
-        sizes = {disk: sum(one.size_bytes for one in line) for disk, line in lines.items()}
-        disk = min(lines, key=lambda one: (one.loaded_bytes + self._given_bytes[one] + sizes[one]) / one.size_bytes)
-        self._given_bytes[disk] += sizes[disk]
-        self._queues[disk].update(dict.fromkeys(one.key for one in reversed(lines[disk])))
 
-    def _line(self, chunk: Chunk, disk: Disk) -> list[Chunk]:
+        # In memory, the chunk itself is one follower of its parent.
+        is_branch = self._store.order.followers(chunk.parent) > 1 or any(
+            disk.index.order.followers(chunk.parent) for disk in self._disks
+        )
+        homes = [disk for disk in disks if self._has(chunk.parent, disk)]
+        choices = homes if homes and not is_branch else disks
+
+        writes = {disk: chunks for disk in choices if (chunks := self._with_prefix(chunk, disk))}
+        if not writes:
+            writes = {disks[0]: [chunk]}
+        sizes = {disk: sum(queued.size_bytes for queued in chunks) for disk, chunks in writes.items()}
+
+        target = min(
+            writes, key=lambda disk: (disk.loaded_bytes + self._given_bytes[disk] + sizes[disk]) / disk.size_bytes
+        )
+        self._given_bytes[target] += sizes[target]
+        self._queues[target].update(dict.fromkeys(queued.key for queued in reversed(writes[target])))
+
+    def _with_prefix(self, chunk: Chunk, disk: Disk) -> list[Chunk]:
         """`chunk`, and the part of its prefix that other disks have and `disk` lacks. Empty if memory lacks some."""
-        line = [chunk]
+        chunks = [chunk]
         for before in lineage(self._store.order.chunks, chunk.parent, {chunk.key}):
             if self._has(before.key, disk) or not any(self._has(before.key, other) for other in self._disks):
-                return line
-            line.append(before)
-        parent = line[-1].parent
-        return line if self._has(parent, disk) or not self._is_written(parent) else []
+                return chunks
+            chunks.append(before)
+
+        parent = chunks[-1].parent
+        if self._is_written(parent) and not self._has(parent, disk):
+            return []
+        return chunks
 
     async def _work(self, disk: Disk) -> None:
         queue = self._queues[disk]
@@ -175,11 +203,12 @@ class Offloader:
 
     def _most_urgent(self, queue: dict[bytes, None]) -> list[Chunk]:
         """The next chunks to write, each after its prefix: those that memory evicts soon, else the longest waiting."""
-        coldest = self._store.order.victims(looked_at_max=COLDEST_LOOKED_AT if self._ends_s is None else 0)
+        looked_at_max = COLDEST_LOOKED_AT if self._ends_s is None else 0  # at shutdown, the queue has the order
+        coldest = self._store.order.victims(looked_at_max=looked_at_max)
         keys = [chunk.key for chunk in coldest if chunk.key in queue] or itertools.islice(queue, WRITE_CHUNKS_MAX)
 
         met: set[bytes] = set()
-        return [chunk for key in keys for chunk in self._front_first(key, queue, met)]
+        return [chunk for key in keys for chunk in self._prefix_first(key, queue, met)]
 
     async def _write(self, keys: Sequence[bytes], disk: Disk) -> None:
         chunks = [chunk for chunk in map(self._store.begin_copy, keys) if chunk is not None]
@@ -188,7 +217,7 @@ class Offloader:
 
         self._writing[disk] = set(keys)
         try:
-            written = await disk.write([(one, self._arena.view(one.offset, one.size_bytes)) for one in chunks])
+            written = await disk.write([(chunk, self._arena.view(chunk.offset, chunk.size_bytes)) for chunk in chunks])
         finally:
             del self._writing[disk]
             for chunk in chunks:
@@ -205,7 +234,7 @@ class Offloader:
                 self._refused_by.setdefault(chunk.key, set()).add(disk)
             self.add(chunk.key)
 
-    def _front_first(self, key: bytes, among: dict[bytes, None], met: set[bytes]) -> list[Chunk]:
+    def _prefix_first(self, key: bytes, among: dict[bytes, None], met: set[bytes]) -> list[Chunk]:
         """The chunk `key` in memory and its prefix, as far as they are in `among` and not in `met`, in prompt order."""
         line = itertools.takewhile(lambda chunk: chunk.key in among, lineage(self._store.order.chunks, key, met))
         return list(line)[::-1]

@@ -72,11 +72,13 @@ def check_head(head: bytes) -> None:
     """Raises `SettingsError` if the disk has another format. An empty header means an unused disk."""
     if not head:
         return
+
     try:
-        found = json.loads(head)
-        version = found["version"] if found["format"] == "kvmesh disk" else None
+        fields = json.loads(head)
+        version = fields["version"] if fields["format"] == "kvmesh disk" else None
     except (ValueError, KeyError, TypeError):
         version = None
+
     if not isinstance(version, int) or version < 1:
         raise SettingsError("its files were not written by kvmesh: use another directory")
     if version > VERSION:

@@ -15,7 +15,7 @@ UNSAVED_SHARE_MAX: Final = 1 / 8
 
 
 class SpaceDescriptions:
-    """`save` writes the file soon."""
+    """The descriptions of one disk, by namespace id. `save` writes them to the file in the background."""
 
     def __init__(self, save: Callable[[dict[str, Any]], object]) -> None:
         self.by_id: dict[str, Any] = {}
@@ -24,26 +24,29 @@ class SpaceDescriptions:
         self._unsaved = 0
         self._is_loaded = False
 
-    def loaded(self, found: dict[str, Any]) -> None:
+    def loaded(self, saved: dict[str, Any]) -> None:
         """Merge the descriptions that were read from the file."""
-        self.by_id, self._is_loaded = found | self.by_id, True
-        self._size_max += len(found)  # the agent does not know these yet
+        self.by_id = saved | self.by_id
+        self._is_loaded = True
+        self._size_max += len(saved)  # the agent does not know these yet
         self.flush()
 
     def add(self, space_id: str, description: Any, known: Container[bytes]) -> None:
         """Remember the published description of a namespace. Those that are not among `known` may be dropped."""
         if self.by_id.get(space_id) == description:
             return
+
         if len(self.by_id) >= self._size_max:
-            self.by_id = {name: one for name, one in self.by_id.items() if bytes.fromhex(name) in known}
+            self.by_id = {name: fields for name, fields in self.by_id.items() if bytes.fromhex(name) in known}
             self._size_max = 2 * max(SPACES_MAX, len(self.by_id))
+
         self.by_id[space_id] = description
         self._unsaved += 1
         if not description["tenant"] or self._unsaved > UNSAVED_SHARE_MAX * len(self.by_id):
             self.flush()
 
     def flush(self) -> None:
-        """Save what the file lacks."""
+        """Save the descriptions, if the file lacks some."""
         if self._unsaved and self._is_loaded:
             self._unsaved = 0
             self._save(dict(self.by_id))

@@ -52,6 +52,7 @@ class DiskThreads(Executor):
         """Run one call, in its own frame so that its buffers are released on return. False: end the thread."""
         if not future.set_running_or_notify_cancel():
             return True
+
         self._began_s[number] = time.monotonic()
         try:
             result = None if call is None else call()
@@ -59,5 +60,6 @@ class DiskThreads(Executor):
             future.set_exception(error)
         else:
             future.set_result(result)
+
         del self._began_s[number]
         return call is not None

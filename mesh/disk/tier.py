@@ -99,6 +99,7 @@ class DiskTier:
         for disk in disks:
             disk.on_change = on_change
             disk.on_out = functools.partial(self._withdraw, disk)
+
         self._bringing: dict[bytes, asyncio.Task[None]] = {}
         self._arena = arena
         self._store = store
@@ -109,7 +110,7 @@ class DiskTier:
 
     @property
     def usable(self) -> list[Disk]:
-        """The disks that take chunks."""
+        """The disks that accept writes."""
         return [disk for disk in self.disks if disk.takes_chunks]
 
     def stats(self) -> dict[str, Any]:
@@ -141,14 +142,17 @@ class DiskTier:
         self, address: str, wants: Sequence[Want], *, lease_s: float, landed: OnLandings, ended: OnReadEnded
     ) -> CancelRead:
         """See `Transport.start`."""
-        read = _Read(landed, ended, self._take_over)
+        read = _Read(landed, ended, self._copy_origin)
         for disk, batch in self._batches([want.key for want in wants]):
             read.begin(disk, [(index, wants[index]) for index in batch])
         return read.cancel
 
     def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
         """See `BringingSource.bring`."""
-        missing = [key for key in keys if self._store.get(key) is None and self._disk_of(key)] if self.disks else []
+        if not self.disks:
+            return None
+
+        missing = [key for key in keys if self._store.get(key) is None and self._disk_of(key)]
         if not missing:
             return None
 
@@ -172,12 +176,18 @@ class DiskTier:
 
     def evicted(self, chunk: Chunk) -> None:
         """Cancel the write of a chunk that has left memory, and count it if it is lost."""
-        if self.disks and self.offloader.discard(chunk.key) and not (chunk.doomed or chunk.is_duplicate):
-            self.offloader.lost += self._disk_of(chunk.key) is None
+        if not (self.disks and self.offloader.discard(chunk.key)):
+            return
+        if not (chunk.doomed or chunk.is_duplicate) and self._disk_of(chunk.key) is None:
+            self.offloader.lost += 1
 
     def asked(self, chain: Sequence[bytes]) -> None:
         """Count one request for a chain or a piece of it, and offload the prefix that was requested before."""
-        if self._asked is None or not (proven := self._asked.add(chain)):
+        if self._asked is None:
+            return
+
+        proven = self._asked.add(chain)
+        if not proven:
             return
 
         # The last keys of the piece before this one may have been too few to prove anything.
@@ -220,7 +230,7 @@ class DiskTier:
         """See `Tier.delete`."""
         return set().union(*[disk.delete(keys) for disk in self.disks])
 
-    # --- its life --------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------------
     async def load(self, on_loaded: Callable[[Disk], Awaitable[None]]) -> None:
         """Load the disks, and publish their chunks to peers."""
 
@@ -313,17 +323,18 @@ class DiskTier:
         owner = object()
         self._store.add_owner(owner)
         try:
-            wants = [want for key in keys if (want := self._room_for(owner, disk.index.get(key))) is not None]
+            reserved = (self._room_for(owner, disk.index.get(key)) for key in keys)
+            wants = [want for want in reserved if want is not None]
             if not wants:
                 await asyncio.sleep(ROOM_WAIT_S)
                 return
 
             landed: asyncio.Future[list[tuple[Outcome, int]]] = asyncio.get_running_loop().create_future()
             disk.read(wants, landed.set_result)
-            for want, (outcome, sum_) in zip(wants, await landed, strict=True):
+            for want, (outcome, checksum) in zip(wants, await landed, strict=True):
                 if outcome is Outcome.LANDED:
-                    self._store.commit(owner, want.key, sum_)
-                    self._take_over(want)
+                    self._store.commit(owner, want.key, checksum)
+                    self._copy_origin(want)
         finally:
             self._store.drop_owner(owner)
 
@@ -333,18 +344,23 @@ class DiskTier:
             return None
 
         # The peer needs each chunk only while it is sent, so a long prompt's later chunks may evict its prefix.
-        key, size_bytes = chunk.key, chunk.size_bytes
+        key = chunk.key
+        size_bytes = chunk.size_bytes
         offset = self._store.reserve(
             owner, key, chunk.space_id, size_bytes, parent=chunk.parent, speculative=True, is_transient=True
         )
-        return None if offset < 0 else Want(key, self._arena.view(offset, size_bytes))
+        if offset < 0:
+            return None
+        return Want(key, self._arena.view(offset, size_bytes))
 
-    def _take_over(self, want: Want) -> None:
+    def _copy_origin(self, want: Want) -> None:
         """Copy a chunk's creation time and creator from its disk copy to the one just read into memory."""
-        held = self.get(want.key)
-        chunk = self._store.get(want.key if want.part is None else part_key(want.key, want.part))
-        if held is not None and chunk is not None:
-            chunk.made_s, chunk.maker = held.made_s, held.maker
+        stored_key = want.key if want.part is None else part_key(want.key, want.part)
+        on_disk = self.get(want.key)
+        in_memory = self._store.get(stored_key)
+        if on_disk is not None and in_memory is not None:
+            in_memory.made_s = on_disk.made_s
+            in_memory.maker = on_disk.maker
 
     def _disk_of(self, key: bytes) -> Disk | None:
         for disk in self.disks:
@@ -354,7 +370,7 @@ class DiskTier:
 
 
 class WithDisk:
-    """What a fetch reads from: this node's disks, or its peers."""
+    """Routes the reads of a fetch to this node's disks or to its peers, by their address."""
 
     def __init__(self, disk: DiskTier, transport: Transport) -> None:
         self._disk = disk

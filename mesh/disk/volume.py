@@ -72,7 +72,7 @@ class Volume:
             os.ftruncate(self._data, self.size_bytes)
 
     def is_removed(self) -> bool:
-        """Whether somebody has removed one of its files. Raises `OSError`."""
+        """Whether one of the disk's files was deleted. Raises `OSError`."""
         return not all(os.fstat(file).st_nlink for file in self._files)
 
     def read(self, offset: int, into: memoryview) -> None:
@@ -94,17 +94,20 @@ class Volume:
             os.posix_fadvise(self._data, offset, len(chunk), os.POSIX_FADV_DONTNEED)
 
     def erase(self, offset: int, size_bytes: int) -> int:
-        """Overwrite the first part of a range with zeros, unless it has only those. Returns how many bytes of it are
+        """Overwrite the first part of a range with zeros, unless it is zero already. Returns how many bytes of it are
         done. Raises `OSError`."""
         try:
-            if unwritten := (os.lseek(self._data, offset, os.SEEK_DATA) - offset) // PAGE * PAGE:
-                return unwritten
+            hole_bytes = (os.lseek(self._data, offset, os.SEEK_DATA) - offset) // PAGE * PAGE
+            if hole_bytes:
+                return hole_bytes
         except OSError as error:
             if error.errno == errno.ENXIO:  # nothing was ever written from here on
                 return size_bytes
-        with mmap.mmap(-1, min(size_bytes, ERASED_AT_ONCE_BYTES)) as found, memoryview(found) as view:
+
+        with mmap.mmap(-1, min(size_bytes, ERASED_AT_ONCE_BYTES)) as buffer, memoryview(buffer) as view:
             self.read(offset, view)
-            if found[:] != (zeros := bytes(len(view))):
+            zeros = bytes(len(view))
+            if buffer[:] != zeros:
                 view[:] = zeros
                 self.write(offset, view)
             return len(view)
@@ -121,9 +124,11 @@ class Volume:
         """The descriptions of namespaces, by id. Empty if unreadable, since they are only for display."""
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError, SettingsError):
             file = os.open("spaces", os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._folder)
-            with open(file, "rb") as found:
-                spaces = json.loads(found.read()).items()
-                return {name: one for name, one in spaces if re.fullmatch("[0-9a-f]{32}", name) and "tenant" in one}
+            with open(file, "rb") as stream:
+                spaces = json.loads(stream.read()).items()
+            return {
+                name: fields for name, fields in spaces if re.fullmatch("[0-9a-f]{32}", name) and "tenant" in fields
+            }
         return {}
 
     def save_spaces(self, spaces: dict[str, Any]) -> None:
@@ -150,14 +155,15 @@ class Volume:
 
     @contextlib.contextmanager
     def explained(self) -> Iterator[None]:
-        """After an error: close, and say why this disk cannot be used."""
+        """On an error in the block, close the files and raise a `SettingsError` that says why the disk is unusable."""
         try:
             yield
-        except (SettingsError, OSError) as error:
+        except SettingsError as error:
             self.close()
-            reason = _reason(error, self.size_bytes) if isinstance(error, OSError) else error
-            kind = type(error) if isinstance(error, SettingsError) else SettingsError
-            raise kind(f"--disk {self.path}: {reason}") from None
+            raise type(error)(f"--disk {self.path}: {error}") from None
+        except OSError as error:
+            self.close()
+            raise SettingsError(f"--disk {self.path}: {_reason(error, self.size_bytes)}") from None
 
     # --- inside ----------------------------------------------------------------------------------------------------
     def _open(self) -> None:
@@ -168,15 +174,18 @@ class Volume:
         owner = os.fstat(self._folder)
         if owner.st_uid != os.getuid():
             raise SettingsError(f"its directory {FOLDER!r} belongs to user {owner.st_uid}, not to the agent's user")
+
         head = self._file("head")
         try:
             fcntl.flock(head, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise DiskInUseError("another agent uses it: give each agent its own directory") from None
-        found = os.pread(head, 4096, 0)
-        record.check_head(found)
-        self._records, self._data = self._file("records"), self._file("data")
-        if not found:
+
+        header = os.pread(head, 4096, 0)
+        record.check_head(header)
+        self._records = self._file("records")
+        self._data = self._file("data")
+        if not header:
             _write(head, 0, memoryview(record.HEAD))
 
     def _take_room(self, old_bytes: int) -> None:
@@ -185,15 +194,18 @@ class Volume:
         if old_bytes < self.size_bytes:
             try:
                 os.posix_fallocate(self._data, 0, self.size_bytes)
-                system, taken_bytes = os.fstatvfs(self._data), os.fstat(self._records).st_blocks * 512
+                system = os.fstatvfs(self._data)
+                taken_bytes = os.fstat(self._records).st_blocks * 512
                 needed_bytes = max(records_bytes - taken_bytes, 0) + SPARE_BYTES
                 if system.f_blocks and system.f_bavail * system.f_frsize < needed_bytes:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             except OSError:
                 os.ftruncate(self._data, old_bytes)  # free a partial allocation
                 raise
+
         with contextlib.suppress(OSError):  # a folder that fills its file system to the last byte must still open
             syscalls.reserve_space(self._records, records_bytes)
+
         self._direct = self._data
         with contextlib.suppress(OSError):
             self._direct = self._file("data", os.O_DIRECT)
@@ -220,13 +232,15 @@ def _read(file: int, offset: int, into: memoryview) -> None:
         count = os.preadv(file, [into], offset)
         if not count:
             raise OSError(errno.EIO, "the file was truncated")
-        into, offset = into[count:], offset + count
+        into = into[count:]
+        offset += count
 
 
 def _write(file: int, offset: int, data: memoryview) -> None:
     while len(data):
         count = os.pwrite(file, data, offset)
-        data, offset = data[count:], offset + count
+        data = data[count:]
+        offset += count
 
 
 def _reason(error: OSError, size_bytes: int) -> str:

@@ -1,13 +1,14 @@
-"""Which chunks an engine has in its GPU, by the cache events that it publishes (vLLM, SGLang). Events in, changes out.
+"""Tracks which chunks an engine has in its GPU, from the KV events that it publishes (vLLM, SGLang).
 
-Events name blocks of a few tokens by hashes of the engine, with the parent of each block and its tokens. From these
-come the keys of our chunks, as soon as the engine's namespace is known. A chunk is in the GPU while all its blocks are.
+Events name blocks of a few tokens by the engine's own hashes, with the parent of each block and its tokens. The chunk
+keys are computed from these, as soon as the engine's namespace is known. A chunk is in the GPU while all its blocks
+are.
 
 The messages of an engine are numbered from 0. A smaller number than expected means that the engine was restarted. A
 larger one means that messages are lost, maybe with removals. Both empty the cache: no hint is better than a wrong one.
 A block whose parent is unknown has no key, and is ignored.
 
-Plain data: no socket, no clock. One thread.
+Sans-IO: events go in, changes come out. Not thread-safe.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ from kvmesh.keys.prompts import extend, start_of
 from kvmesh.transport.errors import NamespaceError
 
 ENGINE_BLOCKS_MAX: Final = 1 << 19
-"""Blocks of one engine that are remembered: 8 million tokens in blocks of 16. Each takes some 500 bytes."""
+"""The most blocks of one engine that are remembered: 8 million tokens in blocks of 16. Each takes some 500 bytes."""
 GPU: Final = (None, "GPU")
 Name = int | bytes | tuple[int, int | bytes]
 """A block's hash, with the number of its group if the model has several."""
 
 
 class BlockStored(msgspec.Struct, tag=True):
-    """Blocks were stored, each after the one before it."""
+    """Consecutive blocks were stored."""
 
     block_hashes: list[int | bytes]
     parent_block_hash: int | bytes | None
@@ -91,12 +92,12 @@ class _Block(msgspec.Struct, eq=False):
     name: Name
     parent: Name | None
     start: int
-    """How many tokens are before it."""
+    """The position of the block's first token."""
     tokens: bytes
     family: _Family
     is_here: bool = False
     state: bytes | None = None
-    """That of `extend` after the last whole chunk up to its end; None if it is unknown."""
+    """The hash state of `extend` after the last whole chunk up to the block's end; None if it is unknown."""
     chunks: set[_Chunk] = msgspec.field(default_factory=set)
 
     @property
@@ -109,7 +110,7 @@ _events = msgspec.msgpack.Decoder(BlockStored | BlockRemoved | AllBlocksCleared)
 
 
 class EngineCache:
-    """The cache of one engine. `space_of(adapter, salt)`: the namespace of its prompts, or None if it is unknown
+    """The cache of one engine. `space_of(adapter, salt)`: the namespace of its prompts, or None if it is not known
     yet."""
 
     def __init__(self, space_of: Callable[[str, str], Namespace | None]) -> None:
@@ -130,15 +131,18 @@ class EngineCache:
         return len(self._blocks)
 
     def handle(self, number: int, payload: bytes) -> list[GpuChange]:
-        """The changes by one message. A message that cannot be read changes nothing."""
+        """Apply one message, and return its changes. A message that cannot be read changes nothing."""
         if number in self.repeated:
             return []
+
         try:
             batch = _batches.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             self.malformed += 1
-            self.next += number == self.next
+            if number == self.next:
+                self.next += 1
             return []
+
         changes = [] if number == self.next else self.clear()
         self.next = number + 1
         for raw in batch.events:
@@ -146,6 +150,7 @@ class EngineCache:
                 self._apply(_events.decode(raw))
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, NamespaceError):
                 self.malformed += 1
+
         changes += self._changes
         self._changes = []
         return changes
@@ -157,13 +162,15 @@ class EngineCache:
         return [GpuChange(chunk.key, chunk.space, False) for chunk in chunks]
 
     def name_blocks(self) -> list[GpuChange]:
-        """Find the chunks of blocks whose namespace is known now."""
+        """Find the chunks of blocks whose namespace has become known."""
         nameless = [block for block in self._blocks.values() if block.family.space is None]
         for block in sorted(nameless, key=lambda block: block.start):
             family = block.family
             family.space = family.space or self._space_of(family.adapter, family.salt)
             self._find_chunks(block)
-        changes, self._changes = self._changes, []
+
+        changes = self._changes
+        self._changes = []
         return changes
 
     # --- inside ----------------------------------------------------------------------------------------------------
@@ -171,7 +178,7 @@ class EngineCache:
         if isinstance(event, AllBlocksCleared):
             self._changes += self.clear()
         elif event.medium not in GPU:
-            return  # of the agent itself (`kvmesh.engines.vllm.scheduler.events`), or of another cache
+            return  # an event of the agent itself (`kvmesh.engines.vllm.scheduler.events`), or of another cache
         elif isinstance(event, BlockRemoved):
             for block_hash in event.block_hashes:
                 self._remove(_name(event.group_idx, block_hash))
@@ -179,48 +186,62 @@ class EngineCache:
             self._store(event)
 
     def _store(self, event: BlockStored) -> None:
-        size, hashes = event.block_size, event.block_hashes
+        size = event.block_size
+        hashes = event.block_hashes
         if size < 1 or len(event.token_ids) != size * len(hashes):
-            return  # some blocks are left out: of layers with a sliding window, for example
+            return  # the event omits some blocks, as for layers with a sliding window
+
         tokens = token_bytes(event.token_ids)
-        before = None if event.parent_block_hash is None else _name(event.group_idx, event.parent_block_hash)
-        parent = self._blocks.get(before)
-        if parent is None and before is not None:
-            return
+        parent = None
+        if event.parent_block_hash is not None:
+            parent = self._blocks.get(_name(event.group_idx, event.parent_block_hash))
+            if parent is None:
+                return
+
         for index, block_hash in enumerate(hashes):
             name = _name(event.group_idx, block_hash)
             block = self._blocks.get(name)
             if block is None:
                 family = self._family(event) if parent is None else parent.family
-                if family is None or (parent is not None and _others(event, index)):
-                    return  # the block has an image, for example, and our keys stand for tokens alone
+                if family is None or (parent is not None and _extra_keys(event, index)):
+                    return  # the block has an image, for example, and chunk keys stand for tokens alone
                 if len(self._blocks) >= ENGINE_BLOCKS_MAX:
                     self.refused += len(hashes) - index
                     return
-                start = 0 if parent is None else parent.end
-                own = bytes(tokens[4 * index * size : 4 * (index + 1) * size])
-                block = self._blocks[name] = _Block(name, before, start, own, family)
+
+                block_tokens = bytes(tokens[4 * index * size : 4 * (index + 1) * size])
+                if parent is None:
+                    block = _Block(name, None, 0, block_tokens, family)
+                else:
+                    block = _Block(name, parent.name, parent.end, block_tokens, family)
+                self._blocks[name] = block
                 self._find_chunks(block)
+
             if not block.is_here:
                 block.is_here = True
                 for chunk in block.chunks:
                     chunk.absent -= 1
                     if not chunk.absent:
                         self._changes.append(GpuChange(chunk.key, chunk.space, True))
-            before, parent = name, block
+            parent = block
 
     def _family(self, event: BlockStored) -> _Family | None:
         """The family of a prompt's first block. None if its hash has more than an adapter and a salt."""
-        salts = [*_others(event, 0), *([event.cache_salt] if event.cache_salt else [])]
+        salts = list(_extra_keys(event, 0))
+        if event.cache_salt:
+            salts.append(event.cache_salt)
         if len(salts) > 1 or not all(isinstance(salt, str) for salt in salts):
             return None
-        adapter, salt = event.lora_name or "", salts[0] if salts else ""
+
+        adapter = event.lora_name or ""
+        salt = salts[0] if salts else ""
         return _Family(adapter, salt, self._space_of(adapter, salt))
 
     def _remove(self, name: Name) -> None:
         block = self._blocks.get(name)
         if block is None or not block.is_here:
             return
+
         block.is_here = False
         for chunk in list(block.chunks):
             if not chunk.absent:
@@ -242,34 +263,47 @@ class EngineCache:
         space = block.family.space
         if space is None:
             return
-        parent = self._blocks.get(block.parent)
-        state = start_of(space, block.family.salt) if block.parent is None else None if parent is None else parent.state
+
+        if block.parent is None:
+            state: bytes | None = start_of(space, block.family.salt)
+        else:
+            parent = self._blocks.get(block.parent)
+            state = None if parent is None else parent.state
+
         first = max(0, block.start - space.lookahead_tokens) // space.chunk_tokens * space.chunk_tokens
         if state is None or block.end - first < space.chunk_tokens + space.lookahead_tokens:
             block.state = state
             return
-        row = [block]
+
+        row = [block]  # the blocks back to position `first`, the last one first
         while row[-1].start > first:
             parent = self._blocks.get(row[-1].parent)
             if parent is None:
                 return  # a block was removed: the engine will store it again before it uses this one
             row.append(parent)
-        names = [one.name for one in row]
-        tokens = b"".join(one.tokens for one in reversed(row))[4 * (first - row[-1].start) :]
+
+        names = [member.name for member in row]
+        tokens = b"".join(member.tokens for member in reversed(row))[4 * (first - row[-1].start) :]
         keys, block.state = extend(space, state, np.frombuffer(tokens, "<u4"))
-        for own in keys:
-            chunk = _Chunk(own, space, names, sum(not one.is_here for one in row))
-            for one in row:
-                one.chunks.add(chunk)
+
+        for key in keys:
+            chunk = _Chunk(key, space, names, sum(not member.is_here for member in row))
+            for member in row:
+                member.chunks.add(chunk)
             if not chunk.absent:
-                self._changes.append(GpuChange(own, space, True))
+                self._changes.append(GpuChange(key, space, True))
 
 
 def _name(group: int | None, block_hash: int | bytes) -> Name:
     return (group, block_hash) if group else block_hash
 
 
-def _others(event: BlockStored, index: int) -> list[Any]:
+def _extra_keys(event: BlockStored, index: int) -> list[Any]:
     """What the hash of a block contains besides its tokens and the adapter."""
-    keys = event.extra_keys[index] if event.extra_keys and index < len(event.extra_keys) else None
-    return keys[1:] if keys and event.lora_name and keys[0] == event.lora_name else keys or []
+    if not event.extra_keys or index >= len(event.extra_keys):
+        return []
+
+    keys = event.extra_keys[index] or []
+    if keys and event.lora_name and keys[0] == event.lora_name:
+        return keys[1:]
+    return keys

@@ -1,8 +1,8 @@
-"""Follows the cache events that engines publish over ZeroMQ, so that the map shows which chunks are in their GPUs.
+"""Follows the KV events that engines publish over ZeroMQ, so that the cluster index shows the chunks in their GPUs.
 
 `EngineCache` understands the events. This module has the sockets, one task for each engine, on the agent's loop.
 Messages that were lost, or published before this agent started, are requested again if the engine can repeat them. An
-engine that has had no connection for `ENGINE_GONE_S` has ended, and its cache with it.
+engine that has had no connection for `ENGINE_GONE_S` is assumed to have exited, and its cache is dropped.
 
 The namespace comes from the user (``--engine-space``), or from kvmesh's connector: that of the one model that the
 engines of this node serve, and of its adapters.
@@ -35,7 +35,7 @@ from kvmesh.transport.limits import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S, M
 
 ENGINE_GONE_S: Final = 5.0
 ENGINE_POLL_S: Final = 1.0
-"""How often a follower checks whether its engine is gone, and whether a namespace is known now."""
+"""How often a follower checks whether its engine is gone, and whether a namespace has become known."""
 EVENT_MESSAGE_BYTES_MAX: Final = 16 * MIB
 """A step of an engine with 128 thousand tokens takes less than 2 MiB. After a longer message libzmq closes the
 connection."""
@@ -44,7 +44,7 @@ EVENT_QUEUE_MESSAGES: Final = 16
 CONNECTION_EVENTS: Final = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
 """The events of libzmq that report whether a connection is ready or lost."""
 REPLAY_IDLE_S: Final = 2.0
-"""A replay is over after so long without a message: its last message may be lost."""
+"""A replay is over after this long without a message: its last message may be lost."""
 REPLAY_END: Final = (1 << 64) - 1
 
 log = logging.getLogger(__name__)
@@ -67,16 +67,17 @@ class EngineEvents:
         self._on_change = on_change
         self._given = space
         self._spaces: dict[str, Namespace] = {}
-        """By adapter. "" is the model itself."""
+        """The reported namespaces, by LoRA adapter. "" is the base model."""
         self._copies: Counter[bytes] = Counter()
         self._followers = [
             _Follower(*parse_engine_events(source), EngineCache(self._space_of), self._apply) for source in sources
         ]
 
     async def run(self) -> None:
-        """Follow the engines. Does not end."""
+        """Follow the engines. Never returns, unless there are none."""
         if not self._followers:
             return
+
         context = zmq.asyncio.Context()
         try:
             async with asyncio.TaskGroup() as group:  # an error ends all, so that all restart with a new context
@@ -91,20 +92,30 @@ class EngineEvents:
 
     def _apply(self, changes: Sequence[GpuChange]) -> None:
         for change in changes:
-            key, copies = change.key, self._copies[change.key] + (1 if change.is_here else -1)
+            key = change.key
+            step = 1 if change.is_here else -1
+            copies = self._copies[key] + step
             if copies:
                 self._copies[key] = copies
             else:
                 del self._copies[key]
-            if copies == change.is_here:
+
+            is_first = change.is_here and copies == 1
+            is_last = not change.is_here and copies == 0
+            if is_first or is_last:
                 self._on_change(change)
 
     def _space_of(self, adapter: str, salt: str) -> Namespace | None:
         if self._given is None:
             space = self._spaces.get(adapter)
+        elif adapter:
+            space = _changed(self._given, f" lora {adapter}", "")
         else:
-            space = _changed(self._given, f" lora {adapter}", "") if adapter else self._given
-        return _changed(space, "", salt) if space is not None and salt else space
+            space = self._given
+
+        if space is not None and salt:
+            return _changed(space, "", salt)
+        return space
 
     async def _learn(self) -> None:
         """Use the namespaces that the connector reports. An engine may take a while to start."""
@@ -113,19 +124,24 @@ class EngineEvents:
             served = self._engines.served(time.monotonic())
             if served and served != known:
                 known = served
-                models = {next(iter(one.values())) for one in served}
-                found = {name: space for one in served for name, space in one.items()}
-                if len(models) == 1:
-                    found[""] = models.pop()
-                else:
-                    log.warning(
-                        "the engines of this node serve several models, and their KV events do not say which: "
-                        "start an agent for each model, so that the cluster index tracks the GPU caches"
-                    )
-                self._spaces = {name: namespace_from_json(space.encode()) for name, space in found.items()}
-                for follower in self._followers:
-                    self._apply(follower.cache.name_blocks())
+                self._use_spaces(served)
             await asyncio.sleep(ENGINE_POLL_S)
+
+    def _use_spaces(self, served: Sequence[dict[str, str]]) -> None:
+        """`served`: for each engine, its namespaces in JSON by served name, the base model first."""
+        models = {next(iter(spaces.values())) for spaces in served}
+        by_name = {name: space for spaces in served for name, space in spaces.items()}
+        if len(models) == 1:
+            by_name[""] = models.pop()
+        else:
+            log.warning(
+                "the engines of this node serve several models, and their KV events do not say which: "
+                "start an agent for each model, so that the cluster index tracks the GPU caches"
+            )
+
+        self._spaces = {name: namespace_from_json(space.encode()) for name, space in by_name.items()}
+        for follower in self._followers:
+            self._apply(follower.cache.name_blocks())
 
 
 class _Follower:
@@ -154,15 +170,18 @@ class _Follower:
         monitor = socket.get_monitor_socket(CONNECTION_EVENTS)
         socket.subscribe(b"")
         socket.connect(self._url)
+
         poller = zmq.asyncio.Poller()
         poller.register(socket, zmq.POLLIN)
         poller.register(monitor, zmq.POLLIN)
+
         gone_at = inf
         while True:
             ready = dict(await poller.poll(1000 * ENGINE_POLL_S))
             if monitor in ready:
                 event = parse_monitor_message(await monitor.recv_multipart())["event"]
-                was_connected, self._is_connected = self._is_connected, event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+                was_connected = self._is_connected
+                self._is_connected = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
                 if self._is_connected:
                     log.info("subscribed to KV events at %s", self._url)
                     gone_at = inf
@@ -176,7 +195,8 @@ class _Follower:
                 if number > self.cache.next:
                     await self._replay(context)
                 self._take(number, payload)
-                await asyncio.sleep(0)  # to receive a waiting message does not yield to the loop
+                await asyncio.sleep(0)  # receiving a queued message does not yield to the loop
+
             if time.monotonic() > gone_at:
                 gone_at = inf
                 self._apply(self.cache.clear())
@@ -186,6 +206,7 @@ class _Follower:
         """Get the missing messages again, if the engine can repeat them."""
         if not self._replay_url:
             return
+
         first = self.cache.next
         with _socket(context, zmq.DEALER, self._replay_url) as socket:
             socket.connect(self._replay_url)
