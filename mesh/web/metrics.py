@@ -29,7 +29,7 @@ class MetricSpec(NamedTuple):
     name: str
     help: str
     path: str
-    """Where *stats* has the value. If the metric has a label, there is a group of values."""
+    """The dotted path of the value in *stats*; for a metric with a label, the path of a group of values."""
     label: str = ""
     keys: str = ""
     """The keys of the group that are used. They are the values of the label. Empty: all."""
@@ -80,7 +80,7 @@ METRICS: Final = (
                "discovery.gossip.protocol.probes_saved_by_stream"),
     MetricSpec("gossip_health", "Local health score of gossip; 0 is healthy", "discovery.gossip.health"),
 )  # fmt: skip
-NAMES: Final = tuple(f"kvmesh_{one.name}" for one in METRICS)
+NAMES: Final = tuple(f"kvmesh_{metric.name}" for metric in METRICS)
 MODEL_TOKENS: Final = "kvmesh_model_prompt_tokens_total"
 CACHE_NODE_METRICS: Final = (
     MetricSpec("cache_node_info", "Always 1; only cache nodes have it", "cache_node.info"),
@@ -117,24 +117,32 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
     stats["join_refused"] = int(bool(stats.get("discovery", {}).get("join_refusal")))
     if "cache_node" in stats:
         stats["cache_node"] = {**stats["cache_node"], "info": 1}
-    families = [_family(one.name, one.help, one.label, _values(one, stats)) for one in METRICS + CACHE_NODE_METRICS]
+
+    families = [_family(metric, stats) for metric in METRICS + CACHE_NODE_METRICS]
     families += _tenant_families(stats.get("tenants", ()))
-    by_model = CounterMetricFamily(MODEL_TOKENS, "Prompt tokens by model and source", labels=["model", "source"])
-    for model, tokens in stats.get("gets", {}).get("prompt_tokens_by_model", {}).items():
-        for source, count in tokens.items():
-            by_model.add_metric([model, source], count)
-    families.append(by_model)
-    families += _router_families(stats["router"]) if "router" in stats else ()
+    families.append(_model_tokens_family(stats.get("gets", {}).get("prompt_tokens_by_model", {})))
+    if "router" in stats:
+        families += _router_families(stats["router"])
+
     encode, content_type = exposition.choose_encoder(accept)
     return encode(_Families([family for family in families if family.samples])), content_type
 
 
+def _model_tokens_family(tokens_by_model: Document) -> Metric:
+    family = CounterMetricFamily(MODEL_TOKENS, "Prompt tokens by model and source", labels=["model", "source"])
+    for model, tokens in tokens_by_model.items():
+        for source, count in tokens.items():
+            family.add_metric([model, source], count)
+    return family
+
+
 def _tenant_families(tenants: Iterable[Document]) -> list[Metric]:
-    """Of `Tenants.labelled`."""
+    """The metrics by tenant, from the rows of `Tenants.labelled`."""
     used = GaugeMetricFamily("kvmesh_tenant_used_bytes", "Cache used by a tenant", labels=["tenant", "tier"])
     quota = GaugeMetricFamily("kvmesh_tenant_quota_ratio", "A tenant's share of each tier", labels=["tenant"])
     evicted = CounterMetricFamily("kvmesh_tenant_evicted_chunks_total", "Evictions from memory", labels=["tenant"])
     tokens = CounterMetricFamily("kvmesh_tenant_prompt_tokens_total", "Prompt tokens", labels=["tenant", "source"])
+
     for tenant in tenants:
         name = tenant["name"] if tenant["name"] not in ("", NO_TENANT, UNKNOWN_TENANT, OTHERS) else tenant["tag"]
         used.add_metric([name, "memory"], tenant["held_bytes"])
@@ -148,12 +156,20 @@ def _tenant_families(tenants: Iterable[Document]) -> list[Metric]:
 
 
 def _router_families(router: Document) -> Iterator[Metric]:
-    """Those of `kvmesh.router.statistics`."""
+    """A router's metrics, from the document of `kvmesh.router.statistics`."""
     states = Counter(up=0, suspect=0, asleep=0, leaving=0, down=0)
     states.update(engine["state"] for engine in router["engines"])
-    yield from (
-        _family(one.name, one.help, one.label, _values(one, {**router, "states": states})) for one in ROUTER_METRICS
-    )
+    for metric in ROUTER_METRICS:
+        yield _family(metric, {**router, "states": states})
+
+    yield from _engine_families(router)
+    yield _histogram("kvmesh_router_ttft_seconds", "Time to the first bytes of streams", router["ttft"])
+    yield _histogram("kvmesh_router_duration_seconds", "Duration of inference requests", router["duration"])
+    yield from _router_model_families(router)
+
+
+def _engine_families(router: Document) -> list[Metric]:
+    """A router's metrics by engine."""
     labels = ["node", "engine"]
     requests = CounterMetricFamily(
         "kvmesh_router_requests_total",
@@ -165,6 +181,7 @@ def _router_families(router: Document) -> Iterator[Metric]:
         "kvmesh_router_engine_failures_total", "Failures, also inside streams and before retries", labels=labels
     )
     running = GaugeMetricFamily("kvmesh_router_open_requests", "Requests that the engine works on", labels=labels)
+
     for engine in (*router["engines"], {"node": "", "url": "", "statuses": router["statuses"]}):
         names = [engine["node"], engine.get("name", engine["url"])]
         for status, count in engine["statuses"].items():
@@ -173,11 +190,11 @@ def _router_families(router: Document) -> Iterator[Metric]:
             up.add_metric(names, engine["state"] == "up")
             running.add_metric(names, engine["open_requests"])
             failures.add_metric(names, engine["failures"])
-    yield from (requests, up, running, failures)
-    for name, text in (("ttft", "Time to the first bytes of streams"), ("duration", "Duration of inference requests")):
-        yield HistogramMetricFamily(
-            f"kvmesh_router_{name}_seconds", text, _buckets(router[name]), router[name]["sum_s"]
-        )
+    return [requests, up, running, failures]
+
+
+def _router_model_families(router: Document) -> Iterator[Metric]:
+    """A router's metrics by model."""
     by_model = CounterMetricFamily(
         "kvmesh_router_model_requests_total", "Inference requests that have ended", labels=["model", "status"]
     )
@@ -187,6 +204,7 @@ def _router_families(router: Document) -> Iterator[Metric]:
             by_model.add_metric([model, status], count)
         ttft.add_metric([model], _buckets(counts["ttft"]), counts["ttft"]["sum_s"])
     yield from (by_model, ttft)
+
     for name, field, text in (("breaks", "requests", "Requests"), ("break_lost_tokens", "lost_tokens", "Lost tokens")):
         family = CounterMetricFamily(
             f"kvmesh_router_{name}_total", f"{text} of prefix breaks", labels=["model", "cause"]
@@ -196,25 +214,37 @@ def _router_families(router: Document) -> Iterator[Metric]:
         yield family
 
 
+def _histogram(name: str, text: str, histogram: Document) -> Metric:
+    return HistogramMetricFamily(name, text, _buckets(histogram), histogram["sum_s"])
+
+
 def _buckets(histogram: Document) -> list[tuple[str, float]]:
     return list(zip([*map(str, histogram["bounds_s"]), "+Inf"], itertools.accumulate(histogram["counts"]), strict=True))
 
 
 def _values(metric: MetricSpec, stats: Document) -> Mapping[str, float]:
-    """The values by the value of the label, which is empty if there is no label."""
-    found: Any = stats
+    """The samples of a metric, by the value of its label. That value is "" for a metric without a label."""
+    group: Any = stats
     for step in metric.path.split("."):
-        found = None if found is None else found.get(step)
-    if found is None:
-        return {}
+        group = group.get(step)
+        if group is None:
+            return {}
     if not metric.label:
-        return {"": found}
-    return {key: found[key if key in found else f"{key}_chunks"] for key in metric.keys.split() or found}
+        return {"": group}
+
+    values = {}
+    for key in metric.keys.split() or group:
+        field = key if key in group else f"{key}_chunks"
+        values[key] = group[field]
+    return values
 
 
-def _family(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
-    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-    family = kind(f"kvmesh_{name}", text, labels=[label] if label else [])
-    for value, number in sorted(values.items()):
-        family.add_metric([value] if label else [], number)
+def _family(metric: MetricSpec, stats: Document) -> Metric:
+    kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
+    labels = [metric.label] if metric.label else []
+    family = kind(f"kvmesh_{metric.name}", metric.help, labels=labels)
+
+    for label_value, number in sorted(_values(metric, stats).items()):
+        label_values = [label_value] if metric.label else []
+        family.add_metric(label_values, number)
     return family
