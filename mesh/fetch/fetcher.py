@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from kvmesh import limits_reached
 from kvmesh.discovery import Run
 from kvmesh.fetch.driver import FetchDriver, NamedHolders
+from kvmesh.fetch.durations import FetchDurations
 from kvmesh.fetch.events import FetchRequest
 from kvmesh.fetch.flights import Flight, FlightTable
 from kvmesh.fetch.price import (
@@ -100,7 +101,9 @@ class Fetcher:
         self._referrals = referrals
         self._named = named
         self._surveyor = Surveyor(holders, self.reads.rates, transport.backend, reach, shuffle, node)
-        self._fetches: set[FetchDriver] = set()
+        self._fetches: dict[FetchDriver, float] = {}
+        """The running fetches, each with its start time."""
+        self._durations = FetchDurations()
         self.is_closed = False
         """No further fetch starts."""
         self.unfenced: Callable[[bytes, Sequence[bytes]], Sequence[bytes]] = lambda _space_id, keys: keys
@@ -265,8 +268,8 @@ class Fetcher:
         return times
 
     def stats(self) -> dict[str, Any]:
-        """Counters since the start, and the measured rates of the paths to peers."""
-        return self.reads.stats() | {"flights": len(self.flights)}
+        """Counters and fetch durations since the start, and the measured rates of the paths to peers."""
+        return self.reads.stats() | {"flights": len(self.flights), "duration": self._durations.document()}
 
     def cancel(self, keys: Collection[bytes]) -> None:
         """End the fetches that would bring back these deleted chunks."""
@@ -288,12 +291,18 @@ class Fetcher:
             flights=flights,
             holders=survey.holders,
             request=request,
-            on_end=self._fetches.discard,
+            on_end=self._on_end,
             referrals=self._referrals,
             named=self._named,
         )
-        self._fetches.add(fetch)
+        self._fetches[fetch] = self._clock()
         fetch.begin()
+
+    def _on_end(self, fetch: FetchDriver) -> None:
+        """Record the duration of a fetch, whatever its outcome."""
+        began_s = self._fetches.pop(fetch, None)
+        if began_s is not None:  # an internal error may end a fetch a second time
+            self._durations.add(self._clock() - began_s)
 
     def _missing(self, keys: Sequence[bytes], request: FetchRequest, node: str) -> tuple[list[int], list[int]]:
         """The `missing` and `to_fetch` of an `Estimate`."""

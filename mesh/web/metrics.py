@@ -80,7 +80,8 @@ METRICS: Final = (
                "discovery.gossip.protocol.probes_saved_by_stream"),
     MetricSpec("gossip_health", "Local health score of gossip; 0 is healthy", "discovery.gossip.health"),
 )  # fmt: skip
-NAMES: Final = tuple(f"kvmesh_{metric.name}" for metric in METRICS)
+FETCH_DURATION: Final = "kvmesh_fetch_duration_seconds"
+NAMES: Final = (*(f"kvmesh_{metric.name}" for metric in METRICS), FETCH_DURATION)
 MODEL_TOKENS: Final = "kvmesh_model_prompt_tokens_total"
 CACHE_NODE_METRICS: Final = (
     MetricSpec("cache_node_info", "Always 1; only cache nodes have it", "cache_node.info"),
@@ -119,6 +120,9 @@ def exposition_text(stats: Document, states: Mapping[MemberState, int], accept: 
         stats["cache_node"] = {**stats["cache_node"], "info": 1}
 
     families = [_family(metric, stats) for metric in METRICS + CACHE_NODE_METRICS]
+    if "fetch" in stats:
+        text = "Duration of fetches from peers and disks"
+        families.append(_histogram(FETCH_DURATION, text, stats["fetch"]["duration"]))
     families += _tenant_families(stats.get("tenants", ()))
     families.append(_model_tokens_family(stats.get("gets", {}).get("prompt_tokens_by_model", {})))
     if "router" in stats:

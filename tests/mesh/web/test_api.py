@@ -174,7 +174,8 @@ def test_the_metrics_are_the_counters_of_stats(client: Client, agents: LocalAgen
     elsewhere = {name for name in metrics.NAMES if name.startswith(("kvmesh_disk", "kvmesh_gossip"))}
     by_tenant = {"kvmesh_tenant_evicted_chunks_total", "kvmesh_tenant_used_bytes"}
     only_at_times = {"kvmesh_limits_reached_total", "kvmesh_gpu_registered_ratio"}
-    assert {sample[0] for sample in samples} | only_at_times == set(metrics.NAMES) - elsewhere | by_tenant
+    names = {re.sub(r"_seconds_(bucket|count|sum)$", "_seconds", sample[0]) for sample in samples}
+    assert names | only_at_times == set(metrics.NAMES) - elsewhere | by_tenant
 
 
 def test_the_manual_lists_all_metrics() -> None:
