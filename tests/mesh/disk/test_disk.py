@@ -137,7 +137,7 @@ def test_full_disk_does_not_block_shutdown_save_to_other_disk(
     assert read(again.mesh, chain, tensors) == PROMPT
 
 
-def test_a_damaged_list_of_namespaces_costs_nothing_else(agents: LocalAgents, folder: Path) -> None:
+def test_corrupt_namespace_file_loses_no_chunks(agents: LocalAgents, folder: Path) -> None:
     (folder / "kvmesh").mkdir()
     (folder / "kvmesh/spaces").write_text(json.dumps({"00" * 16: {"model": "x"}, "odd": {"tenant": ""}, "11": 5}))
     node = Node(agents, folder)
@@ -221,7 +221,7 @@ def test_a_chunk_that_is_unpinned_while_it_is_written_is_unpinned_there(
 
 
 @pytest.mark.virtual_time
-def test_a_longer_life_counts_on_disk_too(agents: LocalAgents, folder: Path) -> None:
+def test_extended_lifetime_applies_on_disk(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     longer, pinned, forgotten = (chain[:3] for chain in prompts(3))
     for chain in (longer, pinned, forgotten):
@@ -286,7 +286,7 @@ def test_a_pinned_chunk_stays_on_disk_until_it_is_unpinned(agents: LocalAgents, 
 
 
 @pytest.mark.virtual_time
-def test_a_chunk_that_expires_does_so_after_it_came_back_from_disk(agents: LocalAgents, folder: Path) -> None:
+def test_chunk_read_back_from_disk_keeps_its_ttl(agents: LocalAgents, folder: Path) -> None:
     node = Node(agents, folder)
     expiring, *others = prompts(3)
     node.mesh.put(SPACE, dict.fromkeys(expiring, torch.zeros(SPACE.tensors["kv"].shape)), ttl_s=60)
@@ -300,7 +300,7 @@ def test_a_chunk_that_expires_does_so_after_it_came_back_from_disk(agents: Local
     assert read(node.mesh, expiring, [torch.zeros(SPACE.tensors["kv"].shape)] * PROMPT) == 0
 
 
-def test_a_chunk_that_cannot_be_read_is_taken_out(
+def test_unreadable_chunk_is_removed_from_disk(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node(agents, folder)

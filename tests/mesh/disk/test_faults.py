@@ -29,7 +29,7 @@ from tests.support.chunks import SPACE, chain_of, put
 __all__ = ["folder"]
 
 
-def test_a_changed_chunk_is_never_given_out(
+def test_chunk_corrupted_on_disk_is_never_returned(
     agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = Node(agents, folder)
@@ -45,7 +45,7 @@ def test_a_changed_chunk_is_never_given_out(
     assert "dropped a corrupt chunk" in caplog.text
 
 
-def test_a_disk_that_fails_takes_nothing_for_a_while_and_is_still_read(
+def test_failing_disk_pauses_writes_and_still_serves_reads(
     agents: LocalAgents, folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = Node(agents, folder)
@@ -93,7 +93,7 @@ def hanging(agents, monkeypatch):
     agents.entered.clear()  # nobody else has the agent any more, and with it the files of the disk
 
 
-def test_a_disk_that_never_answers_holds_up_nobody(
+def test_hung_disk_blocks_no_request(
     agents: LocalAgents, folder: Path, tmp_path: Path, hanging: Callable[[Path, str], None],
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
@@ -200,7 +200,7 @@ def head(folder: Path, text: str) -> None:
     (folder / "kvmesh/head").write_text(text)
 
 
-def test_an_agent_waits_for_the_disk_of_another_one(
+def test_agent_waits_for_a_disk_locked_by_another_agent(
     agents: LocalAgents, folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As after a restart: the first one is still saving its memory."""
@@ -216,7 +216,7 @@ def test_an_agent_waits_for_the_disk_of_another_one(
     assert read(second.mesh, prompts(1)[0], tensors) == 5
 
 
-def test_a_disk_that_is_too_small_is_said(folder: Path) -> None:
+def test_too_small_disk_is_reported(folder: Path) -> None:
     with pytest.raises(SettingsError, match=r"not enough free space for .* GiB: use a smaller size"):
         Volume(folder, 1 << 60).load()
 
@@ -225,6 +225,6 @@ def test_a_disk_that_is_too_small_is_said(folder: Path) -> None:
     ("given", "message"),
     [("/mnt", "write PATH:SIZE"), ("/mnt:big", "--disk 'big' is not a size"), ("/mnt:1KiB", "too small")],
 )
-def test_a_wrong_disk_is_refused_at_once(given: str, message: str) -> None:
+def test_invalid_disk_setting_is_rejected(given: str, message: str) -> None:
     with pytest.raises(kvmesh.KVMeshError, match=message):
         kvmesh.settings.AgentSettings(disks=(given,))

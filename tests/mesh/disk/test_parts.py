@@ -28,7 +28,7 @@ def test_a_torn_record_counts_as_free() -> None:
     assert list(unpack_all(bytes(256) + packed + packed[:100] + bytes(156))) == [(1, record)]
 
 
-def test_the_first_format_is_what_it_was() -> None:
+def test_disk_format_v1_is_unchanged() -> None:
     """Later releases must open it."""
     assert json.loads(HEAD) == {"format": "kvmesh disk", "version": 1}
     packed = pack(Record(b"k" * 32, b"p" * 32, b"s" * 16, 8192, 4096, 7, 1.5, 0.0, 1))
@@ -50,7 +50,7 @@ def test_a_disk_of_the_first_format_opens(agents: LocalAgents, folder: Path) -> 
     assert agents.do(lambda: [chunk.pinned for chunk in node.agent.disk.disks[0].index.hottest()]) == [True, True]
 
 
-def test_a_copy_is_no_use_of_a_chunk() -> None:
+def test_copying_a_chunk_does_not_change_its_lru_position() -> None:
     evicted: list[bytes] = []
     store = Store(4 * 4096, on_admit=lambda _: None, on_evict=lambda chunk: evicted.append(chunk.key))
     store.add_owner("w")

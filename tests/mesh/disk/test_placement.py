@@ -69,7 +69,7 @@ def test_chunks_that_a_disk_refuses_do_not_stop_others(agents: LocalAgents) -> N
 @pytest.mark.cluster
 @pytest.mark.slow  # real agents
 @pytest.mark.parametrize("transports", ["zmq", "shm,zmq"])
-def test_a_peer_gets_more_than_the_holder_has_memory_for(tmp_path, transports: str) -> None:
+def test_peer_reads_more_from_disk_than_fits_into_the_holders_memory(tmp_path, transports: str) -> None:
     space = space_of(256 * KIB)
     keys, flags = chain(0, 64, space), ("--disk", f"{tmp_path}:256MiB", "--transports", transports)
     with Cluster(tmp_path) as cluster:

@@ -100,7 +100,7 @@ def test_fetch_reassigns_chunks_of_dead_holder(agents: LocalAgents) -> None:
 
 @pytest.mark.parametrize("space", [pytest.param(LARGE, marks=MOVES_MIB), SPACE])
 @pytest.mark.virtual_time
-def test_a_straggler_is_hedged_once_and_then_left(
+def test_straggler_is_hedged_once_and_then_dropped(
     agents: LocalAgents, space: kvmesh.Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A silent holder delays a fetch briefly, not until its deadline."""
@@ -125,7 +125,7 @@ def test_a_straggler_is_hedged_once_and_then_left(
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_a_corrupt_copy_is_replaced_by_another_holders_and_said_once(
+def test_corrupt_chunk_is_refetched_from_another_holder_and_logged_once(
     agents: LocalAgents, caplog: pytest.LogCaptureFixture
 ) -> None:
     chain = SPACE.chain(list(range(5 * 16)))
@@ -179,7 +179,7 @@ def test_fetch_skips_chunks_that_would_miss_deadline(agents: LocalAgents) -> Non
     agents.wait_for(lambda: r.fetcher.stats()["flights"] == 0)
 
 
-def test_a_get_ends_at_once_when_no_single_holder_can_make_it(agents: LocalAgents) -> None:
+def test_get_ends_at_once_if_no_holder_can_meet_the_deadline(agents: LocalAgents) -> None:
     """Together they might seem to bring a chunk in time; each alone needs longer."""
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain, "b": chain})
@@ -191,14 +191,14 @@ def test_a_get_ends_at_once_when_no_single_holder_can_make_it(agents: LocalAgent
     assert agents.do(r.fetcher.stats)["reads"] == 0
 
 
-def test_a_get_without_time_is_late_and_not_dear(agents: LocalAgents) -> None:
+def test_expired_deadline_is_reported_as_deadline_not_as_cost(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(4 * 16)))
     r = reader(agents, {"a": chain})
     assert fetch(agents, r, chain, ask(SPACE, within_s=-1.0)) == [Reason.DEADLINE]
     assert agents.do(r.fetcher.stats)["refused_by_price"] == 0
 
 
-def test_the_price_is_asked_for_what_nobody_fetches_yet(agents: LocalAgents) -> None:
+def test_cost_check_applies_only_to_chunks_not_in_flight(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(20 * 16)))
     r = reader(agents, {"a": chain})
     agents.do(lambda: agents.network.stall("a"))
@@ -217,7 +217,7 @@ def test_the_price_is_asked_for_what_nobody_fetches_yet(agents: LocalAgents) -> 
 
 
 # --- parts -----------------------------------------------------------------------------------------------------------
-def test_a_part_lands_under_a_name_of_its_own(agents: LocalAgents) -> None:
+def test_fetched_slice_is_stored_under_its_own_key(agents: LocalAgents) -> None:
     """The heads 1 of each layer's K and V: four runs of 1 KiB."""
     chain = SPACE.chain(list(range(3 * 16)))
     r = reader(agents, {"a": chain})

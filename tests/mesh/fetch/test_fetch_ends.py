@@ -107,7 +107,7 @@ def test_after_closing_nothing_is_fetched(agents: LocalAgents) -> None:
         assert (hit.count, hit.reason) == (0, "miss")
 
 
-def test_an_error_of_our_own_ends_the_fetch_and_no_more(
+def test_internal_error_in_commit_fails_only_that_fetch(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     chain = SPACE.chain(list(range(4 * 16)))
@@ -126,7 +126,7 @@ def test_an_error_of_our_own_ends_the_fetch_and_no_more(
 
 
 @pytest.mark.parametrize("ahead", [False, True], ids=["get", "prefetch"])
-def test_the_front_of_a_fetched_chain_is_evicted_last(agents: LocalAgents, ahead: bool) -> None:
+def test_prefix_of_fetched_chain_is_evicted_last(agents: LocalAgents, ahead: bool) -> None:
     chain = SPACE.chain(list(range(6 * 16)))
     r = reader(agents, {"a": chain})
     mesh = agents.mesh("r")
@@ -163,7 +163,7 @@ def test_a_chunk_that_a_client_puts_meanwhile_does_not_end_the_fetch_of_the_rest
     at_rest(agents, r)
 
 
-def test_a_chunk_that_is_here_already_lands_at_once(agents: LocalAgents) -> None:
+def test_flight_of_already_stored_chunk_ends_at_once(agents: LocalAgents) -> None:
     chain = SPACE.chain(list(range(32)))
     r = reader(agents, {"a": chain})
     agents.mesh("r").put(SPACE, {chain[0]: torch.zeros(2, 2, 2, 16, 16)})
@@ -230,7 +230,7 @@ def test_a_prefetch_goes_on_when_a_get_that_joined_it_goes_away(agents: LocalAge
 
 
 @pytest.mark.parametrize("event", ["FetchStarted", "ChunksReceived", "TimerFired"])
-def test_an_error_of_our_own_ends_the_fetch_and_leaves_nothing(
+def test_internal_error_in_plan_ends_the_fetch_without_leaks(
     agents: LocalAgents,
     event: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -256,7 +256,7 @@ def test_an_error_of_our_own_ends_the_fetch_and_leaves_nothing(
     assert "internal error" in said
 
 
-def test_a_prefetch_that_is_longer_than_the_arena_keeps_its_front(agents: LocalAgents) -> None:
+def test_prefetch_longer_than_the_arena_keeps_its_prefix(agents: LocalAgents) -> None:
     """It goes in several reads; what a later one brings must not take the place of what an earlier one brought."""
     chain = SPACE.chain(list(range(160 * 16)))
     agents.start("a", memory=4 * MIB)

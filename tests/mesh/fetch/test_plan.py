@@ -56,7 +56,7 @@ def test_unmeasured_holders_are_tried_though_the_assumed_rate_would_miss_the_dea
     assert sorted(world.commits) == [0, 1, 2, 3]
 
 
-def test_a_lone_survivor_is_asked_for_the_front_at_once() -> None:
+def test_last_live_holder_is_asked_for_the_first_chunk_at_once() -> None:
     """Also while it still owes most of its own share."""
     plan = ReadPlan(600, MIB, [Holder((range(600),), 1e9, 0.0)] * 2, 60.0)
     starts = [action for action in plan.handle(FetchStarted(), 0.0) if isinstance(action, StartRead)]
@@ -67,7 +67,7 @@ def test_a_lone_survivor_is_asked_for_the_front_at_once() -> None:
     ] == [True]
 
 
-def test_a_landing_is_committed_and_the_last_one_ends_the_plan() -> None:
+def test_received_chunks_are_committed_and_the_last_ends_the_plan() -> None:
     plan = ReadPlan(2, MIB, [Holder((range(2),), None, 0.0)], 5.0)
     assert plan.handle(FetchStarted(), 0.0) == [StartRead(0, 0, (0, 1)), SetTimer(5.0)]
     assert plan.handle(ChunksReceived(0, [1]), 0.1) == [CommitChunks(0, [1])]
@@ -85,7 +85,7 @@ def test_already_stored_chunk_needs_no_commit() -> None:
     assert plan.handle(ChunksReceived(0, [1]), 0.1) == [CommitChunks(0, [1]), FinishFetch()]
 
 
-def test_two_equal_holders_share_the_front_from_the_start() -> None:
+def test_two_equal_holders_share_the_first_chunks() -> None:
     world = World(64, [SimHolder(G, told=G), SimHolder(G, told=G)]).run()
     assert world.finished_at < 64 * MIB / G / 2 / 0.9
     first, second = (start.chunks for _, start in world.starts[:2])
@@ -116,14 +116,14 @@ def test_a_very_slow_holder_gets_nothing() -> None:
     assert started(world, 0) == []
 
 
-def test_an_unknown_holder_beside_a_known_one_is_tried_at_the_far_end() -> None:
+def test_unmeasured_holder_is_probed_with_the_last_chunks() -> None:
     world = World(50, [SimHolder(G, told=G), SimHolder(1e6)]).run()
     assert started(world, 1) == [46, 47, 48, 49]
     assert world.finished_at < 0.1, "whoever does not deliver there is hedged or left"
 
 
 @pytest.mark.parametrize("chunks", [1, 2, 3, 8])
-def test_a_holder_that_cannot_be_in_time_does_not_hide_one_of_unknown_rate(chunks: int) -> None:
+def test_too_slow_holder_does_not_hide_an_unmeasured_one(chunks: int) -> None:
     world = World(chunks, [SimHolder(1e6, told=1e6), SimHolder(G)], deadline=0.2).run()
     assert sorted(world.commits) == list(range(chunks))
     assert started(world, 0) == []
@@ -138,7 +138,7 @@ def test_single_chunk_goes_to_preferred_or_much_faster_holder() -> None:
     assert {s.holder for _, s in world.starts} == {1}
 
 
-def test_the_front_comes_from_who_has_it_and_the_rest_from_the_other() -> None:
+def test_prefix_and_rest_are_read_from_their_own_holders() -> None:
     spans = ((range(4),), (range(3, 10),))
     world = World(10, [SimHolder(G, spans=spans[0]), SimHolder(G, spans=spans[1])]).run()
     assert set(started(world, 0)) <= set(range(4))
@@ -146,7 +146,7 @@ def test_the_front_comes_from_who_has_it_and_the_rest_from_the_other() -> None:
     assert len(world.commits) == 10
 
 
-def test_a_chunk_that_nobody_has_ends_what_lies_behind_it() -> None:
+def test_chunk_without_a_holder_fails_all_later_chunks() -> None:
     world = World(10, [SimHolder(G, spans=(range(4), range(5, 10)))]).run()
     assert set(world.commits) == set(range(4))
     assert world.lost == dict.fromkeys(range(4, 10), Reason.ABSENT)
@@ -193,7 +193,7 @@ def test_a_holder_that_lacked_one_chunk_sends_the_rest_when_the_other_dies() -> 
 
 @pytest.mark.parametrize("stale", [1, 2, 3])
 @pytest.mark.parametrize("told", [None, G])
-def test_holders_that_gave_everything_up_do_not_hide_the_one_that_has_it(stale: int, told: float | None) -> None:
+def test_stale_holders_do_not_hide_the_one_that_has_the_chain(stale: int, told: float | None) -> None:
     """The map is late about several nodes that evicted the chain; one node, no faster than they, still has it."""
     count = 64
     gone = [SimHolder(G, told=told, not_held=frozenset(range(count))) for _ in range(stale)]
@@ -203,7 +203,7 @@ def test_holders_that_gave_everything_up_do_not_hide_the_one_that_has_it(stale: 
     assert max(world.failures.values(), default=0) <= 1, "no chunk is asked of a second one that lacks it"
 
 
-def test_a_silent_front_is_hedged_once() -> None:
+def test_stalled_first_chunk_is_hedged_once() -> None:
     world = World(40, [SimHolder(G, told=G, stalls_at=0.005), SimHolder(G, told=G)]).run()
     hedges = [(at, start) for at, start in world.starts if start.hedge]
     assert len(hedges) == 1
@@ -216,7 +216,7 @@ def test_a_silent_front_is_hedged_once() -> None:
     assert [cancel.late for _, cancel in world.cancels] == [True]
 
 
-def test_a_hedge_that_loses_is_cancelled_and_what_lands_twice_counts_once() -> None:
+def test_losing_hedge_is_cancelled_and_duplicate_chunks_count_once() -> None:
     """A holder that makes a pause: its chunks and those of the hedge both land."""
     world = World(8, [SimHolder(1e8, told=1e8, jitter=(1, 12, 1, 1, 1, 1)), SimHolder(1e8, told=1e8)])
     world.run()
@@ -232,13 +232,13 @@ def test_holder_far_below_expected_rate_is_abandoned() -> None:
     assert any(cancel.late for _, cancel in world.cancels)
 
 
-def test_a_single_slow_holder_is_neither_hedged_nor_left() -> None:
+def test_single_slow_holder_is_neither_hedged_nor_dropped() -> None:
     world = World(20, [SimHolder(1e7, told=G)]).run()
     assert len(world.commits) == 20
     assert len(world.starts) == 1
 
 
-def test_at_the_deadline_everything_ends() -> None:
+def test_deadline_ends_all_reads_and_the_plan() -> None:
     world = World(100, [SimHolder(1e8)], deadline=0.5).run()
     assert world.finished_at == 0.5
     assert 40 < len(world.commits) < 50
@@ -246,7 +246,7 @@ def test_at_the_deadline_everything_ends() -> None:
     assert [cancel.late for _, cancel in world.cancels] == [True]
 
 
-def test_a_plan_ends_before_its_deadline_when_the_front_cannot_make_it() -> None:
+def test_plan_ends_early_if_first_chunk_must_miss_the_deadline() -> None:
     """105 ms a chunk, 420 ms for four; half a chunk's time would be the least for the fifth."""
     world = World(100, [SimHolder(1e7, told=1e7)], deadline=0.46).run()
     assert len(world.commits) == 4
@@ -262,13 +262,13 @@ def test_plan_starts_no_read_that_must_miss_deadline() -> None:
         assert world.starts == []
 
 
-def test_a_deadline_that_is_over_asks_nobody() -> None:
+def test_expired_deadline_starts_no_read() -> None:
     plan = ReadPlan(2, MIB, [Holder((range(2),), None, 0.0)], 5.0)
     actions = plan.handle(FetchStarted(), 5.0)
     assert actions[-2:] == [FailChunks((0, 1), Reason.DEADLINE), FinishFetch()]
 
 
-def test_a_read_that_the_transport_ends_at_the_deadline_is_no_dead_holder() -> None:
+def test_read_ended_at_the_deadline_does_not_count_as_dead_holder() -> None:
     plan = ReadPlan(2, MIB, [Holder((range(2),), None, 0.0)] * 2, 5.0)
     plan.handle(FetchStarted(), 0.0)
     actions = plan.handle(ReadFinished(0), 5.0)
@@ -276,14 +276,14 @@ def test_a_read_that_the_transport_ends_at_the_deadline_is_no_dead_holder() -> N
     assert actions[-1] == FinishFetch()
 
 
-def test_without_room_the_front_that_fits_is_read() -> None:
+def test_plan_reads_the_prefix_that_fits_into_memory() -> None:
     plan = ReadPlan(5, MIB, [Holder((range(5),), None, 0.0)], 5.0)
     plan.handle(FetchStarted(), 0.0)
     assert plan.handle(ReservationFailed(0, (3, 4)), 0.0) == [FailChunks((3, 4), Reason.NO_ROOM), SetTimer(5.0)]
     assert [a for c in range(3) for a in plan.handle(ChunksReceived(0, [c]), 0.1)][-1] == FinishFetch()
 
 
-def test_without_any_room_the_plan_is_over() -> None:
+def test_plan_ends_if_no_chunk_fits_into_memory() -> None:
     plan = ReadPlan(2, MIB, [Holder((range(2),), None, 0.0)], 5.0)
     plan.handle(FetchStarted(), 0.0)
     assert plan.handle(ReservationFailed(0, (0, 1)), 0.0) == [FailChunks((0, 1), Reason.NO_ROOM), FinishFetch()]
@@ -323,7 +323,7 @@ def test_jitter_alone_makes_no_hedge() -> None:
     assert world.finished_at < 1.3 * 300 * MIB / (2 * G)
 
 
-def test_eight_holders_with_round_trips_that_differ() -> None:
+def test_eight_unequal_holders_reach_nearly_their_combined_bandwidth() -> None:
     holders = [SimHolder(G * k / 8, 0.001 * k, told=G * k / 8) for k in range(1, 9)]
     world = World(1024, holders).run()
     assert world.finished_at < 1.15 * 1024 * MIB / sum(h.bytes_per_s for h in holders)
@@ -331,7 +331,7 @@ def test_eight_holders_with_round_trips_that_differ() -> None:
 
 
 @pytest.mark.parametrize("other_dies_at", [0.1, 0.3, 0.35, 0.4, 99])
-def test_a_slow_holder_still_sends_what_nobody_else_can(other_dies_at: float) -> None:
+def test_slow_holder_still_sends_chunks_that_no_other_has(other_dies_at: float) -> None:
     slow, front = SimHolder(5e6, told=1e8), SimHolder(1e8, told=1e8, spans=(range(40),), dies_at=other_dies_at)
     world = World(44, [slow, front]).run()
     assert sorted(world.commits) == list(range(44))

@@ -78,7 +78,7 @@ def test_plan_meets_deadline_despite_faults(chunks: int, holders: list[SimHolder
     st.lists(st.tuples(st.floats(1e7, 4e9), st.floats(0, 0.02)), min_size=1, max_size=6),
     SIZES,
 )
-def test_with_honest_constant_rates_a_plan_is_near_the_optimum(
+def test_plan_is_near_optimal_with_accurate_constant_rates(
     chunks: int, honest: list[tuple[float, float]], size: int
 ) -> None:
     world = World(chunks, [SimHolder(rate, rtt, told=rate) for rate, rtt in honest], size=size).run()
@@ -105,7 +105,7 @@ def test_two_equal_holders_give_nearly_twice_the_rate(chunks: int, rate: float, 
 @pytest.mark.slow  # a hundred plans and more
 @settings(max_examples=100, deadline=None)
 @given(st.integers(1, 100), st.lists(unreliable(), min_size=1, max_size=3), st.integers(0, 3))
-def test_beside_one_that_is_sound_no_more_than_two_may_spoil_a_chunk(
+def test_with_a_healthy_holder_a_chunk_is_lost_only_after_two_failures(
     chunks: int, others: list[SimHolder], place: int
 ) -> None:
     sound = SimHolder(1e9, 0.001, told=1e9)

@@ -12,7 +12,7 @@ MIB = 1 << 20
 RATES = st.floats(1e5, 1e12)
 
 
-def test_a_fetch_is_a_round_trip_and_its_bytes() -> None:
+def test_fetch_time_is_round_trip_plus_transfer_time() -> None:
     assert fetch_s(100 * MIB, MIB, 0.5) == 100.5
     assert fetch_s(100 * MIB, None, 0.5) == 0.5
     assert prefill_s(8192, 4096) == 2.0
@@ -27,13 +27,15 @@ def test_a_fetch_is_a_round_trip_and_its_bytes() -> None:
         (1e8, 0.0, 8000, None),
     ],
 )
-def test_the_crossover(bytes_per_s: float, rtt_s: float, prefill: float, expected: int | None) -> None:
+def test_crossover_length_for_known_bandwidths_and_round_trips(
+    bytes_per_s: float, rtt_s: float, prefill: float, expected: int | None
+) -> None:
     assert crossover_tokens(1e5, bytes_per_s, rtt_s, prefill, 256) == expected
 
 
 @settings(max_examples=50)
 @given(st.floats(1e3, 1e6), RATES, st.floats(0, 1), st.floats(10, 1e6), st.sampled_from([16, 256]))
-def test_from_the_crossover_on_fetching_is_faster_and_before_it_is_not(
+def test_fetch_beats_prefill_exactly_from_the_crossover_on(
     kv_bytes: float, bytes_per_s: float, rtt_s: float, prefill: float, chunk_tokens: int
 ) -> None:
     found = crossover_tokens(kv_bytes, bytes_per_s, rtt_s, prefill, chunk_tokens)
@@ -87,7 +89,7 @@ def test_a_short_prefix_is_not_worth_a_long_round_trip() -> None:
     assert ask(Stretch(20, 1e9), rtt_s=0.1) == 20
 
 
-def test_only_the_stretches_that_pay_are_fetched() -> None:
+def test_only_stretches_that_save_time_are_fetched() -> None:
     assert ask(Stretch(10, 1e9), Stretch(10, 1e7)) == 10
     assert ask(Stretch(10, 1e9), Stretch(10, 4e7), Stretch(80, 1e9)) == 100, "the slow middle is paid by what follows"
 
@@ -107,7 +109,7 @@ def test_price_excludes_chunks_past_deadline() -> None:
     st.none() | st.floats(1, 1e6),
     st.floats(0, 10),
 )
-def test_the_answer_lies_within_the_chain(
+def test_chunks_worth_fetching_never_exceed_the_chain(
     stretches: list[tuple[int, float | None]], rtt_s: float, prefill: float | None, left_s: float
 ) -> None:
     found = ask(*[Stretch(*s) for s in stretches], rtt_s=rtt_s, prefill=prefill, left_s=left_s)

@@ -29,14 +29,14 @@ def test_new_rates_have_no_estimates() -> None:
     assert rates.document(1.0) == []
 
 
-def test_a_constant_rate_is_found() -> None:
+def test_constant_bandwidth_is_measured() -> None:
     rates = Rates()
     end = read(rates, 1e8, start=1.0)
     assert rates.bytes_per_s(A, end) == pytest.approx(1e8)
     assert rates.bytes_per_s(PeerPath("a", "shm"), end) is None, "another path"
 
 
-def test_reads_at_the_same_time_add_up() -> None:
+def test_bandwidths_of_concurrent_reads_add_up() -> None:
     """Two reads that get 50 MB/s each: the path gives 100 MB/s, and a third read may expect a third of it."""
     rates = Rates()
     rates.began(A, 1.0)
@@ -59,7 +59,7 @@ def test_time_between_reads_does_not_count() -> None:
     assert rates.bytes_per_s(A, end) == pytest.approx(1e8, rel=0.01)
 
 
-def test_a_read_that_is_too_short_tells_nothing() -> None:
+def test_too_short_read_gives_no_bandwidth_sample() -> None:
     rates = Rates()
     rates.began(A, 1.0)
     rates.answered(A, 1000, 1.01)
@@ -71,7 +71,7 @@ def test_a_read_that_is_too_short_tells_nothing() -> None:
     assert rates.bytes_per_s(A, 2.1) is None
 
 
-def test_few_bytes_in_a_long_time_tell_as_well() -> None:
+def test_few_bytes_in_a_long_time_mark_a_path_as_slow() -> None:
     rates = Rates()
     rates.began(A, 1.0)
     rates.answered(A, 1000, 2.0)
@@ -80,7 +80,7 @@ def test_few_bytes_in_a_long_time_tell_as_well() -> None:
 
 @pytest.mark.parametrize("size_bytes", [4, 4096, 72 << 10, MIB - 1])
 @pytest.mark.parametrize("known", [None, 1e9])
-def test_a_pause_in_a_small_read_is_no_bandwidth(size_bytes: int, known: float | None) -> None:
+def test_pause_in_a_small_read_is_no_bandwidth_sample(size_bytes: int, known: float | None) -> None:
     """As a sample, 4 bytes in 0.15 s would keep all reads from the peer until the rate is stale."""
     rates = Rates()
     start = 1.0 if known is None else read(rates, known, start=1.0)
@@ -149,7 +149,7 @@ def test_one_late_read_outweighs_many_fast_ones() -> None:
     assert rate < 4 * MIB
 
 
-def test_a_peer_that_was_late_is_tried_again_soon_and_less_often_if_it_stays_so() -> None:
+def test_late_peer_is_retried_with_backoff() -> None:
     """Most often it was stopped for a moment: what was known of its bandwidth holds."""
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
@@ -172,7 +172,7 @@ def test_a_peer_that_was_late_is_tried_again_soon_and_less_often_if_it_stays_so(
     assert rates.bytes_per_s(A, end + 1.1 + RATE_LAPSE_S) == pytest.approx(1e9), "and its next pause is a first one"
 
 
-def test_the_time_of_a_lapse_is_no_part_of_the_average() -> None:
+def test_stall_does_not_change_the_average_bandwidth() -> None:
     """Of two reads one is given up after a second of silence; then the peer is back, and the other one goes on."""
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
@@ -192,7 +192,7 @@ def test_a_read_that_failed_is_not_slow() -> None:
     assert rates.bytes_per_s(A, end + 5.0) == pytest.approx(1e9)
 
 
-def test_an_old_estimate_is_none_and_the_next_sample_counts_alone() -> None:
+def test_stale_estimate_is_unknown_and_replaced_by_the_next_sample() -> None:
     rates = Rates()
     old = read(rates, 1e9, start=1.0) + RATE_STALE_S
     assert rates.bytes_per_s(A, old) is not None
@@ -203,7 +203,7 @@ def test_an_old_estimate_is_none_and_the_next_sample_counts_alone() -> None:
     assert rates.bytes_per_s(A, old + 1.2) == pytest.approx(50 * MIB, rel=0.01)
 
 
-def test_the_round_trip_is_that_of_the_first_answer_and_no_longer_than_membership_says() -> None:
+def test_rtt_comes_from_first_response_and_is_capped_by_membership_rtt() -> None:
     rates = Rates()
     rates.began(A, 1.0)
     rates.answered(A, 0, 1.02)
@@ -229,7 +229,7 @@ def test_a_bandwidth_is_measured_without_the_round_trip() -> None:
     assert rates.bytes_per_s(A, 2.2) == pytest.approx(100 * MIB)
 
 
-def test_paths_are_bounded_and_the_one_used_longest_ago_goes() -> None:
+def test_paths_are_bounded_and_evicted_in_lru_order() -> None:
     rates = Rates()
     end = read(rates, 1e9, start=1.0)
     for number in range(RATE_PATHS_MAX - 1):
@@ -246,7 +246,7 @@ def test_paths_are_bounded_and_the_one_used_longest_ago_goes() -> None:
     rates.ended(gone, 3.0)
 
 
-def test_the_document_says_what_is_known() -> None:
+def test_rates_document_lists_the_measurements_of_each_path() -> None:
     rates = Rates()
     end = read(rates, 1e8, start=1.0)
     rates.began(PeerPath("b", "shm"), end)
@@ -258,7 +258,7 @@ def test_the_document_says_what_is_known() -> None:
     assert (rows[1]["bytes_per_s"], rows[1]["age_s"], rows[1]["rtt_s"]) == (None, None, None)
 
 
-def test_reads_that_are_given_up_together_say_once_how_slow_the_path_was() -> None:
+def test_reads_cancelled_together_count_as_one_lapse() -> None:
     """A plan gives up all its reads in one go, microseconds apart: the second one saw no time of its own."""
     rates = Rates()
     for _ in range(2):

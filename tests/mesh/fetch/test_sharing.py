@@ -115,7 +115,7 @@ def test_a_stalled_holder_costs_the_deadline_and_leaves_nothing_behind(agents: L
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_a_hit_that_is_left_early_gives_everything_back(agents: LocalAgents) -> None:
+def test_hit_closed_early_releases_all_leases(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 3)
     put(agents.mesh("a"), SPACE, chain)
@@ -140,7 +140,7 @@ def test_prefetch_brings_chunks_without_a_lease(agents: LocalAgents) -> None:
     wait_until(lambda: mesh.stats()["store"]["leases"] == 0, 10, "all leases are back")
 
 
-def test_a_lookup_says_what_a_get_would_give_and_moves_nothing(agents: LocalAgents) -> None:
+def test_lookup_predicts_a_get_without_fetching(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 6)
     mesh = agents.mesh("b")
@@ -171,7 +171,7 @@ def test_a_lookup_counts_on_as_many_holders_as_a_get(agents: LocalAgents) -> Non
         assert hit.count == len(chain)
 
 
-def test_a_lookup_counts_what_is_under_way_and_leaves_out_what_is_not_worth_it(agents: LocalAgents) -> None:
+def test_lookup_counts_chunks_in_flight_and_omits_those_not_worth_fetching(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 4)
     put(agents.mesh("a"), SPACE, chain)
@@ -185,7 +185,7 @@ def test_a_lookup_counts_what_is_under_way_and_leaves_out_what_is_not_worth_it(a
     agents.do(lambda: agents.network.resume("a"))
 
 
-def test_a_node_that_starts_again_empty_is_believed_to_be_empty(agents: LocalAgents) -> None:
+def test_index_drops_the_chunks_of_a_node_that_restarts_empty(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
     put(agents.mesh("a"), SPACE, chain)
@@ -199,7 +199,7 @@ def test_a_node_that_starts_again_empty_is_believed_to_be_empty(agents: LocalAge
     assert agents.mesh("b").locate(chain) == {"chunks": 2, "holders": []}
 
 
-def test_nodes_and_map_are_the_documents_of_the_design(agents: LocalAgents) -> None:
+def test_nodes_and_map_responses_have_the_documented_fields(agents: LocalAgents) -> None:
     _, b = pair(agents)
     chain = chain_of(SPACE, 2)
     put(agents.mesh("a"), SPACE, chain)

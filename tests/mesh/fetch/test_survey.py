@@ -53,7 +53,7 @@ def surveyor(
     )
 
 
-def test_holders_of_longer_runs_come_first_and_of_equals_the_faster_tier() -> None:
+def test_survey_ranks_holders_by_run_length_then_by_tier() -> None:
     found = surveyor(
         {"a": range(5), "b": range(20), "c": range(20), "d": range(20)}, tiers={"b": "disk", "c": "gpu"}
     ).survey(KEYS, 0.0)
@@ -70,7 +70,7 @@ def test_survey_finds_holders_that_continue_a_run() -> None:
     assert found.chunks == 20
 
 
-def test_a_hole_ends_the_chain_and_oneself_is_never_asked() -> None:
+def test_survey_stops_at_a_gap_and_excludes_its_own_node() -> None:
     found = surveyor({"a": range(4), "r": range(20), "b": range(6, 20)}).survey(KEYS, 0.0)
     assert found.chunks == 4
     assert [peer.name for peer in found.holders] == ["a"]

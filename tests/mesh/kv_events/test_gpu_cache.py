@@ -53,7 +53,7 @@ def prompt(first: int, end: int, **more: Any) -> dict[str, Any]:
     return stored(range(1000 + first, 1000 + end), TOKENS[first * BLOCK : end * BLOCK], parent, **more)
 
 
-def test_a_chunk_is_there_while_all_its_blocks_are() -> None:
+def test_chunk_is_in_the_gpu_while_all_its_blocks_are() -> None:
     engine = Engine()
     assert engine.tell(prompt(0, 3)) == set()
     assert engine.tell(prompt(3, 9)) == set(CHAIN[:2])
@@ -67,7 +67,7 @@ def test_a_chunk_is_there_while_all_its_blocks_are() -> None:
     assert engine.tell(prompt(0, 16)) == set(CHAIN)
 
 
-def test_blocks_of_any_size() -> None:
+def test_chunks_are_found_for_any_block_size() -> None:
     for size in (1, 3, 16, 24, 64):
         engine = Engine()
         whole = 64 // size
@@ -75,7 +75,7 @@ def test_blocks_of_any_size() -> None:
         assert set(engine.held) == set(CHAIN[: whole * size // 16]), size
 
 
-def test_prompts_that_begin_alike(rng: Random) -> None:
+def test_gpu_cache_tracks_random_prompts_with_shared_prefixes(rng: Random) -> None:
     """Against the plain truth: any order of prompts and removals."""
     engine = Engine()
     chunks: dict[bytes, set[int]] = {}
@@ -124,14 +124,14 @@ def test_malformed_events_are_counted_and_skipped() -> None:
     assert engine.cache.malformed == 3 * len(payloads) + 5
 
 
-def test_only_the_gpu_counts() -> None:
+def test_events_of_other_media_than_the_gpu_are_ignored() -> None:
     engine = Engine()
     assert engine.tell(prompt(0, 4, medium="CPU"), prompt(0, 4, medium="CPU_PINNED")) == set()
     assert engine.tell(prompt(0, 4, medium=None)) == {CHAIN[0]}
     assert engine.tell(removed(1000, medium="CPU")) == {CHAIN[0]}
 
 
-def test_salts_adapters_and_images() -> None:
+def test_salts_and_lora_adapters_get_own_keys_and_images_get_none() -> None:
     lora = dataclasses.replace(SPACE, revision="r lora")
     mine = dataclasses.replace(SPACE, tenant=salted("", "mine"))
     both = dataclasses.replace(lora, tenant=salted("", "mine"))
@@ -149,7 +149,7 @@ def test_salts_adapters_and_images() -> None:
         assert engine.tell(prompt(0, 4, extra_keys=extra), prompt(4, 8)) == set()
 
 
-def test_a_namespace_that_is_known_later() -> None:
+def test_blocks_get_keys_once_their_namespace_is_known() -> None:
     engine = Engine({})
     assert engine.tell(prompt(0, 6), removed(1005), prompt(5, 6), prompt(6, 12), removed(1008)) == set()
     assert engine.take(engine.cache.name_blocks()) == set()
@@ -168,7 +168,7 @@ def test_gpu_cache_refuses_blocks_over_limit(monkeypatch: pytest.MonkeyPatch) ->
     assert engine.tell(prompt(0, 4)) == {CHAIN[0]}
 
 
-def test_models_with_several_groups_of_layers() -> None:
+def test_gpu_cache_handles_several_groups_of_layers() -> None:
     engine = Engine()
     engine.tell(prompt(0, 4, group_idx=0))
     changes = engine.cache.handle(1, batch(prompt(0, 4, group_idx=1)))

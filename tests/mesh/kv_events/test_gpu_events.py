@@ -63,7 +63,7 @@ def in_gpu(agent: Agent) -> set[bytes]:
 
 
 @pytest.mark.slow  # three times a peer has to follow a journal
-def test_no_get_asks_for_what_a_gpu_alone_has(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
+def test_get_does_not_fetch_chunks_held_only_in_a_gpu(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
     engine = publish()
     a = follow(agents, engine.url)
     b = agents.start("b", join=("a",))
@@ -99,7 +99,7 @@ def test_no_get_asks_for_what_a_gpu_alone_has(agents: LocalAgents, publish: Call
     assert in_gpu(a) == set(CHAIN)
 
 
-def test_lost_messages_are_asked_for(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
+def test_lost_kv_events_are_replayed(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
     engine = publish()
     engine.send(blocks(0, 4))
     a = follow(agents, f"{engine.url},{engine.replay_url}")
@@ -117,7 +117,7 @@ def test_lost_messages_are_asked_for(agents: LocalAgents, publish: Callable[...,
 
 
 @pytest.mark.slow  # libzmq connects again after 0.1 s, twice
-def test_an_engine_that_ends(
+def test_gpu_chunks_are_withdrawn_when_the_engine_exits(
     agents: LocalAgents, publish: Callable[..., Publisher], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpu_events, "ENGINE_GONE_S", 0.1)
@@ -138,7 +138,9 @@ def test_an_engine_that_ends(
         engine.close()
 
 
-def test_two_engines_with_the_same_chunk(agents: LocalAgents, publish: Callable[..., Publisher]) -> None:
+def test_chunk_stays_indexed_until_both_engines_remove_it(
+    agents: LocalAgents, publish: Callable[..., Publisher]
+) -> None:
     one, two = publish(), publish()
     path = agents.directory / "space.json"
     path.write_bytes(descriptions.namespace_to_json(SPACE))
@@ -172,7 +174,7 @@ def test_the_connector_names_the_namespace(agents: LocalAgents, publish: Callabl
     assert {one["model"] for one in mesh.map()["namespaces"]} == {"m"}, "the map has their descriptions"
 
 
-def test_a_namespace_that_is_none_stops_the_start(agents: LocalAgents, tmp_path: Path) -> None:
+def test_agent_rejects_invalid_engine_space_file(agents: LocalAgents, tmp_path: Path) -> None:
     path = tmp_path / "space.json"
     for text, why in ((json.dumps({"model": "m"}), "missing required field"), (None, "cannot read")):
         if text is None:

@@ -24,7 +24,7 @@ def routes(monkeypatch):
     return found
 
 
-def test_a_bind_is_an_address_or_an_interface():
+def test_bind_accepts_an_address_or_an_interface():
     assert bind_address("localhost") == "127.0.0.1"
     assert bind_address("0.0.0.0") == "0.0.0.0"
     assert bind_address("::") == "::"
@@ -33,12 +33,12 @@ def test_a_bind_is_an_address_or_an_interface():
         bind_address("wlan9")
 
 
-def test_others_are_told_the_way_to_the_first_peer_that_is_elsewhere(routes):
+def test_advertised_address_is_that_towards_the_first_remote_peer(routes):
     routes[socket.AF_INET] = {"192.0.2.9"}
     assert advertised_address(["127.0.0.1:1", "192.0.2.9:7951"], is_v6=False) == "10.0.0.7"
 
 
-def test_without_a_peer_it_is_the_default_route(routes):
+def test_advertised_address_without_a_peer_is_that_of_the_default_route(routes):
     routes[socket.AF_INET] = {"192.0.2.1"}
     assert advertised_address([], is_v6=True) == "10.0.0.7"
     routes[socket.AF_INET6] = {"2001:db8::1"}
@@ -46,13 +46,13 @@ def test_without_a_peer_it_is_the_default_route(routes):
     assert advertised_address([], is_v6=False) == "10.0.0.7"
 
 
-def test_a_loopback_address_is_never_told(routes):
+def test_loopback_address_is_never_advertised(routes):
     """Debian gives the host's own name 127.0.1.1."""
     told = advertised_address(["127.0.1.1:7951"], is_v6=False)
     assert told is None or not told.startswith("127.")
 
 
-def test_a_guess_is_replaced_by_the_address_at_which_the_first_peer_came(monkeypatch):
+def test_guessed_address_is_replaced_by_the_one_that_the_first_peer_used(monkeypatch):
     monkeypatch.setattr(addresses, "ADDRESS_CHECK_INTERVAL_S", 0.0)
     monkeypatch.setattr(addresses, "_own_addresses", lambda *, is_v6: ["172.17.0.1", "10.0.0.5", "10.0.0.6"])
     reached, told = [None, None, "10.0.0.5", "10.0.0.6"], []
@@ -71,7 +71,7 @@ def test_a_guess_is_replaced_by_the_address_at_which_the_first_peer_came(monkeyp
     assert (told, reached) == (["10.0.0.5"], ["10.0.0.6"])
 
 
-def test_an_address_that_the_host_lost_is_replaced_by_the_way_to_a_peer(routes, monkeypatch):
+def test_lost_address_is_replaced_by_the_one_towards_a_peer(routes, monkeypatch):
     """And by no other: without a way to any peer the host may be on its way to the next address."""
     monkeypatch.setattr(addresses, "ADDRESS_CHECK_INTERVAL_S", 0.0)
     own, looks, told = ["10.0.0.5", "172.17.0.1"], 0, []

@@ -80,7 +80,7 @@ def test_a_cache_node_with_an_engine_is_refused():
         AgentSettings("c", is_cache_node=True, engines=("http://127.0.0.1:1",))
 
 
-def test_a_hung_cache_node_refuses_no_put_and_the_losses_are_counted(agents):
+def test_hung_cache_node_blocks_no_put_and_lost_chunks_are_counted(agents):
     mesh, has_begun = Mesh(agents), []
 
     async def hangs(*_):
@@ -121,7 +121,7 @@ def test_a_purge_during_a_spill_leaves_nothing(agents, monkeypatch, selection, n
     assert (mesh.a.count(keys), mesh.cache.count(keys)) == (0, 0)
 
 
-def test_a_purge_finds_a_labelled_prompt_that_is_spilled_between_its_questions(agents):
+def test_purge_finds_a_labelled_prompt_that_is_spilled_between_its_queries(agents):
     mesh = Mesh(agents, "0-asked-first")
     mesh.a.agent.spiller._skipped_until[mesh.cache.name] = float("inf")
     mesh.a.put(keys := chain(99), label="x")

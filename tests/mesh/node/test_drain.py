@@ -40,7 +40,7 @@ def known(agents, node, holder, keys):
     agents.wait_for(lambda: all(node.agent.node.discovery.map.has(holder.name, key) for key in keys))
 
 
-def test_chunks_move_with_their_retention_and_labels(agents):
+def test_drain_moves_chunks_with_their_retention_and_labels(agents):
     a, b = nodes(agents, a=32, b=32)
     plain, pinned = put(a, chain(1), label="report"), put(a, chain(2), pin=True)
     kept, short = put(a, chain(3)), put(a, chain(4), ttl_s=100)
@@ -69,7 +69,7 @@ def test_a_peer_that_has_a_chunk_gets_only_its_pin(agents):
     assert (b.agent.store.retention.pinned, held(c, keys)) == (set(keys), 0)
 
 
-def test_pins_go_first_and_nothing_hotter_is_evicted(agents):
+def test_drain_moves_pins_first_and_evicts_no_hotter_chunks(agents):
     a, b = nodes(agents, a=16, b=12)
     pinned, coldest = put(a, chain(1), pin=True), put(a, chain(2))
     *colds, warm, hot = put(b, chain(3)), put(b, chain(4)), put(a, chain(5)), put(b, chain(6))
@@ -83,7 +83,7 @@ def test_pins_go_first_and_nothing_hotter_is_evicted(agents):
     agents.wait_for(lambda: b.agent.store.hottest()[-1].key == warm[-1])  # it is as old as it was
 
 
-def test_a_full_peer_takes_the_front_and_the_next_one_the_rest(agents):
+def test_drain_sends_the_prefix_to_a_full_peer_and_the_rest_to_the_next(agents):
     a, b, c = nodes(agents, a=16, b=8, c=6)
     keys = put(a, chain(1, 16))
     document = a.mesh.drain()
@@ -103,7 +103,7 @@ def test_a_peer_does_not_evict_what_the_leaving_node_has_read_from_it(agents):
     assert (b.mesh.stats()["transport"]["bytes_read"], held(b, shared), held(b, own)) == (4 * SPACE.chunk_bytes, 4, 4)
 
 
-def test_chunks_on_disk_move_too(agents):
+def test_drain_moves_chunks_on_disk(agents):
     a, b = nodes(agents, disks=(64,), a=8, b=64)
     chains = []
     for seed in range(5):
@@ -113,7 +113,7 @@ def test_chunks_on_disk_move_too(agents):
     assert [held(b, keys) for keys in chains] == [4] * 5
 
 
-def test_without_a_peer_that_takes_chunks_the_node_stays(agents):
+def test_drain_is_refused_if_no_peer_takes_chunks(agents):
     a, b = nodes(agents, a=16, b=16)
     put(a, chain(1))
     agents.run(b.agent.leaving.stop(0))
@@ -148,7 +148,7 @@ def test_drain_resends_chunks_taken_by_failed_peer(agents, monkeypatch, room, lo
     assert (document["lost"]["pinned"], len(c.agent.store.retention.pinned)) == (lost, 8 - lost)
 
 
-def test_all_labels_of_a_common_prefix_move(agents):
+def test_drain_moves_all_labels_of_a_shared_prefix(agents):
     a, b = nodes(agents, a=16, b=16)
     keys = chain(1)
     for number in range(40):
@@ -161,7 +161,7 @@ def test_all_labels_of_a_common_prefix_move(agents):
     assert [(one["complete"], one["chunks"]) for one in done] == [(True, 0), (True, 4)]
 
 
-def test_a_label_of_chunks_that_the_node_lacks_moves_too(agents):
+def test_drain_moves_labels_of_chunks_that_the_node_lacks(agents):
     a, b = nodes(agents, a=16, b=16)
     a.mesh.keep(chain(1), None, label="x")
     a.mesh.drain()
@@ -188,7 +188,7 @@ def test_chunks_whose_pins_do_not_fit_move_without_them(agents):
     assert (b.agent.store.retention.pinned, held(b, keys)) == (set(keys[:8]), 12)
 
 
-def test_the_report_has_what_the_peer_has_in_the_end(agents, caplog):
+def test_drain_report_matches_what_the_peer_holds_afterwards(agents, caplog):
     a, b = nodes(agents, a=64, b=16)
     for seed in range(8):
         a.mesh.keep(put(a, chain(seed)), 3600)
@@ -197,7 +197,7 @@ def test_the_report_has_what_the_peer_has_in_the_end(agents, caplog):
     assert (document["lost"]["chunks"], document["lost"]["kept"]) == (16, 24)
 
 
-def test_lost_chunks_are_a_warning(agents, caplog):
+def test_drain_logs_a_warning_for_lost_chunks(agents, caplog):
     a, _ = nodes(agents, a=16, b=8)
     put(a, chain(1, 12))
     a.mesh.drain()
@@ -218,7 +218,7 @@ def test_adopted_pins_end_when_their_node_pins_the_chunks_again(agents):
     assert b.agent.store.retention.pinned == {*both, *once}
 
 
-def test_the_longer_lifetime_of_two_nodes_counts(agents):
+def test_drain_keeps_the_longer_lifetime_of_two_copies(agents):
     a, b = nodes(agents, a=16, b=16)
     known(agents, a, b, put(b, put(a, chain(1)), ttl_s=100))
     a.mesh.drain()

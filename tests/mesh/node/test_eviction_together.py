@@ -18,7 +18,7 @@ CHAT, BATCH = replace(SPACE, tenant="chat"), replace(SPACE, tenant="batch")
 QUOTAS = ("chat = 90%, batch=10%",)
 
 
-def test_a_spill_ends_no_quota_and_writes_no_disk(agents, monkeypatch):
+def test_spill_respects_quotas_and_causes_no_disk_write(agents, monkeypatch):
     monkeypatch.setattr("kvmesh.node.spill.MEMBERS_FRESH_S", 0.02)
     a = Node(agents, "a", memory=32, quotas=QUOTAS, disk_write="asked")
     Node(agents, "cache", (), memory=256, is_cache_node=True, join=("a",))
@@ -95,7 +95,7 @@ def test_a_second_copy_takes_only_free_or_idle_memory(agents, taken, idle_s, hel
 
 
 @pytest.mark.parametrize("is_used", [False, True])
-def test_a_second_copy_goes_first_until_it_is_used(agents, is_used):
+def test_second_copy_is_evicted_first_until_it_is_used(agents, is_used):
     b, session, own = second_copy(agents, 12)
     assert not is_used or b.get(session) == 4
     b.settle()

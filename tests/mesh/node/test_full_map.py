@@ -10,7 +10,7 @@ from tests.support.agents import LocalAgents
 from tests.support.chunks import SPACE, chain_of, put
 
 
-def test_a_controller_knows_what_a_full_map_lacks(agents: LocalAgents) -> None:
+def test_controller_locates_chunks_missing_from_a_full_index(agents: LocalAgents) -> None:
     agents.start("a")
     controller = agents.start_controller("c", join=("a",))
     b = agents.start("b", join=("a", "c"), map_entries=2)
@@ -29,7 +29,7 @@ def test_a_controller_knows_what_a_full_map_lacks(agents: LocalAgents) -> None:
         assert all(torch.equal(got, want) for got, want in zip(hit, tensors, strict=True))
 
 
-def test_without_a_controller_a_full_map_says_what_it_lacks(agents: LocalAgents) -> None:
+def test_full_index_reports_missing_entries_and_misses_without_a_controller(agents: LocalAgents) -> None:
     agents.start("a")
     controller = agents.start_controller("c", join=("a",))
     b = agents.start("b", join=("a", "c"), map_entries=2)

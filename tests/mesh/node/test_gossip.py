@@ -35,7 +35,7 @@ def facts(tmp_path: Path, advertise: str = "", port: int = 0, **given: Any) -> t
 
 
 @pytest.mark.slow  # it leaves the mesh in order
-def test_the_advertised_address_is_told_for_gossip_and_for_the_mesh_port(tmp_path: Path) -> None:
+def test_advertised_address_applies_to_gossip_and_the_mesh_port(tmp_path: Path) -> None:
     said, own_address = facts(tmp_path, "127.0.0.9:7000")
     assert said["gossip_address"] == "127.0.0.9:7000"
     assert str(said["mesh_address"]).startswith("127.0.0.9:")
@@ -52,20 +52,18 @@ def test_advertised_address_defaults_to_listen_address(tmp_path: Path) -> None:
 
 @pytest.mark.slow  # as above
 @pytest.mark.parametrize("membership", ["gossip", "static"])
-def test_the_mesh_port_that_is_told_may_be_another_than_the_one_that_is_listened_on(
-    tmp_path: Path, membership: str
-) -> None:
+def test_advertised_mesh_port_may_differ_from_the_listening_port(tmp_path: Path, membership: str) -> None:
     said, own_address = facts(tmp_path, port=7777, membership=membership)
     assert said["mesh_address"] == own_address == "127.0.0.1:7777"
 
 
 @pytest.mark.slow  # as above
-def test_address_and_port_are_told_together(tmp_path: Path) -> None:
+def test_address_and_port_are_advertised_together(tmp_path: Path) -> None:
     said, own_address = facts(tmp_path, "127.0.0.9", 7777)
     assert said["mesh_address"] == own_address == "127.0.0.9:7777"
 
 
-def test_a_call_that_comes_before_the_node_is_whole_is_refused() -> None:
+def test_call_to_a_node_that_is_still_starting_is_refused() -> None:
     """Peers know the address of a node that starts again, and call while its transport is all that it has."""
     node = MeshProcess("c", "controller", 1)
     for request in (b"D", queries.CALL_PREFIX + queries.encode(queries.NodesQuery()), b"?"):

@@ -57,7 +57,7 @@ def test_host_facts_report_name_cpus_and_memory():
     assert 0 < found.memory_available_bytes <= found.memory_total_bytes
 
 
-def test_gpus_are_listed_and_nvml_is_given_back():
+def test_gpus_are_listed_and_nvml_is_shut_down():
     nvml = Nvml(H100, H100)
     driver, gpus = nvidia_gpus(nvml)
     assert driver == "580.1"
@@ -89,7 +89,7 @@ def test_a_gpu_has_a_short_name(name: str, model: str):
     assert Gpu(name).model == model
 
 
-def test_peers_are_told_small_strings():
+def test_host_metadata_consists_of_short_strings():
     meta = facts(H100, H100, "NVIDIA L40S").to_meta()
     assert meta == {
         "host": "h1", "boot": "a" * 36, "cpus": "16", "memory_bytes": str(128 << 30),
@@ -98,11 +98,11 @@ def test_peers_are_told_small_strings():
     assert "gpus" not in facts().to_meta()
 
 
-def test_the_meta_is_bounded_whatever_the_names_are():
+def test_host_metadata_is_bounded_for_any_names():
     many = facts(*(f"NVIDIA Ünusual GPU {index} of a long name" for index in range(16)), hostname="h" * 255)
     for encode in (msgspec.json.encode, msgspec.msgpack.encode):
         assert len(encode(many.to_meta())) <= 256
 
 
-def test_a_host_whose_name_is_no_text_has_a_meta():
+def test_host_metadata_tolerates_a_hostname_that_is_not_utf8():
     assert facts(hostname="caf\udce9").to_meta()["host"] == "caf?"

@@ -71,7 +71,7 @@ def test_requests_and_views_cost_no_more_calls_with_more_salts(agents, monkeypat
 
 
 @pytest.mark.parametrize("padding", [0, 9000], ids=["from entries", "from a snapshot"])
-def test_a_peers_map_lists_the_largest_and_each_shard_and_counts_the_rest(agents, padding):
+def test_peer_map_lists_the_largest_namespaces_and_each_shard_and_counts_the_rest(agents, padding):
     a, mesh = agents.start("a"), agents.mesh("a")
     for number in range(200):
         store(mesh, user(number), 3 if number == 50 else 2)
@@ -98,7 +98,7 @@ def test_tp_sizes_share_after_many_salts(agents, engine):
     assert [loaded(engine("b", 2), salt) for salt in ("new", "other")] == [80, 0]
 
 
-def test_a_description_goes_with_its_last_chunk_and_connection(agents):
+def test_namespace_description_is_dropped_with_its_last_chunk_and_connection(agents):
     a, b = agents.start("a"), agents.start("b", join=("a",))
     with agents.mesh("a") as mesh:
         keys = store(mesh, user(1))
@@ -115,7 +115,7 @@ def test_a_description_goes_with_its_last_chunk_and_connection(agents):
     assert idle.purge(tenant="acme")["chunks"] == 8
 
 
-def test_provenance_grows_with_what_is_held(agents):
+def test_provenance_size_is_bounded_by_the_held_namespaces(agents):
     node, sizes = Node(agents), []
     node.put(keys := chain(0, 8))
     for requests in (10, 600):

@@ -26,7 +26,7 @@ def tree(tmp_path: Path) -> Path:
     return tmp_path / "tree"
 
 
-def test_without_a_limit_the_host_counts(tree: Path):
+def test_host_memory_applies_without_a_cgroup_limit(tree: Path):
     host = look(tree, "")
     assert 0 < host.available_bytes <= host.total_bytes
     group(tree, memory__max="max")
@@ -35,14 +35,14 @@ def test_without_a_limit_the_host_counts(tree: Path):
 
 
 @pytest.mark.parametrize("limited", ["", "a.slice", "a.slice/b.service", "a.slice/b.service/c"])
-def test_the_limit_of_the_own_group_and_of_each_above_it_counts(tree: Path, limited: str):
+def test_limits_of_own_cgroup_and_its_ancestors_apply(tree: Path, limited: str):
     """A container, a systemd service with MemoryMax=, a Slurm job."""
     group(tree / "a.slice/b.service/c")
     group(tree / limited, memory__max=str(64 * MIB), memory__current=str(24 * MIB))
     assert look(tree, "0::/a.slice/b.service/c") == Memory(64 * MIB, 40 * MIB)
 
 
-def test_the_smallest_counts_and_others_groups_do_not(tree: Path):
+def test_smallest_limit_applies_and_unrelated_cgroups_do_not(tree: Path):
     group(tree / "a", memory__max=str(64 * MIB), memory__current=str(60 * MIB))
     group(tree / "a/b", memory__max=str(32 * MIB), memory__current=str(1 * MIB))
     group(tree / "other", memory__max="1")
@@ -54,13 +54,13 @@ def test_memory_high_is_a_limit_as_well(tree: Path):
     assert look(tree, "0::/a").total_bytes == 48 * MIB
 
 
-def test_the_page_cache_is_not_used_and_shared_memory_is(tree: Path):
+def test_shared_memory_counts_as_used_and_page_cache_does_not(tree: Path):
     stat = f"anon 0\nfile {40 * MIB}\nshmem {10 * MIB}\ninactive_file {20 * MIB}\nactive_file {10 * MIB}"
     group(tree / "a", memory__max=str(64 * MIB), memory__current=str(50 * MIB), memory__stat=stat)
     assert look(tree, "0::/a") == Memory(64 * MIB, 44 * MIB)
 
 
-def test_version_1_has_a_tree_for_memory(tree: Path):
+def test_cgroup_v1_memory_tree_is_read(tree: Path):
     stat = f"inactive_file 0\ntotal_inactive_file {8 * MIB}\ntotal_active_file 0"
     group(tree / "memory/job/step", memory__limit_in_bytes=str((1 << 63) - 4096))
     group(
@@ -70,7 +70,7 @@ def test_version_1_has_a_tree_for_memory(tree: Path):
     assert look(tree, "9:name=systemd:/\n4:cpu,memory:/job/step\n0::/") == Memory(64 * MIB, 48 * MIB)
 
 
-def test_a_container_may_be_told_its_path_on_the_host(tree: Path):
+def test_cgroup_is_found_if_a_container_sees_its_host_path(tree: Path):
     group(tree / "memory/inner", memory__limit_in_bytes=str(32 * MIB), memory__usage_in_bytes="0")
     group(tree / "memory", memory__limit_in_bytes=str(64 * MIB), memory__usage_in_bytes="0")
     assert look(tree, "4:memory:/docker/0123/inner").total_bytes == 32 * MIB

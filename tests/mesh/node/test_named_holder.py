@@ -8,7 +8,7 @@ from tests.support import content
 from tests.support.plane import beside
 
 
-def test_chunks_are_told_as_they_come_and_fetched_without_the_map(agents, monkeypatch):
+def test_handover_chunks_are_reported_on_arrival_and_fetched_without_the_index(agents, monkeypatch):
     a, b = nodes(agents, a=16, b=16)
     monkeypatch.setattr(a.agent.journal, "admit_all", lambda *_: None)
     keys = chain(1)
@@ -26,7 +26,7 @@ def test_chunks_are_told_as_they_come_and_fetched_without_the_map(agents, monkey
 
 
 @pytest.mark.parametrize("name", ["", "a:1", "127.0.0.1:7950", "gone"])
-def test_only_live_members_are_asked(agents, monkeypatch, name):
+def test_handover_waits_only_on_live_members(agents, monkeypatch, name):
     _, b, gone = nodes(agents, a=16, b=16, gone=16)
     gone.stop()
     agents.wait_for(lambda: b.agent.node.discovery.reach("gone") is None)
@@ -34,7 +34,7 @@ def test_only_live_members_are_asked(agents, monkeypatch, name):
     assert b.mesh.await_chunks(name, chain(1), wait_s=2) is None
 
 
-def test_a_silent_node_is_given_up(agents):
+def test_handover_wait_gives_up_on_a_silent_node(agents):
     _, b = nodes(agents, a=16, b=16)
     agents.do(lambda: agents.network.stall("a"))
     assert b.mesh.await_chunks("a", chain(1), wait_s=0.01) is None

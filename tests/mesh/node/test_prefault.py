@@ -55,7 +55,7 @@ def test_prefault_reserve_is_small_in_cgroup_and_large_on_host(monkeypatch, host
 
 
 @pytest.mark.parametrize("advice", [prefault.MADV_POPULATE_READ, 9999], ids=["Linux 5.14", "older"])
-def test_engines_see_how_far_it_has_come(arena: Arena, monkeypatch, advice):
+def test_engines_see_how_much_of_the_arena_is_allocated(arena: Arena, monkeypatch, advice):
     monkeypatch.setattr(prefault, "MADV_POPULATE_READ", advice)
     mapped = Arena(arena.fileno(), arena.size_bytes, writable=True, tracks_allocation=True)
     arena.view(20 * MIB, 3)[:] = b"abc"

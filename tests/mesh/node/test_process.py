@@ -9,7 +9,7 @@ from kvmesh.node import process
 from kvmesh.transport.errors import PeerError
 
 
-def test_an_address_on_another_machine_is_named_once_with_the_reason(
+def test_loopback_node_warns_once_about_each_remote_join_address(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     known = {"127.0.0.1": "127.0.0.1", "own": "127.0.1.1", "10.0.0.5": "10.0.0.5", "n2": "10.0.0.6"}

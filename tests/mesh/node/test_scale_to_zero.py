@@ -80,7 +80,7 @@ def test_the_disk_evicts_a_drains_coldest_chunks_first(agents):
     assert [agents.do(lambda keys=keys: cache.agent.disk.prefix_length(keys, 0)) for keys in PROMPTS] == [0] + [4] * 11
 
 
-def test_a_disk_that_stays_gets_the_cache_itself(agents):
+def test_shutdown_saves_the_cache_to_a_persistent_disk(agents):
     cache, host = cluster(agents, host_disks=(256,))
     terminate(host)
 

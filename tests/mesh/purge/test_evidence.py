@@ -13,14 +13,14 @@ from tests.mesh.tiers.support import SPACE, Node, chain, purge_through
 
 @pytest.mark.parametrize("dry_run", [False, True])
 @pytest.mark.parametrize("join", [(), ("absent",)])
-def test_a_controller_without_agents_completes_nothing(agents, join, dry_run):
+def test_purge_through_a_controller_without_agents_is_incomplete(agents, join, dry_run):
     done = purge_through(agents, agents.start_controller("c", join=join), tenant="acme", dry_run=dry_run)
     assert not done["complete"]
     assert ("--join" if join else "no agent") in done["nodes"][0]["problem"]
 
 
 @pytest.mark.parametrize("lost", ["", "RosterQuery", "find", "delete", "erase", "forget"])
-def test_no_missing_answer_counts_as_success(agents, lost):
+def test_missing_response_never_counts_as_a_successful_purge(agents, lost):
     (node := Node(agents)).put(chain(0), label="x")
 
     def ask(query):
@@ -34,7 +34,7 @@ def test_no_missing_answer_counts_as_success(agents, lost):
     ("hint", "outcome"),
     [({"label": "7", "keep_s": 1e9}, (8, True)), ({"label": "7", "kep_s": 1}, (8, True)), ({"label": 7}, (0, False))],
 )
-def test_a_mistake_in_a_hint_loses_no_label(agents, hint, outcome):
+def test_invalid_hint_does_not_lose_its_label(agents, hint, outcome):
     node = Node(agents, disks=())
     with closing(Engine(agents.mesh("a"))) as engine:
         engine.ask(range(65), 1, kv_transfer_params={"kvmesh": hint})
@@ -45,7 +45,7 @@ def test_a_mistake_in_a_hint_loses_no_label(agents, hint, outcome):
 
 
 @pytest.mark.slow  # 500 puts
-def test_a_typo_exits_with_0_and_gets_suggestions(agents, capsys, monkeypatch):
+def test_purge_with_a_typo_exits_with_0_and_suggests_names(agents, capsys, monkeypatch):
     node, cli = Node(agents, disks=(), memory=600, quotas=("chat=50%",)), Cli(capsys, monkeypatch)
     for number in range(500):
         keys = SPACE.chain([0] * SPACE.chunk_tokens + [number + 1] * SPACE.chunk_tokens)

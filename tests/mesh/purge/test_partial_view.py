@@ -69,7 +69,7 @@ def test_former_peers_are_forgotten_after_their_retry_interval(cli, monkeypatch,
     assert purge(cli, restarted).code == 0
 
 
-def test_gone_settles_a_purge_through_a_restarted_node(cli, restarted):
+def test_gone_flag_completes_a_purge_through_a_restarted_node(cli, restarted):
     assert purge(cli, restarted, "--dry-run", "--gone", "b").code == 0
     assert purge(cli, restarted).code == 2
     assert purge(cli, restarted, "--gone", "b").code == 0
@@ -97,7 +97,7 @@ def test_an_unreadable_file_of_peers_does_not_stop_the_start(agents, cli, text):
 
 
 @pytest.mark.parametrize("command", ["map", "top", "nodes"])
-def test_each_view_has_the_gap_in_its_text_and_its_json(cli, restarted, command):
+def test_each_view_reports_missing_peers_in_text_and_json(cli, restarted, command):
     agent = f"--agent={restarted.mesh.socket}"
     assert RESTARTED in cli(command, agent).err
 

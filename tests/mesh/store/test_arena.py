@@ -24,7 +24,7 @@ def test_two_mappings_see_the_same_bytes() -> None:
     arena.close()
 
 
-def test_the_memory_cannot_be_taken_from_under_a_mapping() -> None:
+def test_arena_is_sealed_against_resizing() -> None:
     arena = Arena.create(MIB)
     for size in (0, 2 * MIB):
         with pytest.raises(PermissionError):
@@ -40,6 +40,6 @@ def test_closing_leaves_the_mapping_to_views_that_are_alive() -> None:
     assert bytes(view) == b"abc"
 
 
-def test_an_arena_that_the_kernel_has_no_room_for_is_a_clear_error() -> None:
+def test_arena_too_large_for_the_kernel_raises_a_clear_error() -> None:
     with pytest.raises(SettingsError, match="smaller --memory"):
         Arena.create(1 << 60)

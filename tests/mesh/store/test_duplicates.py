@@ -83,20 +83,20 @@ def test_a_prefix_that_another_chain_needs_stays():
     assert node.next_victims() == [13, 12, 3]
 
 
-def test_a_chunk_that_the_reader_lacks_keeps_those_before_it():
+def test_prefix_is_not_evicted_early_if_the_reader_lacks_its_continuation():
     node = Node()
     node.read(CHAIN[:2], reader_has=CHAIN[:2])
     assert node.next_victims() == [3, 2, 1]
 
 
-def test_the_front_of_a_new_chunk_stays():
+def test_duplicate_prefix_of_a_new_chunk_is_not_evicted():
     node = Node()
     node.read(CHAIN)
     node.put([14], parent=13)
     assert [chunk.key for chunk in node.evicted] == [key(3)]
 
 
-def test_two_holders_do_not_count_on_each_other():
+def test_chunk_is_no_duplicate_if_only_another_holder_has_it():
     node = Node()
     node.holders.update(dict.fromkeys(map(key, CHAIN), 4))
     node.read(CHAIN, reader_has=[])  # it has read slices, or has died
@@ -104,7 +104,7 @@ def test_two_holders_do_not_count_on_each_other():
 
 
 @pytest.mark.parametrize(("after_s", "victim"), [(1, 13), (READER_SHOWS_S + 1, 2)])
-def test_the_map_may_show_the_reader_late(after_s, victim):
+def test_duplicate_counts_if_the_index_shows_the_reader_in_time(after_s, victim):
     node = Node()
     node.read(CHAIN, reader_has=[])
     node.now += after_s

@@ -63,7 +63,7 @@ def test_extents_never_overlap_and_nothing_is_lost(steps: list[tuple[bool, int, 
     assert largest_hole(extents) == extents.capacity_bytes
 
 
-def test_the_largest_gap_lies_between_before_or_after_what_is_taken() -> None:
+def test_largest_gap_is_found_between_before_or_after_used_extents() -> None:
     assert max(end - start for start, end in gaps(10 * PAGE, [])) == 10 * PAGE
     assert max(end - start for start, end in gaps(10 * PAGE, [(0, 1)])) == 9 * PAGE
     assert max(end - start for start, end in gaps(10 * PAGE, [(6 * PAGE, PAGE), (2 * PAGE, PAGE)])) == 3 * PAGE

@@ -30,9 +30,7 @@ def flip(agents: LocalAgents, agent: Agent, number: int, byte: int = 5, bit: int
     agents.do(change)
 
 
-def test_a_client_does_not_see_bytes_that_changed_and_the_copy_is_taken_out(
-    agents: LocalAgents, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_corrupt_chunk_is_not_returned_and_is_removed(agents: LocalAgents, caplog: pytest.LogCaptureFixture) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     put(mesh)
@@ -53,7 +51,7 @@ def test_a_client_does_not_see_bytes_that_changed_and_the_copy_is_taken_out(
         assert (hit.count, hit.reason) == (1, "miss")
 
 
-def test_iteration_gives_what_stands_before_the_change(agents: LocalAgents) -> None:
+def test_iteration_yields_the_chunks_before_a_corrupt_one(agents: LocalAgents) -> None:
     a = agents.start("a")
     mesh = agents.mesh("a")
     put(mesh)
@@ -65,7 +63,7 @@ def test_iteration_gives_what_stands_before_the_change(agents: LocalAgents) -> N
             next(views)
 
 
-def test_a_suspicion_alone_takes_nothing_out(agents: LocalAgents) -> None:
+def test_report_of_corruption_does_not_remove_an_intact_chunk(agents: LocalAgents) -> None:
     a = agents.start("a")
     put(agents.mesh("a"))
     agents.do(lambda: a.inspector.suspect(CHAIN[0]))
@@ -75,7 +73,7 @@ def test_a_suspicion_alone_takes_nothing_out(agents: LocalAgents) -> None:
     assert a.store.get(CHAIN[0]) is not None
 
 
-def test_the_line_of_suspicions_is_bounded(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inspection_queue_is_bounded(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     a = agents.start("a")
     put(agents.mesh("a"))
     monkeypatch.setattr("kvmesh.store.inspector.SUSPECTS_MAX", 2)
@@ -94,7 +92,7 @@ def test_unverified_get_returns_corrupt_bytes(agents: LocalAgents) -> None:
         assert not torch.equal(hit[0], torch.zeros(2, 2, 2, 16, 16))
 
 
-def test_after_an_inspection_there_is_a_rest_and_closing_does_not_wait_for_it(
+def test_inspector_rests_after_an_inspection_and_close_does_not_wait(
     agents: LocalAgents, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = agents.start("a")

@@ -72,7 +72,7 @@ def test_a_keep_ends_after_its_time() -> None:
     assert memory.held("abc") == ""
 
 
-def test_beyond_the_limit_the_longest_unused_give_way() -> None:
+def test_least_recently_used_chunks_lose_retention_beyond_the_share() -> None:
     memory = Memory(8)
     memory.put("abc")
     memory.put("de")
@@ -85,7 +85,7 @@ def test_beyond_the_limit_the_longest_unused_give_way() -> None:
     assert memory.held("abcde") == "abde", "of one chain the end goes first"
 
 
-def test_if_everybody_keeps_everything_it_is_as_if_nobody_did() -> None:
+def test_retaining_everything_gives_the_plain_eviction_order() -> None:
     kept, plain = Memory(8), Memory(8)
     for number in range(40):
         chain = chr(200 + 3 * number) + chr(201 + 3 * number) + chr(202 + 3 * number)
@@ -95,7 +95,7 @@ def test_if_everybody_keeps_everything_it_is_as_if_nobody_did() -> None:
         assert kept.held(chain) == plain.held(chain) == chain
 
 
-def test_a_put_never_fails_because_of_what_is_kept() -> None:
+def test_put_never_fails_because_of_retained_chunks() -> None:
     memory = Memory(8, keep_share=1.0)
     memory.put("abcdefgh")
     assert memory.keep("abcdefgh") == 8
@@ -104,7 +104,7 @@ def test_a_put_never_fails_because_of_what_is_kept() -> None:
     assert memory.store.stats().refused == 0
 
 
-def test_pinned_and_leased_chunks_stay_when_kept_ones_give_way() -> None:
+def test_pinned_and_leased_chunks_stay_when_retained_ones_are_evicted() -> None:
     memory = Memory(4, keep_share=1.0)
     memory.put("ab")
     memory.put("cd")
@@ -129,7 +129,7 @@ def test_the_next_turn_ends_the_keep_of_a_request_but_not_that_of_a_document() -
 
 
 @pytest.mark.parametrize("is_kept", [False, True], ids=["copied", "kept"])
-def test_a_new_chunk_never_evicts_those_before_it(is_kept: bool) -> None:
+def test_new_chunk_never_evicts_its_prefix(is_kept: bool) -> None:
     memory = Memory(8)
     memory.put("wxyz" if is_kept else "abcdefgh")
     if is_kept:
@@ -172,7 +172,7 @@ def test_a_long_chain_is_not_walked_for_each_chunk_behind_it(monkeypatch: pytest
     assert memory.held(many[:200]) == many[:200]
 
 
-def test_a_chain_that_goes_on_makes_room_elsewhere() -> None:
+def test_continued_chain_evicts_another_chain_instead_of_its_prefix() -> None:
     memory = Memory(4)
     memory.put("ab")
     memory.put("xy")
@@ -180,7 +180,7 @@ def test_a_chain_that_goes_on_makes_room_elsewhere() -> None:
     assert memory.evicted == ["y"]
 
 
-def test_labels_of_chunks_that_follow_each_other_in_a_ring() -> None:
+def test_label_lookup_ends_on_keys_that_form_a_cycle() -> None:
     memory = Memory(4)
     memory.put("ab")
     memory.store.retention.delete({b"a"})
@@ -189,7 +189,7 @@ def test_labels_of_chunks_that_follow_each_other_in_a_ring() -> None:
     assert DisplayNames(memory.store).of([b"a"]) == [""]
 
 
-def test_the_labels_of_a_long_prompt_take_one_look_at_each_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_label_lookup_visits_each_chunk_of_a_long_prompt_once(monkeypatch: pytest.MonkeyPatch) -> None:
     memory, many = Memory(200), "".join(chr(300 + number) for number in range(200))
     memory.put(many)
     labels, looks, get = DisplayNames(memory.store), [], memory.store.get
@@ -215,7 +215,7 @@ def test_a_search_for_room_looks_at_each_chunk_once(monkeypatch: pytest.MonkeyPa
     assert len(touched) <= 20, "one for each prompt"
 
 
-def test_a_long_chain_whose_front_is_the_coldest_is_walked_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_chain_with_the_coldest_prefix_is_walked_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a disk, where the front of a prompt may be written first."""
     memory, many = Memory(200), "".join(chr(300 + number) for number in range(199))
     for index, name in enumerate(many):
@@ -287,7 +287,7 @@ def test_a_client_keeps_a_chain(agents: LocalAgents) -> None:
     assert mesh.stats()["store"]["kept_chunks"] == 0
 
 
-def test_an_engine_keeps_what_it_is_still_storing(agents: LocalAgents) -> None:
+def test_retention_hint_applies_to_chunks_still_being_saved(agents: LocalAgents) -> None:
     agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     assert mesh.keep(chain(1), 60, until_used=True) == 0
@@ -317,7 +317,7 @@ def test_finished_chain_is_evicted_first_except_shared_prefix(agents: LocalAgent
     assert mesh.lookup(SPACE, other).chunks == 4, "somebody else has it kept"
 
 
-def test_hints_that_wait_are_bounded(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_retention_hints_are_bounded(agents: LocalAgents, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(awaited, "AWAITED_MAX", 6)
     a = agents.start("a", memory=ROOM)
     for number in range(20):
@@ -336,7 +336,7 @@ def test_keep_applies_to_chunks_stored_late(agents: LocalAgents) -> None:
     assert mesh.stats()["store"]["kept_chunks"] == 2, "the first one was used"
 
 
-def test_the_longer_keep_counts_for_what_comes_late_too(agents: LocalAgents) -> None:
+def test_longest_pending_retention_applies_to_late_chunks(agents: LocalAgents) -> None:
     a = agents.start("a", memory=ROOM)
     mesh = agents.mesh("a")
     for keep_s, until_used in ((60, True), (3600, False), (30, True)):
@@ -376,7 +376,7 @@ def test_pin_rejects_invalid_keep_time_or_label(agents: LocalAgents, wrong: dict
         agents.mesh("a").pin(chain(1), **wrong)
 
 
-def test_the_best_prefixes_have_their_labels(agents: LocalAgents) -> None:
+def test_explain_and_inspect_show_the_label_of_a_prefix(agents: LocalAgents) -> None:
     a, _ = agents.start("a"), agents.start("b", join=("a",))
     agents.wait_alive(a, "b")
     mesh = agents.mesh("a")

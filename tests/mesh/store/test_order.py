@@ -70,7 +70,7 @@ def policy(request, monkeypatch):
     return request.param
 
 
-def test_the_coming_victims_are_those_that_are_evicted():
+def test_predicted_victims_match_actual_evictions():
     memory, evicted = Memory("flood=10%"), []
     fetched, finished, _ = memory.put("quiet", 2), memory.put("quiet", 1), memory.put("quiet", 4)
     _, flood = memory.put("flood", 3, pinned=True), memory.put("flood", 10)

@@ -57,7 +57,7 @@ def walked(monkeypatch):
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_the_last_pieces_of_a_million_tokens_walk_no_further_than_the_first(walked, is_full):
+def test_saving_a_piece_costs_no_more_at_the_end_of_a_million_tokens(walked, is_full):
     memory, (chain, older, *_) = Memory(4000), chains(1_024_000)
     memory.save(older if is_full else [])
     memory.store.touch(older)

@@ -147,7 +147,7 @@ def test_each_tenants_order_follows_the_order_of_all_chunks(seed):
 
 @pytest.mark.parametrize("where", ["flag", "variable", "file"])
 @pytest.mark.parametrize("text", ["a,b = 90%, my batch=10 %", "a,b=90%,my batch=10%,"])
-def test_quotas_are_read_as_people_type_them(capsys, monkeypatch, tmp_path, text, where):
+def test_quota_parser_accepts_common_spellings(capsys, monkeypatch, tmp_path, text, where):
     cli, started = Cli(capsys, monkeypatch), []
     monkeypatch.setattr("kvmesh.cli.node_flags.OutputFlags.run", lambda _, __, settings: started.append(settings) or 0)
     monkeypatch.setenv("KVMESH_QUOTA", text if where == "variable" else "")
@@ -156,7 +156,7 @@ def test_quotas_are_read_as_people_type_them(capsys, monkeypatch, tmp_path, text
     assert str(parse_quotas(started[0].quotas)) == "a,b 90%, my batch 10%, each other 0%"
 
 
-def test_two_values_in_one_are_not_misread():
+def test_two_quotas_or_disks_in_one_value_are_rejected():
     for parse, text in ((parse_quotas, ["chat=90% batch=10%"]), (parse_disk, "/a:1GiB, /b:1GiB")):
         with pytest.raises(SettingsError):
             parse(text)

@@ -70,7 +70,7 @@ def test_scattered_pins_do_not_make_large_chunks_fail(how: str) -> None:
     assert memory.is_intact()
 
 
-def test_a_chunk_that_is_read_does_not_move() -> None:
+def test_leased_chunk_is_not_moved_to_make_room() -> None:
     memory = Memory(8, moves=True)
     for key in b"abcdefgh":
         memory.put(bytes([key]), pinned=key == ord("g"))
@@ -84,7 +84,7 @@ def test_a_chunk_that_is_read_does_not_move() -> None:
 
 
 @pytest.mark.parametrize("moves", [True, False], ids=["memory", "disk"])
-def test_any_mix_of_sizes_stays_within_the_bound(moves: bool, rng: random.Random) -> None:
+def test_evicted_bytes_are_bounded_for_any_mix_of_sizes(moves: bool, rng: random.Random) -> None:
     memory, keys, refused = Memory(512, moves=moves), [b""], 0
     for number in range(1500):
         pages, pinned = rng.choices([1, 3, 8, 32], [20, 5, 2, 1])[0], number % 300 == 0

@@ -60,7 +60,7 @@ def test_retained_finished_and_expiring_chunks_are_not_offered():
     assert holder.offers() == [[b"filler 0"], [b"filler 1"]]
 
 
-def test_the_window_grows_with_a_burst_of_puts():
+def test_spill_window_grows_with_a_burst_of_puts():
     holder = Holder()
     holder.fill()
     holder.planner.admitted(20 * PAGE, 0.0)
@@ -78,7 +78,7 @@ def test_a_common_prefix_does_not_draw_all_chains_to_one_cache_node():
     assert given["large"] <= OVERLOAD * 48 + 2
 
 
-def test_the_window_follows_the_quotas():
+def test_spill_window_follows_the_quotas():
     memory = Memory("flood=10%")
     memory.put("quiet", 12)
     memory.flood()

@@ -57,7 +57,7 @@ def test_a_reserved_chunk_is_seen_by_nobody_until_it_is_committed() -> None:
     assert r.told == [("admit", 1)]
 
 
-def test_a_second_writer_of_a_chunk_is_told_so() -> None:
+def test_second_writer_of_a_chunk_is_refused() -> None:
     r = Recorder(4)
     r.store.reserve("me", key(1), SPACE, PAGE)
     assert r.store.reserve("you", key(1), SPACE, PAGE) == ReserveRefusal.BUSY
@@ -67,7 +67,7 @@ def test_a_second_writer_of_a_chunk_is_told_so() -> None:
     assert r.store.reserve("you", key(1), SPACE, PAGE) == ReserveRefusal.EXISTS
 
 
-def test_abandoned_room_comes_back() -> None:
+def test_abandoned_reservation_frees_its_extent() -> None:
     r = Recorder(1)
     r.store.reserve("me", key(1), SPACE, PAGE)
     assert r.store.reserve("me", key(2), SPACE, PAGE) == ReserveRefusal.FULL
@@ -75,7 +75,7 @@ def test_abandoned_room_comes_back() -> None:
     assert r.put(2) == 0
 
 
-def test_a_chain_is_leased_as_chunk_by_chunk_and_touched() -> None:
+def test_leasing_a_chain_equals_leasing_and_touching_each_chunk() -> None:
     """Against `lease` and `touch`, on a store with a gap, an expired chunk and leases of before."""
     chain = [key(number) for number in (1, 9, 2, 3, 4)]
     one, all_ = Recorder(4), Recorder(4)
@@ -100,7 +100,7 @@ def test_a_chain_is_leased_as_chunk_by_chunk_and_touched() -> None:
     assert all_.held() == one.held() == [1, 5], "the front is the last to go"
 
 
-def test_the_least_recently_used_goes_first() -> None:
+def test_least_recently_used_chunk_is_evicted_first() -> None:
     r = Recorder(3)
     for number in (1, 2, 3):
         r.put(number)
@@ -110,7 +110,7 @@ def test_the_least_recently_used_goes_first() -> None:
     assert r.told[-2:] == [("evict", 2), ("admit", 4)]
 
 
-def test_a_chains_front_outlives_its_end() -> None:
+def test_prefix_is_evicted_after_the_end_of_its_chain() -> None:
     r = Recorder(3)
     for number in (3, 2, 1):
         r.put(number)
@@ -164,7 +164,7 @@ def test_leases_are_counted() -> None:
     assert r.put(2) == 0
 
 
-def test_an_owner_that_goes_gives_everything_back() -> None:
+def test_dropping_an_owner_ends_its_leases_and_reservations() -> None:
     r = Recorder(3)
     r.put(1)
     r.store.lease("you", key(1), 0.0)
@@ -206,7 +206,7 @@ def test_chunks_expire() -> None:
     assert r.store.stats().used_bytes == PAGE
 
 
-def test_a_lease_after_the_end_of_a_chunks_time_is_a_miss_even_before_the_sweep() -> None:
+def test_lease_of_an_expired_chunk_misses_even_before_the_sweep() -> None:
     r = Recorder(1)
     r.store.reserve("me", key(1), SPACE, PAGE, expires_s=5.0)
     r.store.commit("me", key(1), 0)
@@ -214,7 +214,7 @@ def test_a_lease_after_the_end_of_a_chunks_time_is_a_miss_even_before_the_sweep(
     assert r.held() == []
 
 
-def test_pin_and_delete_of_what_is_not_held_say_so() -> None:
+def test_pin_and_delete_report_missing_chunks() -> None:
     r = Recorder(1)
     assert not r.store.retention.prolong([key(1)], pinned=True)
     assert not r.store.retention.delete({key(1)})
@@ -232,7 +232,7 @@ def test_admit_and_evict_events_match_held_chunks(numbers: list[int]) -> None:
 
 
 # --- two writers of one chunk, and bytes that changed -----------------------------------------------------------------
-def test_a_second_writer_beside_the_first_has_an_extent_of_its_own_and_the_first_commit_counts() -> None:
+def test_concurrent_writers_get_separate_extents_and_the_first_commit_wins() -> None:
     r = Recorder(4)
     mine = r.store.reserve("me", key(1), SPACE, PAGE)
     theirs = r.store.reserve("you", key(1), SPACE, PAGE, speculative=True)
@@ -248,7 +248,7 @@ def test_a_second_writer_beside_the_first_has_an_extent_of_its_own_and_the_first
     assert r.told == [("admit", 1)]
 
 
-def test_a_writer_that_goes_leaves_the_one_beside_it_alone() -> None:
+def test_dropping_a_writer_does_not_affect_a_concurrent_one() -> None:
     r = Recorder(4)
     r.store.reserve("me", key(1), SPACE, PAGE)
     r.store.reserve("you", key(1), SPACE, PAGE, speculative=True)
@@ -260,7 +260,7 @@ def test_a_writer_that_goes_leaves_the_one_beside_it_alone() -> None:
     assert r.store.commit("me", key(1), 7) is None
 
 
-def test_a_chunk_whose_time_is_over_keeps_nobody_from_writing_it_anew() -> None:
+def test_expired_chunk_can_be_written_again() -> None:
     """The sweep comes once a second."""
     r = Recorder(4)
     r.store.reserve("me", key(1), SPACE, PAGE, expires_s=10.0)
@@ -272,7 +272,7 @@ def test_a_chunk_whose_time_is_over_keeps_nobody_from_writing_it_anew() -> None:
     assert r.told == [("admit", 1), ("evict", 1), ("admit", 1)]
 
 
-def test_a_fetch_of_a_chunk_keeps_nobody_from_putting_it() -> None:
+def test_fetch_of_a_chunk_does_not_block_its_put() -> None:
     """The fetch may fail, and its read may be in quarantine for long: a client's own copy counts as well."""
     r = Recorder(4)
     fetched = r.store.reserve("me", key(1), SPACE, PAGE, speculative=True)
@@ -287,7 +287,7 @@ def test_a_fetch_of_a_chunk_keeps_nobody_from_putting_it() -> None:
     assert r.store.stats().used_bytes == PAGE
 
 
-def test_a_chunk_whose_bytes_changed_is_held_no_more_and_its_extent_is_not_used_again() -> None:
+def test_corrupt_chunk_is_removed_and_its_extent_quarantined() -> None:
     r = Recorder(32)
     r.put(1)
     wrong = r.store.get(key(1))
@@ -430,7 +430,7 @@ class StoreMachine(RuleBasedStateMachine):
 TestStoreMachine = StoreMachine.TestCase
 
 
-def test_a_release_gives_back_the_lease_of_this_chunk_and_of_no_other_at_its_place() -> None:
+def test_release_ignores_another_chunk_at_the_same_offset() -> None:
     r = Recorder(1)
     r.put(1)
     gone = r.store.get(key(1))

@@ -28,7 +28,7 @@ CHAIN = range(1, 9)
 
 @pytest.mark.parametrize("step", [1, 3, 8])
 @pytest.mark.parametrize("order", ["front first", "back first", "shuffled", "twice"])
-def test_the_end_goes_first_whatever_the_order_of_puts_was(order: str, step: int) -> None:
+def test_end_of_a_chain_is_evicted_first_for_any_order_of_puts(order: str, step: int) -> None:
     r = Recorder(8)
     places = list(range(8))
     if order == "back first":
@@ -45,7 +45,7 @@ def test_the_end_goes_first_whatever_the_order_of_puts_was(order: str, step: int
 
 
 @pytest.mark.parametrize("step", [1, 3, 12])
-def test_prompt_longer_than_arena_keeps_its_front(step: int) -> None:
+def test_prompt_longer_than_arena_keeps_its_prefix(step: int) -> None:
     r = Recorder(8)
     r.put(99)
     chain = range(1, 13)
@@ -59,7 +59,7 @@ def test_prompt_longer_than_arena_keeps_its_front(step: int) -> None:
     assert r.held() == list(range(1, 9))
 
 
-def test_a_use_of_a_branch_is_one_of_the_common_front() -> None:
+def test_using_a_branch_also_touches_the_shared_prefix() -> None:
     r = Recorder(8)
     put(r, [1, 2, 3, 4], range(4))
     put(r, [1, 2, 5, 6], range(4))
@@ -104,7 +104,7 @@ def test_repeated_put_extends_retention() -> None:
     assert r.store.stats().pinned_chunks == 3
 
 
-def test_a_refusal_ends_when_the_chunk_has_room_though_it_is_not_written_yet() -> None:
+def test_refusal_is_forgotten_once_the_chunk_is_reserved() -> None:
     r = Recorder(2)
     put(r, [11, 12], [0, 1])
     for owner in ("user", "first read", "second read"):

@@ -70,7 +70,7 @@ def test_a_failure_is_reported_however_its_replay_ends(replay_fails_at):
 
 @pytest.mark.long  # hundreds of restarts, purges and drains
 @pytest.mark.parametrize("search", range(SEARCHES))
-def test_the_cluster_keeps_its_promises(search):
+def test_cluster_keeps_its_invariants_under_random_operations(search):
     run(search=search)
 
 

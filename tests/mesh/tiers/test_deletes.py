@@ -24,7 +24,7 @@ def remove(node: Node, keys: list[bytes], how: str) -> None:
 
 @pytest.mark.parametrize("part", [None, SPACE.part(heads=(0, 2))], ids=["whole", "slice"])
 @pytest.mark.parametrize("how", ["delete", "expire"])
-def test_a_chunk_that_goes_while_it_is_read_from_disk_stays_gone(agents: LocalAgents, how: str, part) -> None:
+def test_chunk_removed_during_a_disk_read_stays_gone(agents: LocalAgents, how: str, part) -> None:
     node, keys = Node(agents), chain(0, 1)
     node.put(keys, ttl_s=1000)
     node.turn_over(16)
@@ -64,7 +64,7 @@ def test_a_put_that_began_before_a_delete_does_not_undo_it(agents: LocalAgents) 
 
 
 @pytest.mark.parametrize("how", ["delete", "expire"])
-def test_slices_go_with_their_chunk(agents: LocalAgents, how: str) -> None:
+def test_slices_are_deleted_with_their_chunk(agents: LocalAgents, how: str) -> None:
     node, keys, part = Node(agents), chain(0), SPACE.part(heads=(0, 2))
     node.put(keys, ttl_s=1000)
     node.turn_over(16)
@@ -127,7 +127,7 @@ def test_an_open_hit_keeps_its_bytes(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("fault", ["not mounted", "cannot write"])
-def test_a_disk_that_is_away_is_reported(
+def test_delete_reports_an_unavailable_disk(
     agents: LocalAgents, fault: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip

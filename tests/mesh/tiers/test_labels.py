@@ -137,7 +137,7 @@ def test_records_of_a_release_without_labels_are_of_unknown_owner(agents):
     assert outcome(node, label="x") == (False, 4, 4)
 
 
-def test_a_prefix_that_others_store_anew_is_theirs(nodes, monkeypatch):
+def test_shared_prefix_saved_again_during_a_purge_loses_the_purged_label(nodes, monkeypatch):
     a, b = nodes
     mine, theirs, step = SPACE.chain([7] * 8 + [1] * 8), SPACE.chain([7] * 8 + [2] * 4), purge.Purge._step
     share(a, b, theirs)
@@ -153,7 +153,7 @@ def test_a_prefix_that_others_store_anew_is_theirs(nodes, monkeypatch):
 
 
 @pytest.mark.parametrize("selection", [{"label": "x"}, {"all": True}], ids=str)
-def test_a_purged_node_does_not_fetch_from_one_whose_turn_has_not_come(nodes, monkeypatch, selection):
+def test_purged_node_does_not_fetch_from_a_node_not_yet_purged(nodes, monkeypatch, selection):
     a, b = nodes
     keys, step, fetched = share(a, b, chain(0), label="x"), purge.Purge._step, []
 
@@ -175,7 +175,7 @@ def test_display_names_survive_a_restart(agents):
     assert [(one["label"], one["chunks"]) for one in node.mesh.map()["labels"]] == [("handbook", 4)]
 
 
-def test_a_label_cannot_forge_a_line(agents, cli, tmp_path):
+def test_label_cannot_inject_a_line_break(agents, cli, tmp_path):
     node, tokens = Node(agents), list(range(16))
     node.put(SPACE.chain(tokens), label="x\nforged\x1b[2J")
     node.mesh.keep(SPACE.chain(tokens), 60, label="x\nforged\x1b[2J")

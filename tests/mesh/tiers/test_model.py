@@ -142,7 +142,7 @@ class Model:
 
 @pytest.mark.slow  # hundreds of operations on real files
 @pytest.mark.parametrize("run", range(3))
-def test_memory_and_two_disks_keep_their_promises(
+def test_memory_and_two_disks_keep_their_invariants_under_random_operations(
     agents: LocalAgents, rng: random.Random, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, run: int
 ) -> None:
     io, delays = threading.Lock(), random.Random(rng.random())

@@ -80,7 +80,7 @@ SPACES = {
     ],
     ids=lambda value: " ".join(map(str, *value.items())) if isinstance(value, dict) else "",
 )
-def test_a_purge_deletes_what_is_meant_on_every_node_also_after_a_restart(nodes, selection, gone) -> None:
+def test_purge_deletes_its_matches_on_every_node_also_after_a_restart(nodes, selection, gone) -> None:
     a, b = nodes
     chains = {name: share(a, b, chain(0, 2, space), space, pin=True) for name, space in SPACES.items()}
     a.mesh.tell_load(0, serves={"chat": SPACES["chat"], "sql": SPACES["adapter"]})
@@ -152,7 +152,7 @@ def test_purge_repeats_until_no_node_has_a_match(nodes, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("fault", ["has left", "does not respond", "too old", "cannot be reached"])
-def test_a_node_that_is_not_reached_is_named(nodes, cli: Cli, fault: str, monkeypatch) -> None:
+def test_purge_reports_an_unreachable_node(nodes, cli: Cli, fault: str, monkeypatch) -> None:
     a, b = nodes
     keys = share(a, b, chain(0), label="x")
     if fault == "has left":
@@ -209,7 +209,7 @@ def test_chunks_of_an_earlier_release_cannot_always_be_attributed(agents: LocalA
     assert (cli(*command, "--unattributed").code, node.count(keys)) == (0, 0)
 
 
-def test_a_model_that_nobody_knows_or_that_has_no_name_is_no_success(agents: LocalAgents) -> None:
+def test_purge_of_an_unknown_or_unnamed_model_does_not_succeed(agents: LocalAgents) -> None:
     node = Node(agents)
     node.put(chain(0, 2, SPACES["other weights"]), SPACES["other weights"])
     node.mesh.tell_load(0, serves={"chat": SPACES["chat"]})
@@ -257,7 +257,7 @@ def test_a_purge_erases_each_byte_once(agents: LocalAgents, monkeypatch) -> None
     assert sum(written) == 41 * SPACE.chunk_bytes
 
 
-def test_the_command_shows_what_it_will_delete_and_asks(agents: LocalAgents, cli: Cli, monkeypatch) -> None:
+def test_purge_command_previews_and_asks_for_confirmation(agents: LocalAgents, cli: Cli, monkeypatch) -> None:
     node, keys = Node(agents), chain(0)
     node.put(keys)
     command = ("purge", "--all", "--agent", node.mesh.socket)
@@ -283,7 +283,7 @@ def test_a_read_only_key_cannot_purge(agents: LocalAgents) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "acme", "salted ", "salted [1, 2]", 'salted ["a", ""]', '["a", "b"]', "ab"])
-def test_only_what_salted_has_joined_is_taken_apart(text: str) -> None:
+def test_unsalted_splits_only_tenants_that_salted_has_built(text: str) -> None:
     assert unsalted(text) == (text, "")
     assert unsalted(salted(text, 'a "salt"')) == (text, 'a "salt"')
 

@@ -20,7 +20,9 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize(("share", "kept"), [(0.0, 0), (0.125, 8), (0.5, 12)])
-def test_the_share_holds_on_disk_and_pin_says_what_is_kept(agents: LocalAgents, cli: Cli, share, kept) -> None:
+def test_keep_share_applies_on_disk_and_pin_reports_the_retained_chunks(
+    agents: LocalAgents, cli: Cli, share, kept
+) -> None:
     node, keys = Node(agents, disk_write="asked", keep_share=share), chain(0, 12)
     node.put(keys)
     ran = cli("pin", "--keep=1h", "--json", "--agent", node.mesh.socket, *(f"--key={key.hex()}" for key in keys))
@@ -31,7 +33,7 @@ def test_the_share_holds_on_disk_and_pin_says_what_is_kept(agents: LocalAgents, 
 
 
 @pytest.mark.parametrize("hint", ["before", "after", "much later"])
-def test_a_batch_job_pushes_nobody_off_the_disk(agents: LocalAgents, hint: str) -> None:
+def test_batch_job_evicts_no_other_chunks_from_disk(agents: LocalAgents, hint: str) -> None:
     node = Node(agents, disks=(24,))
     node.turn_over(16, first=0)
     for keys in map(chain, range(100, 112)):
@@ -124,7 +126,7 @@ def test_a_clock_that_is_set_back_prolongs_no_ttl(agents: LocalAgents, monkeypat
     assert node.count(keys) == 0
 
 
-def test_the_table_forgets_what_no_tier_has(agents: LocalAgents) -> None:
+def test_retention_table_forgets_chunks_that_no_tier_has(agents: LocalAgents) -> None:
     node = Node(agents, disks=(16,))
     for seed in range(20):
         node.put(chain(seed), ttl_s=1000)

@@ -26,7 +26,7 @@ def doubts(node, **more):
     return {one["name"]: one["problem"] for one in node.mesh.purge(all=True, **more)["nodes"] if one["problem"]}
 
 
-def test_a_node_without_disks_that_has_left_is_no_doubt(agents):
+def test_departed_node_without_disks_does_not_block_a_purge(agents):
     a = started(agents, "a")
     stop(started(agents, "b", a, disks=()), a)
     assert doubts(a) == {}
@@ -60,13 +60,13 @@ def test_the_cluster_remembers_a_node_that_is_gone_until_it_is_back(agents, cli)
 
 
 @pytest.mark.parametrize(("name", "why"), [("a", "that node is alive"), ("z", "no node knows it")])
-def test_only_an_absent_node_can_be_gone(agents, name, why):
+def test_only_an_absent_node_can_be_declared_gone(agents, name, why):
     with pytest.raises(kvmesh.CallerError, match=why):
         started(agents, "a").mesh.purge(all=True, gone=[name])
 
 
 @pytest.mark.parametrize(("taken", "expected"), [(2, []), (1, ["old"])])
-def test_a_renamed_node_is_no_doubt_once_all_its_disks_are_back(agents, taken, expected):
+def test_renamed_node_does_not_block_a_purge_once_all_its_disks_are_back(agents, taken, expected):
     a = started(agents, "a")
     node = started(agents, "old", a, disks=(16, 16))
     node.put(chain(0))
