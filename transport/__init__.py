@@ -1,7 +1,8 @@
 """The data plane: transfers chunks between nodes over TCP, shared memory or RDMA.
 
-It imports nothing of ours; `discovery` and `mesh` import it. Names are loaded on first use: everything imports
-`kvmesh.transport.errors` and `limits`, also ``kvmesh --help``, which needs neither zmq nor numpy nor asyncio.
+This package imports no other kvmesh package; `discovery` and `mesh` import it. Its public names load lazily, because
+everything imports `kvmesh.transport.errors` and `limits`. That includes ``kvmesh --help``, which needs neither zmq nor
+numpy nor asyncio.
 """
 
 from importlib import import_module
@@ -43,4 +44,6 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_HOMES.get(name, ".interface"), __name__), name)
+
+    module = import_module(_HOMES.get(name, ".interface"), __name__)
+    return getattr(module, name)

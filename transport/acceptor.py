@@ -18,10 +18,10 @@ ACCEPTS_PER_TURN: Final = 64
 
 
 class Acceptor:
-    """Accepts until it is closed."""
+    """Accepts connections on a listening socket until `close` is called."""
 
     def __init__(self, listening: socket.socket, on_connection: Callable[[socket.socket, Any], None]) -> None:
-        """`on_connection(connection, address)` gets each connection, which does not block."""
+        """`on_connection(connection, address)` is called with each accepted connection, which is non-blocking."""
         self._loop = asyncio.get_running_loop()
         self._listening = listening
         self._on_connection = on_connection
@@ -29,7 +29,7 @@ class Acceptor:
         self._listen()
 
     def close(self) -> None:
-        """Accept nothing more, and close the listening socket."""
+        """Stop accepting, and close the listening socket."""
         if self._retry is not None:
             self._retry.cancel()
         self._loop.remove_reader(self._listening)
@@ -50,5 +50,6 @@ class Acceptor:
                 self._loop.remove_reader(self._listening)
                 self._retry = self._loop.call_later(ACCEPT_RETRY_S, self._listen)
                 return
+
             connection.setblocking(False)
             self._on_connection(connection, address)

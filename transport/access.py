@@ -1,14 +1,14 @@
 """Who may connect to a mesh port: key pairs that are derived from the keys of the cluster.
 
-Every member has the cluster's keys and derives the same pairs from them. So no key is exchanged:
+Every member has the cluster keys and derives the same key pairs from them, so no key is exchanged:
 
     server    identifies a mesh port
     member    identifies a node, which may make all calls and read chunks
-    reader    is a read-only key, which may ask for peers and the places of chunks, and nothing else
+    reader    is a read-only key, which may only list peers and look up where chunks are
 
-Each is HKDF-SHA256 of a cluster key, with a label for each use. A port accepts the pairs of all keys in the ring, and a
-caller uses those of the first. So a cluster can change its key while requests run. The file of a read-only key has the
-server's public key and the reader's secret. Nobody can compute the cluster's key from them.
+Each secret is HKDF-SHA256 of a cluster key, with a label for its use. A port accepts the pairs of all keys in the
+keyring, and a caller uses those of the first key. So a cluster can rotate its key while it serves requests. The file of
+a read-only key holds the server's public key and the reader's secret, from which the cluster key cannot be computed.
 """
 
 from __future__ import annotations
@@ -55,11 +55,10 @@ class Access(Protocol):
     """The key, or keys, with which a node connects to mesh ports."""
 
     clear_bulk: bool
-    """Chunks are sent without encryption, once both nodes have proved who they are. Both ends must have the same
-    setting."""
+    """Whether chunks are sent unencrypted once both nodes have authenticated. Both ends must have the same setting."""
 
     def credentials(self) -> Credentials:
-        """Those of the key that is in use now."""
+        """The credentials of the key that is currently in use."""
 
 
 class ClusterKeys(Access):
@@ -96,24 +95,25 @@ class ReadOnlyKey(Access):
         return cls(Credentials(identity.server.public, identity.reader))
 
     def to_text(self) -> str:
-        """The text for `from_text`. It is secret."""
+        """Serialize the key for `from_text`. The result is a secret."""
         return READER_PREFIX + (self._credentials.server_public + self._credentials.own.secret).hex()
 
     @classmethod
     def from_text(cls, text: str) -> ReadOnlyKey:
-        """Raises `SettingsError` if `text` is no read-only key. The message does not repeat it."""
+        """Parse a read-only key. Raises `SettingsError` if `text` is not one; the message does not reveal `text`."""
         try:
             data = bytes.fromhex(text.strip().removeprefix(READER_PREFIX))
         except ValueError:
             data = b""
+
         if not text.strip().startswith(READER_PREFIX) or len(data) != 2 * KEY_BYTES:
             raise SettingsError("not a read-only key; `kvmesh keygen --reader CLUSTER.key READER.key` creates one")
         return cls(Credentials(data[:KEY_BYTES], _pair(data[KEY_BYTES:])))
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only processes of this host reach what listens there: 127.0.0.0/8, ``::1``, ``localhost``."""
-    from ipaddress import ip_address  # here, since `kvmesh --help` does without
+    """Whether `host` is reachable only from this machine: 127.0.0.0/8, ``::1`` or ``localhost``."""
+    from ipaddress import ip_address  # lazy: `kvmesh --help` does not need it
 
     try:
         address = ip_address(host)
@@ -131,7 +131,7 @@ def derive(cluster_key: bytes) -> DerivedKeys:
 
 
 def expand(secret: bytes, label: str) -> bytes:
-    """32 bytes for one use of a secret (RFC 5869)."""
+    """Derive 32 bytes from `secret` for the use that `label` names (HKDF, RFC 5869)."""
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 

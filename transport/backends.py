@@ -1,15 +1,16 @@
-"""The transport of a node: calls over ``zmq``, and each read by the best backend that both ends have.
+"""A node's transport: calls (RPCs) go over ``zmq``, and each read uses the best backend that both ends support.
 
     call ────────────────────────────────▶ zmq
-    read ──▶ link to the peer? ── shm, nixl ──▶ copy (reader.py) ──┐ what has not landed
+    read ──▶ link to the peer? ── shm, nixl ──▶ copy (reader.py) ──┐ chunks still missing
                      └── none, or not known yet ──▶ zmq ◀──────────┘ after a failure
 
-The order is shm, nixl, zmq: one copy within a host, reads by the network card, the network. The first read of a peer
-starts a task that finds its best backend (route_table.py). A small read does not wait for the result; a large one waits
-some milliseconds. If a backend fails, it is not used for a while, and the same read continues with the next one.
+The order of preference is shm (one copy within a host), nixl (the NIC reads remote memory), zmq (TCP). The first read
+from a peer starts a task that finds the peer's best backend (route_table.py). A small read does not wait for the
+result; a large one waits a few milliseconds. A backend that fails is skipped for a while, and the same read continues
+with the next one.
 
-Calls that begin with ``T`` are the transport's own: offers and leases (onesided/messages.py). Runs on the loop. Copies
-and checksums have their own threads.
+Calls that begin with ``T`` are handled by the transport itself: offers and leases (onesided/messages.py). Runs on the
+loop. Copies and checksums have their own threads.
 """
 
 from __future__ import annotations
@@ -59,16 +60,16 @@ from kvmesh.transport.zmq.transport import ZmqTransport, open_zmq
 OFFER_WAIT_S: Final = 0.02
 """How long the first read of a peer waits for a faster backend than ``zmq``. 256 MiB take 50 ms over TCP."""
 OFFER_WAIT_BYTES_MIN: Final = 1 * MIB
-"""A smaller first read does not wait: it ends before the answer comes."""
+"""A smaller first read does not wait: it would finish before the peer's offers arrive."""
 LINKS_PER_READ_MAX: Final = 4
-"""Links to its holder that one read tries, one after the other, before it uses ``zmq``. There is one of each backend,
-and more if the holder has just restarted."""
+"""How many links to its holder a read tries, one after the other, before it falls back to ``zmq``. There is one link
+per backend, and more if the holder has just restarted."""
 
 
 log = logging.getLogger(__name__)
 
 BACKENDS = ("shm", "nixl", "zmq")
-"""The best one first."""
+"""The backends, in order of preference."""
 
 
 async def open_transport(
@@ -83,24 +84,31 @@ async def open_transport(
     for_readers: CallHandler | None = None,
     insecure: bool = False,
 ) -> MeshTransport:
-    """A transport that listens on `port` of `host` (0: any free port). It reads by those backends of `transports` that
-    this process has. Without ``zmq`` among them, a peer that has none of the others cannot be read. Calls use ``zmq``
-    in any case. Raises `SettingsError` if it cannot listen, and for a name that is not in `BACKENDS`."""
+    """Open a transport that listens on `port` of `host` (0: any free port).
+
+    Reads use those backends in `transports` that this process supports. Without ``zmq`` among them, a peer that
+    supports none of the others cannot be read. Calls always use ``zmq``. Raises `SettingsError` if the port cannot be
+    bound, or a name is not in `BACKENDS`.
+    """
     unknown = [name for name in transports if name not in BACKENDS]
     if unknown or not transports:
         raise SettingsError(f"--transports {','.join(transports)}: use one or more of {', '.join(BACKENDS)}")
+
     instance = os.urandom(INSTANCE_BYTES)
 
     async def handle(request: bytes) -> bytes:
-        return await (lease_server.handle(request) if request[:1] == CALL_PREFIX else handler(request))
+        if request[:1] == CALL_PREFIX:
+            return await lease_server.handle(request)
+        return await handler(request)
 
     zmq = await open_zmq(host, port, source, handle, access=access, for_readers=for_readers, insecure=insecure)
     threads = ThreadPoolExecutor(COPY_THREADS * lane_count(), "kvmesh-copy")
     counters = Counters()
-    lease_server = LeaseServer(source, instance, zmq.verifying, counters)  # before any call: the loop had no turn
-    transport = MeshTransport(
-        zmq, lease_server, source, instance, ReadContext(threads, counters, LeaseReleaser()), transports
-    )
+    # `handle` cannot run before this is set: the loop has not had a turn since the port opened.
+    lease_server = LeaseServer(source, instance, zmq.verifying, counters)
+    context = ReadContext(threads, counters, LeaseReleaser())
+    transport = MeshTransport(zmq, lease_server, source, instance, context, transports)
+
     try:
         if access is None or access.clear_bulk or is_loopback(host):
             await transport.open_nixl(host, nixl)
@@ -113,7 +121,7 @@ async def open_transport(
 
 
 class MeshTransport(Transport):
-    """One node's end. Make it with `open_transport`."""
+    """One node's end of the data plane, with all of its backends. Create it with `open_transport`."""
 
     def __init__(
         self,
@@ -130,6 +138,7 @@ class MeshTransport(Transport):
         self._fallback = zmq if FALLBACK_BACKEND in transports else None
         self._region = source.region if source is not None else None
         self._transports = transports
+
         self._backends: dict[str, OneSidedBackend] = {}
         if "shm" in transports:
             self._backends["shm"] = ShmBackend(
@@ -140,15 +149,17 @@ class MeshTransport(Transport):
                 on_reader_gone=lease_server.reader_gone,
                 on_holder_gone=lambda arena: self.routes.lost(arena),
             )
+
         self.routes = RouteTable(self._backends, self._call, context)
         self._reads: set[MeshRead] = set()
         self._closing: asyncio.Task[None] | None = None
         lease_server.offer(self._backends)
 
     async def open_nixl(self, host: str, settings: NixlSettings) -> None:
-        """Offer NIXL as well, if its package is installed and works. It can only read into the arena."""
+        """Offer NIXL as well, if its package is installed and works. NIXL can only read into the arena."""
         if "nixl" not in self._transports or self._region is None:
             return
+
         nixl = importlib.import_module(".nixl.nixl_backend", __package__)
         backend: OneSidedBackend | None = await nixl.open_nixl(self._region, host, settings)
         if backend is not None:
@@ -167,6 +178,7 @@ class MeshTransport(Transport):
     ) -> CancelRead:
         if self._closing is not None:
             return self._zmq.start(address, wants, lease_s=lease_s, landed=landed, ended=ended)
+
         link, is_current = self.routes.link(address)
         if (
             link is None
@@ -179,6 +191,7 @@ class MeshTransport(Transport):
                 landed(landings)
 
             return self._fallback.start(address, wants, lease_s=lease_s, landed=landed_by_zmq, ended=ended)
+
         ends_s = asyncio.get_running_loop().time() + lease_s
         check_wants(wants)
         read = MeshRead(address, wants, ends_s, landed, self.routes, self._fallback, self._context)
@@ -214,6 +227,7 @@ class MeshTransport(Transport):
             read.cancel()
         if self._reads:
             await asyncio.wait([read.task for read in self._reads])
+
         await self._context.releaser.close()
         await self.routes.close()
         for backend in self._backends.values():
@@ -230,8 +244,8 @@ class MeshTransport(Transport):
 
 
 class MeshRead:
-    """A read under way. It uses one backend after the other, until all chunks have landed or no backend is left. It
-    ends with its task."""
+    """A read in progress. It tries one backend after the other, until every chunk has a result or no backend is left.
+    The read is over when `task` is done."""
 
     def __init__(
         self,
@@ -250,49 +264,53 @@ class MeshRead:
         self._fallback = fallback
         self._counters = context.counters
         self._ends_s = ends_s
-        self._left = dict(enumerate(wants))
+        self._pending = dict(enumerate(wants))
         self.task = asyncio.create_task(self._run())
 
     def cancel(self) -> None:
-        """Nothing more is wanted. If all has landed, the read is about to end by itself."""
-        if self._left:
+        """Cancel the read, unless every chunk has a result: then it is about to finish by itself."""
+        if self._pending:
             self.task.cancel()
 
     async def _run(self) -> None:
         try:
             await self._read_over_links()
-            if self._left and self._fallback is not None:
+            if self._pending and self._fallback is not None:
                 await self._read_over_zmq(self._fallback)
-            elif self._left:
+            elif self._pending:
                 self._counters.peers_lost += 1
         except Exception:
             log.exception("a read from %s failed", self._address)
 
     async def _read_over_links(self) -> None:
-        """Read over links. A backend that fails is not used again, unless the holder has restarted meanwhile."""
-        last: ArenaLink | None = None
+        """Read over one-sided links. A backend that fails is not tried again, unless the holder has restarted
+        meanwhile."""
+        last_link: ArenaLink | None = None
         wait_s = OFFER_WAIT_S if self._fallback is not None else self._ends_s - self._loop.time()
+
         for _ in range(LINKS_PER_READ_MAX):
             link = await self._routes.wait_for_link(self._address, wait_s)
-            if link is None or link is last:
+            if link is None or link is last_link:
                 return
+
             try:
-                await read_one_sided(
-                    link, one_sided_wants(self._left.items()), self._ends_s, partial(self._report, link.backend)
-                )
+                wants = one_sided_wants(self._pending.items())
+                await read_one_sided(link, wants, self._ends_s, partial(self._report, link.backend))
             except PeerError as error:
                 log.info("reading from %s over %s failed: %s", self._address, link.backend, error)
                 self._counters.fallbacks += 1
                 self._routes.failed(self._address, link)
             else:
                 return
-            last = link
+            last_link = link
 
     async def _read_over_zmq(self, zmq: ZmqTransport) -> None:
-        indices, wants, ended = list(self._left), list(self._left.values()), asyncio.Event()
+        indices = list(self._pending)
+        wants = list(self._pending.values())
+        ended = asyncio.Event()
 
         def landed(landings: list[Landing]) -> None:
-            landings = [Landing(indices[one.index], one.outcome, one.checksum) for one in landings]
+            landings = [Landing(indices[landing.index], landing.outcome, landing.checksum) for landing in landings]
             self._report(FALLBACK_BACKEND, landings)
 
         left_s = self._ends_s - self._loop.time()
@@ -307,5 +325,5 @@ class MeshRead:
     def _report(self, backend: str, landings: list[Landing]) -> None:
         self._routes.note(self._address, backend, landings)
         for landing in landings:
-            del self._left[landing.index]
+            del self._pending[landing.index]
         self._landed(landings)

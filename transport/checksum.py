@@ -1,7 +1,8 @@
 """The checksum of a chunk: XXH3-64 of its bytes. It is computed at put and verified after every transfer.
 
-It finds faults of memory, disk and wire (one in 2^64 is missed). It does not stop an attacker: peers are authenticated
-before. xxhash releases the GIL while it works, so one chunk is verified while the next is copied.
+The checksum detects corruption in memory, on disk and on the wire (it misses one case in 2^64). It does not stop an
+attacker: that is the job of peer authentication. xxhash releases the GIL while it works, so one chunk is verified while
+the next is copied.
 
 On the wire, a checksum is XORed with a hash of the chunk's key, and of the part if there is one. A message names a
 chunk by its index in a list. If a bit of the index flipped, one chunk would otherwise get the bytes and the valid
@@ -27,7 +28,8 @@ def checksum(buffer: memoryview | bytes | bytearray) -> int:
 
 
 def mask_checksum(value: int, key: bytes, part: Slice | None) -> int:
-    """The checksum `value` of the chunk `key`, or of a part of it, as it is sent. The same call turns it back."""
+    """Convert the checksum `value` of the chunk `key`, or of a part of it, to its wire form. The same call converts it
+    back."""
     name = key
     if part is not None:
         stride_bytes = part.stride_bytes if part.count > 1 else 0

@@ -1,4 +1,4 @@
-"""Messages between nodes as bytes: the version of the mesh protocol, then the msgpack of a frozen struct.
+"""Encodes messages between nodes: one byte with the mesh protocol version, then the msgpack of a frozen struct.
 
 The decoder checks types, lengths and counts before it builds anything, and refuses extension types. Pure functions, any
 thread.
@@ -19,18 +19,18 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 
 class WireMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Its fields are sent by position: there are no names, and no unknown fields."""
+    """The base class of messages. Fields are sent by position, without names, and unknown fields are rejected."""
 
 
 def encode(message: WireMessage) -> bytes:
-    """The message as it is sent."""
+    """Encode `message` for the wire."""
     data = _VERSION + _encoder.encode(message)
     assert len(data) <= MESSAGE_BYTES_MAX
     return data
 
 
 class Decoder(Generic[T]):
-    """Decodes messages of `types`, a struct or a union of structs. Errors name the subject `about`."""
+    """Decodes messages of `types`, a struct or a union of structs. `about` names their topic in error messages."""
 
     def __init__(self, types: Any, about: str) -> None:
         self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(types)
@@ -43,6 +43,7 @@ class Decoder(Generic[T]):
         if data[0] != MESH_PROTOCOL_VERSION:
             text = f"the peer speaks mesh protocol version {data[0]}, this node {MESH_PROTOCOL_VERSION}"
             raise ProtocolError(f"{text}: upgrade the older one")
+
         try:
             return self._decoder.decode(memoryview(data)[1:])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -1,6 +1,6 @@
 """The counters of one transport.
 
-Each thread has `Counters` of its own, so no increment is lost without a lock. `total` adds them up.
+Each thread has its own `Counters`, so increments need no lock. `total` adds them up.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from dataclasses import dataclass, fields
 
 @dataclass(slots=True)
 class Counters:
-    """Counts since the start. One thread writes them, any thread reads them, and others get copies."""
+    """Counts since the transport opened. One thread writes them, any thread may read them, and callers get copies."""
 
     bytes_read: int = 0
-    """Bulk bytes that landed here."""
+    """Chunk bytes that this node received and verified."""
     bytes_served: int = 0
-    """Bulk bytes that were sent from here."""
+    """Chunk bytes that this node sent."""
     chunks_read: int = 0
     chunks_served: int = 0
     not_held: int = 0
-    """Chunks that were not held, here for a peer or at a peer for us."""
+    """Requested chunks that the holder did not have, whether the holder was this node or a peer."""
     corrupt: int = 0
     """Chunks that arrived with a wrong checksum."""
     malformed: int = 0
@@ -30,7 +30,7 @@ class Counters:
     peers_lost: int = 0
     """Reads that ended because the connection to the holder was lost."""
     expired: int = 0
-    """Reads and leases of peers that this node ended because their time was over."""
+    """Reads and leases of peers that this node ended because they expired."""
     bytes_read_shm: int = 0
     """The part of `bytes_read` that was copied from the arena of a peer on this host."""
     bytes_read_nixl: int = 0
@@ -40,7 +40,7 @@ class Counters:
     no_key: int = 0
     """Connections to this node that were refused because only one end has a key."""
     wrong_key: int = 0
-    """The same, because the other end's key is not in this node's ring (any more)."""
+    """Connections to this node that were refused because the peer's key is not, or no longer, in its keyring."""
     reader_refused: int = 0
     """Requests with a read-only key that were refused: to read chunks, or to change something."""
     other_bulk: int = 0

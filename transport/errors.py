@@ -18,7 +18,8 @@
 
 A miss is never an exception: it is a shorter hit. A `PeerError` never reaches an engine.
 
-This module stands in the lowest layer, so that all three folders raise from one tree. It imports nothing.
+This module is in the lowest layer, so that `transport`, `discovery` and `mesh` share one exception tree. It imports
+nothing.
 """
 
 

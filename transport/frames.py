@@ -1,4 +1,4 @@
-"""The messages between two nodes as bytes: the format of the `zmq` transport, and the checks of what arrives.
+"""The wire format of the `zmq` transport, and the validation of received messages.
 
 A message is ``[header]`` or ``[header, payload]``. The payload of a `Bulk` may come in several parts. A header is the
 msgpack of one of the types below: an array of a tag, the protocol's version, the request's id, and the other fields.
@@ -8,23 +8,23 @@ The payload is not msgpack:
 |---|---|---|---|
 | `Call` | holder | the request | run the handler; `Answer` or `Refusal` with the same id follows |
 | `ReadRequest` | holder | the wanted chunks, see below | send them; `window_bytes` is the first credit |
-| `CreditGrant` | holder | none | further credit |
-| `Cancel` | holder | none | nobody waits for the call or the read any more |
+| `CreditGrant` | holder | none | more flow-control credit |
+| `Cancel` | holder | none | the call or the read is abandoned |
 | `CorruptChunkReport` | holder | a key | the chunk arrived with a wrong checksum: verify it |
-| `Answer` | reader | the answer | |
+| `Answer` | reader | the response | |
 | `Refusal` | reader | none | the call failed, or the read has ended; `text` has the reason |
 | `Bulk` | reader | the items' bytes, one after the other | each item is a piece of a chunk, or why there is none |
 
-The payload of a `ReadRequest` has 40 bytes for each wanted chunk: its key, and the size that the whole chunk must have.
-If only parts of some are wanted, a table of the different slices follows. It has 32 bytes for each, and
-`ReadRequest.slices` is their number. Then come two bytes for each wanted chunk: 0 for all of it, or the number of its
-slice, counted from 1. So whole chunks need nothing more, and a slice that 16 Ki chunks share needs little.
+The payload of a `ReadRequest` has 40 bytes for each wanted chunk: its key, and the expected size of the whole chunk. If
+only parts of some chunks are wanted, a table of the distinct slices follows, with `ReadRequest.slices` entries of 32
+bytes. Then come two bytes for each wanted chunk: 0 for the whole chunk, or the number of its slice, counted from 1. So
+whole chunks cost nothing extra, and a slice that 16 Ki chunks share costs little.
 
-The parts of a payload have nothing to do with the items: only their concatenation matters. A message has at most one
+The parts of a payload need not line up with the items: only their concatenation matters. A message has at most one
 piece of each chunk.
 
-Tag, version and id come first in every version of the protocol. So a message of another version differs from a
-malformed one, and is refused with both versions (`ForeignVersionError`). A message uses `cost(items)` of the credit,
+Tag, version and id come first in every version of the protocol. So a message of another version can be told from a
+malformed one, and its refusal names both versions (`ForeignVersionError`). A message uses `cost(items)` of the credit,
 which both ends compute alike.
 
 Everything is checked here before it is used: lengths before anything is parsed, types and ranges by msgspec's strict
@@ -61,11 +61,11 @@ from kvmesh.transport.limits import (
 )
 
 SERVED_READ_LEASE_S_MAX: Final = DEADLINE_MAX_S + 1.0
-"""The longest time for which a reader may ask a holder to keep a read: the longest deadline, and a second."""
+"""The longest time that a reader may ask a holder to keep a read open: the longest deadline, plus a second."""
 SMALL_READ_BYTES_MAX: Final = 256 * KIB
-"""The loop does reads up to this size itself: it receives and verifies them in some 50 us."""
+"""Reads up to this size run on the loop, which receives and verifies them in about 50 us."""
 SMALL_READ_CHUNKS_MAX: Final = 16
-"""The same limit as a number of chunks."""
+"""The most chunks of a read that runs on the loop."""
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=CHUNK_BYTES_MAX)]
@@ -82,7 +82,7 @@ WRONG_SIZE: Final = 2
 CORRUPT_AT_HOLDER: Final = 3
 """The holder's own copy does not match the checksum of its put."""
 OUTCOMES: Final = (Outcome.LANDED, Outcome.NOT_HELD, Outcome.WRONG_SIZE, Outcome.CORRUPT)
-"""The outcome of each of these states. `HELD` lands if its bytes arrive with the right checksum."""
+"""The outcome for each item state. `HELD` becomes `LANDED` only if the bytes arrive with the right checksum."""
 
 WANTED: Final = struct.Struct(f"<{KEY_BYTES}sQ")
 SLICE: Final = struct.Struct("<QQQQ")
@@ -97,7 +97,8 @@ class ForeignVersionError(FrameError):
     """The message is of another version of the protocol: refuse it, and name both versions."""
 
     def __init__(self, tag: int, version: int, request_id: int) -> None:
-        ours, older = MESH_PROTOCOL_VERSION, min(version, MESH_PROTOCOL_VERSION)
+        ours = MESH_PROTOCOL_VERSION
+        older = min(version, ours)
         super().__init__(
             f"one side speaks mesh protocol {version} and the other {ours}: upgrade kvmesh where it is {older}"
         )
@@ -134,11 +135,11 @@ class CreditGrant(Message, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 class Cancel(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=4):
-    """Nobody waits for this call or this read any more."""
+    """The sender has abandoned this call or read."""
 
 
 class Answer(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=5):
-    """The payload is the handler's answer."""
+    """The response to a call. The payload is what the handler returned."""
 
 
 class Refusal(Message, frozen=True, array_like=True, forbid_unknown_fields=True, tag=6):
@@ -152,14 +153,14 @@ class CorruptChunkReport(Message, frozen=True, array_like=True, forbid_unknown_f
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A piece of the want at `index`, a chunk or a part of one; or `state` is the reason why there is none."""
+    """A piece of the chunk or slice requested at `index`. If `state` is not `HELD`, it says why no bytes follow."""
 
     index: Index
     state: State
     checksum: Count
-    """XXH3-64 of the whole want; 0 if there is none."""
+    """XXH3-64 of the whole requested chunk or slice; 0 if there is none."""
     offset: Size
-    """The piece's offset in the want."""
+    """The piece's offset in the requested chunk or slice."""
     bytes: Size
 
 
@@ -197,12 +198,12 @@ M = TypeVar("M", bound=Message)
 
 
 def encode(message: Message) -> bytes:
-    """The header as bytes."""
+    """Encode the header of a message."""
     return _encoder.encode(message)
 
 
 def decode_at_holder(parts: Sequence[bytes]) -> tuple[ToHolder, bytes]:
-    """The message and payload from a reader. Raises `FrameError`."""
+    """Decode the header and payload that a reader sent. Raises `FrameError`."""
     message = _decode(_to_holder, parts)
     payload = _payload(message, parts)
     if isinstance(message, ReadRequest):
@@ -213,26 +214,27 @@ def decode_at_holder(parts: Sequence[bytes]) -> tuple[ToHolder, bytes]:
 
 
 def decode_at_caller(parts: Sequence[bytes]) -> tuple[ToCaller, bytes]:
-    """The message and payload from a holder, on a connection for calls. Raises `FrameError`."""
+    """Decode the header and payload that a holder sent on a connection for calls. Raises `FrameError`."""
     message = _decode(_to_caller, parts)
     return message, _payload(message, parts)
 
 
 def decode_at_reader(header: bytes) -> ToReader:
-    """The message with this header, on a bulk connection. Its payload comes later, and is compared with the items as it
-    comes (zmq/reads.py). Raises `FrameError`."""
+    """Decode a header on a bulk connection. The payload follows, and is checked against the items as it arrives
+    (zmq/reads.py). Raises `FrameError`."""
     message: ToReader = _decode(_to_reader, [header])
     return message
 
 
 def encode_read(read_id: int, window_bytes: int, lease_s: float, wants: Sequence[Want]) -> list[bytes]:
-    """The header and payload of a `ReadRequest`. `lease_s` is cut to its limit."""
+    """The header and payload of a `ReadRequest`. `lease_s` is capped at its limit."""
     numbers: dict[Slice, int] = {}
     listed = b"".join(WANTED.pack(want.key, want.whole_bytes) for want in wants)
     numbered = [0 if want.part is None else numbers.setdefault(want.part, len(numbers) + 1) for want in wants]
     header = encode(
         ReadRequest(MESH_PROTOCOL_VERSION, read_id, window_bytes, min(lease_s, SERVED_READ_LEASE_S_MAX), len(numbers))
     )
+
     if not numbers:
         return [header, listed]
     table = b"".join(SLICE.pack(s.offset_bytes, s.run_bytes, s.stride_bytes, s.count) for s in numbers)
@@ -248,6 +250,7 @@ class WantedList:
         """`message` and `payload` are from `decode_at_holder`."""
         self._payload = payload
         self.count = wanted_count(message.slices, len(payload))
+
         self._slices: list[Slice | None] = [None]
         self._numbers_at = -1
         if message.slices:
@@ -265,7 +268,7 @@ class WantedList:
 
 
 def is_small(chunks: int, size_bytes: int) -> bool:
-    """Whether the loop does a read of this size itself."""
+    """Whether a read of this size runs on the loop instead of a bulk thread."""
     return chunks <= SMALL_READ_CHUNKS_MAX and size_bytes <= SMALL_READ_BYTES_MAX
 
 
@@ -288,12 +291,14 @@ def cost(items: Sequence[Item]) -> int:
 
 def _decode(decoder: msgspec.msgpack.Decoder[Any], parts: Sequence[bytes]) -> Any:
     if not parts or len(parts[0]) > HEADER_BYTES_MAX:
-        raise FrameError("no header, or one that is too long")
+        raise FrameError("the header is missing or too long")
+
     try:
         message: Message = decoder.decode(parts[0])
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         _refuse_other_version(parts[0])
         raise FrameError(f"not a message of this protocol: {error}") from None
+
     if message.version != MESH_PROTOCOL_VERSION:
         _refuse_other_version(parts[0])
     return message
@@ -309,17 +314,20 @@ def _refuse_other_version(header: bytes) -> None:
 
 
 def _payload(message: Message, parts: Sequence[bytes]) -> bytes:
-    bound = _PAYLOAD_BYTES_MAX.get(type(message))
-    if len(parts) != (1 if bound is None else 2):
+    bytes_max = _PAYLOAD_BYTES_MAX.get(type(message))
+    expected_parts = 1 if bytes_max is None else 2
+    if len(parts) != expected_parts:
         raise FrameError(f"{len(parts)} parts for a {type(message).__name__}")
-    if bound is None:
+
+    if bytes_max is None:
         return b""
-    if len(parts[1]) > bound:
-        raise FrameError(f"{len(parts[1])} bytes for a {type(message).__name__}: at most {bound}")
+    if len(parts[1]) > bytes_max:
+        raise FrameError(f"{len(parts[1])} bytes for a {type(message).__name__}: at most {bytes_max}")
     return parts[1]
 
 
 def _check_wanted(message: ReadRequest, payload: bytes) -> None:
+    """Raise `FrameError` unless every chunk size and every slice in the payload is valid."""
     count = wanted_count(message.slices, len(payload))
     listed_bytes = count * WANTED.size
     if not message.slices and count <= SMALL_READ_CHUNKS_MAX:  # faster than numpy
@@ -327,18 +335,21 @@ def _check_wanted(message: ReadRequest, payload: bytes) -> None:
             if not 1 <= size <= CHUNK_BYTES_MAX:
                 raise FrameError(f"a wanted chunk has 1 to {CHUNK_BYTES_MAX} bytes")
         return
+
     sizes = np.frombuffer(payload, "<u8", listed_bytes // 8).reshape(-1, WANTED.size // 8)[:, -1]
     if sizes.min() < 1 or sizes.max() > CHUNK_BYTES_MAX:
         raise FrameError(f"a wanted chunk has 1 to {CHUNK_BYTES_MAX} bytes")
     if not message.slices:
         return
+
     table = np.frombuffer(payload, "<u8", message.slices * SLICE.size // 8, listed_bytes).reshape(-1, SLICE.size // 8)
     offsets, runs, strides, counts = table.T
     if table.max() > CHUNK_BYTES_MAX or runs.min() < 1 or counts.min() < 1 or counts.max() > SLICE_RUNS_MAX:
         raise FrameError(f"a slice has 1 to {SLICE_RUNS_MAX} runs, of at least a byte and inside a chunk")
     if ((strides < runs) & (counts > 1)).any():
-        raise FrameError("the runs of a slice do not overlap")
+        raise FrameError("the runs of a slice must not overlap")
+
     ends = np.concatenate([np.zeros(1, np.uint64), offsets + strides * (counts - 1) + runs])  # below 2^47: no overflow
     numbers = np.frombuffer(payload, "<u2", offset=listed_bytes + table.nbytes)
     if numbers.max() > message.slices or (ends[numbers] > sizes).any():
-        raise FrameError("a slice that is not in the table, or that ends beyond its chunk")
+        raise FrameError("a slice is not in the table, or ends beyond its chunk")

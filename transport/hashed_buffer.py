@@ -1,9 +1,9 @@
 """A buffer that is filled from a socket or from other memory, and hashed on the way.
 
 There are two implementations, with one contract test: `PlainHashedBuffer` here, and the same in C (`_hashed_buffer.c`),
-which is used if it could be compiled. The C one receives and hashes bytes in one pass without the interpreter's lock,
-so the rest of an agent can run meanwhile. It also copies between two mappings faster than memcpy: it writes past the
-cache, so the destination need not be read first. ``KVMESH_PLAIN=1`` disables it.
+which is used if it could be compiled. The C version receives and hashes bytes in one pass without the GIL, so the rest
+of the agent can run meanwhile. It also copies between two mappings faster than memcpy: its stores bypass the CPU cache,
+so the destination need not be read first. ``KVMESH_PLAIN=1`` disables it.
 
 One thread at a time may call a buffer; it need not be the same thread.
 """
@@ -24,17 +24,17 @@ STEP_BYTES: Final = MIB // 2
 
 
 class HashedBuffer(Protocol):
-    """One buffer, filled from its front."""
+    """A buffer that is filled sequentially from its start."""
 
     def receive(self, fd: int, size_bytes: int, wake_fd: int = -1, wait_ms: int = 0, /) -> int:
-        """Receive up to `size_bytes` more, as far as they are there or come at once. Returns how many. Raises
-        `BlockingIOError` if there are none, and another `OSError` if the connection has ended and nothing was left.
+        """Receive up to `size_bytes` more bytes, as many as are available or follow immediately. Returns their number.
+        Raises `BlockingIOError` if there are none, and another `OSError` if the connection has closed and no data was
+        left.
 
-        `wait_ms`: it may wait for them that long, until `wake_fd` is readable. Only the C one does."""
+        The call may wait up to `wait_ms` for data, unless `wake_fd` becomes readable. Only the C version waits."""
 
     def copy(self, data: memoryview, past_cache: bool = False, /) -> None:
-        """Copy `data` to the next bytes. `past_cache`: write past the processor's cache, since there is too much data
-        for it."""
+        """Append `data`. `past_cache`: bypass the CPU cache, because the data would not fit in it."""
 
     def written(self, size_bytes: int, /) -> None:
         """Hash the next bytes, which are in the buffer already."""
@@ -62,9 +62,9 @@ class PlainHashedBuffer(HashedBuffer):
         return count
 
     def copy(self, data: memoryview, past_cache: bool = False, /) -> None:
-        for at in range(0, len(data), STEP_BYTES):  # each piece is hashed while it is in the processor's cache
+        for at in range(0, len(data), STEP_BYTES):  # each piece is hashed while it is in the CPU cache
             piece = np.frombuffer(data[at : at + STEP_BYTES], np.uint8)
-            np.copyto(np.frombuffer(self._next(len(piece)), np.uint8), piece)  # without the interpreter's lock
+            np.copyto(np.frombuffer(self._next(len(piece)), np.uint8), piece)  # releases the GIL
             self.written(len(piece))
 
     def written(self, size_bytes: int, /) -> None:
@@ -88,11 +88,13 @@ class PlainHashedBuffer(HashedBuffer):
 def _compiled() -> Callable[[memoryview], HashedBuffer] | None:
     if os.environ.get("KVMESH_PLAIN"):
         return None
+
     try:
-        found: Callable[[memoryview], HashedBuffer] = import_module("._hashed_buffer", __package__).HashedBuffer
+        module = import_module("._hashed_buffer", __package__)
     except ImportError:
         return None
-    return found
+    buffer_class: Callable[[memoryview], HashedBuffer] = module.HashedBuffer
+    return buffer_class
 
 
 COMPILED: Final = _compiled()

@@ -1,16 +1,24 @@
-"""The interface between the mesh and what moves its bytes.
+"""The interface between the mesh and its data plane.
 
-A *transport* is one node's end. It answers *calls* (small control messages, one request and one answer), serves *reads*
-(chunks of this node's arena, in bulk), and makes both to other nodes. `kvmesh.transport.memory` and
+A *transport* is one node's end of the data plane. It serves *calls* (RPCs: one small request, one response) and *reads*
+(bulk transfers of chunks from this node's arena), and sends both to other nodes. `kvmesh.transport.memory` and
 `kvmesh.transport.zmq.transport` behave alike. One contract test runs against both, and against the transport that an
 agent opens (tests/transport/test_contract.py).
+
+The terms of a read:
+
+    reader, holder    the node that fetches chunks, and the peer that has them
+    want              one requested chunk, or part of one, with its destination buffer
+    landing           the result of one want; a chunk has *landed* when it is received and verified
+    loan              a reference that keeps a chunk unchanged in the holder's arena while it is transferred
+    credit            flow control: the bytes that the holder may send before the reader grants more
 
 The rules of a read:
 
 1. Each wanted chunk has exactly one landing, in any order, unless the read ends first (deadline, close, lost peer). A
    chunk without a landing is a miss. A read never raises for what a peer does.
-2. `Outcome.LANDED` means: all bytes are in `Want.into`, and their checksum equals the one that the holder took at put.
-   Of a part, the holder first verifies the whole chunk against the checksum of its put.
+2. `Outcome.LANDED` means: all bytes are in `Want.into`, and their checksum equals the one computed at put. Before it
+   serves a part, the holder verifies the whole chunk against that checksum.
 3. `Want.into` may be written until `Reading.close()` has returned, whatever the outcome. Until then the buffer is
    quarantined: the caller must not use it for anything else.
 4. A holder sends no more than the reader's credit allows. So a slow reader costs the holder loans, and no memory.
@@ -33,12 +41,12 @@ from kvmesh.transport.counters import Counters
 
 @dataclass(frozen=True, slots=True)
 class Region:
-    """A node's arena, as a transport needs it that moves bytes without the holder's help."""
+    """A node's arena, described for backends that copy from it without the holder's help."""
 
     fd: int
     """The memfd. Its owner keeps it open until the transport is closed."""
     address: int
-    """Its address in this process, where it is mapped writable."""
+    """The arena's address in this process, where it is mapped writable."""
     size_bytes: int
 
 
@@ -51,7 +59,7 @@ class Loan(Protocol):
 
     @property
     def offset(self) -> int:
-        """Their offset in the arena."""
+        """The chunk's offset in the arena."""
 
     @property
     def checksum(self) -> int:
@@ -73,20 +81,21 @@ class ChunkSource(Protocol):
         loop."""
 
     def suspect(self, key: bytes) -> None:
-        """The bytes of `key` may not match their checksum: the transport or a reader found so. The source verifies its
-        copy when it has time, and drops it if it is wrong. Called on the loop, returns at once."""
+        """Report that the chunk `key` may be corrupt, as the transport or a reader has found. The source verifies its
+        copy later, and drops it if it is corrupt. Called on the loop; returns at once."""
 
 
 class BringingSource(ChunkSource, Protocol):
-    """A source that also has chunks outside of the arena, and can bring them there."""
+    """A source that also has chunks outside the arena, such as on disk, and can load them into it."""
 
     def bring(self, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
-        """Begin to bring chunks into the arena, so that `lend` finds them. The result is done when all are there, or
-        cannot be. It never raises, and must not be cancelled. None: nothing has to be brought. Called on the loop."""
+        """Start loading chunks into the arena, so that `lend` finds them. The future is done when each is loaded or has
+        failed to load. It never raises, and must not be cancelled. None: nothing has to be loaded. Called on the
+        loop."""
 
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
-"""Answers one control message. It may wait (a long poll). If it raises, the caller gets an error."""
+"""Handles one call and returns the response. It may wait (a long poll). If it raises, the caller gets an error."""
 
 
 class Outcome(enum.Enum):
@@ -107,7 +116,7 @@ class Slice:
     `stride_bytes` apart.
 
     A byte range is one run. Of ``[layers, 2, heads, tokens, head_dim]``, a range of layers is one run, and a range of
-    heads has a run for each layer's K and V. A read brings the runs one after the other, without the gaps.
+    heads has a run for each layer's K and V. A read delivers the runs back to back, without the gaps.
     """
 
     offset_bytes: int
@@ -146,7 +155,7 @@ class Want(msgspec.Struct, frozen=True):
 
 
 class Landing(msgspec.Struct, frozen=True, gc=False):
-    """The end of one want. `index` is its position in the list of wants."""
+    """The result of one want. `index` is its position in the list of wants."""
 
     index: int
     outcome: Outcome
@@ -160,7 +169,7 @@ CancelRead = Callable[[], None]
 
 
 class Reading(Protocol):
-    """A read under way: an asynchronous iterator of landings, in lists."""
+    """A read in progress: an asynchronous iterator over lists of landings."""
 
     def __aiter__(self) -> AsyncIterator[list[Landing]]: ...
 
@@ -168,7 +177,7 @@ class Reading(Protocol):
         """The next landings, at least one. It stops after the last one, at the deadline, or when the peer is lost."""
 
     async def close(self) -> None:
-        """Cancel what is still under way. When this returns, no buffer of the read is written again."""
+        """Cancel the rest of the read. When this returns, no buffer of the read is written again."""
 
 
 TransportStats: TypeAlias = Counters
@@ -183,7 +192,7 @@ class Transport(Protocol):
         """The address for peers, e.g. ``127.0.0.1:41235``."""
 
     async def call(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
-        """Send `request` to the transport at `address` and return its handler's answer.
+        """Send `request` to the transport at `address` and return its handler's response.
 
         Raises `UnreachableError` if there is none within `timeout_s`, `ProtocolError` if the peer refused the request.
         """
@@ -195,20 +204,21 @@ class Transport(Protocol):
 
         `landed` gets the chunks that have landed, in one list per turn of the loop. `ended` is called exactly once,
         when no buffer of the read can be written any more: after the last landing, a lost peer, or a cancel. The
-        returned function cancels what is still under way.
+        returned function cancels the rest of the read.
 
         The holder keeps the read for at most `lease_s`. To end a read in time, cancel it `READ_GRACE_S` before that:
         what has landed is then still reported.
         """
 
     def read(self, address: str, wants: Sequence[Want], *, deadline_s: float) -> Reading:
-        """As `start`, to iterate. It ends after `deadline_s`."""
+        """Like `start`, but returns an iterator over the landings. The read ends after `deadline_s`."""
 
     def backend(self, address: str) -> str:
-        """The backend that would read from `address`, as far as it is known now. Measured rates are kept by it."""
+        """The backend that would read from `address`, as far as it is known now. Measured bandwidth is recorded per
+        backend."""
 
     def came_by(self, address: str) -> str:
-        """The backend that brought the last bytes from `address`. Before there are any: as `backend`."""
+        """The backend that delivered the latest bytes from `address`. Until there are any, the same as `backend`."""
 
     def stats(self) -> Counters:
         """A copy of the counters."""

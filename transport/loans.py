@@ -1,4 +1,4 @@
-"""Chunks on loan: taken from the source, and kept until their bytes are sent.
+"""Borrows chunks from the source, and keeps them until their bytes are sent.
 
 A frame is sent without a copy. So the chunk must not change until the kernel has the frame, or the frame is dropped.
 Until then the sender keeps a reference to the buffer, in any thread. Each loan is therefore exported as a numpy array
@@ -40,8 +40,8 @@ def lend(source: ChunkSource | None, key: bytes) -> Loan | None:
 
 
 def bring(source: ChunkSource | None, keys: Sequence[bytes]) -> asyncio.Future[Any] | None:
-    """Have `source` bring these chunks into the arena, if it can. None: there is nothing to wait for. The result must
-    not be cancelled: others may wait for it."""
+    """Ask `source` to load these chunks into the arena, if it can. None: there is nothing to wait for. The future must
+    not be cancelled, because others may wait for it."""
     if not hasattr(source, "bring"):
         return None
     try:
@@ -66,17 +66,20 @@ class LoansOut:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._out: dict[int, tuple[weakref.ref[Any], Loan]] = {}
-        """By the id of the weak reference, which calls `_sent` when the array is freed."""
-        self._dead: deque[Loan] = deque()
+        """Each loan with a weak reference to its array, by the id of that reference. Freeing the array calls
+        `_sent`."""
+        self._releasable: deque[Loan] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._none_out = asyncio.Event()
         self._none_out.set()
 
     def export(self, loan: Loan) -> memoryview:
-        """Its bytes, to be sliced and sent. The loan is released when the view and all its slices are freed."""
+        """A view of the loan's bytes, to slice and send. The loan is released when the view and all its slices are
+        freed."""
         array = np.frombuffer(loan.buffer, np.uint8)
         reference = weakref.ref(array, self._sent)
         self._out[id(reference)] = reference, loan
+
         if self._timer is None:
             self._timer = self._loop.call_later(LOANS_LOOK_S, self._release)
         self._none_out.clear()
@@ -84,7 +87,7 @@ class LoansOut:
 
     def _sent(self, reference: weakref.ref[Any]) -> None:
         """Called in the thread that freed the array."""
-        self._dead.append(self._out[id(reference)][1])  # first, so that the loan is always in one of the two
+        self._releasable.append(self._out[id(reference)][1])  # first, so that the loan is always in one of the two
         del self._out[id(reference)]
 
     async def all_back(self) -> None:
@@ -92,10 +95,13 @@ class LoansOut:
         await self._none_out.wait()
 
     def _release(self) -> None:
-        """Release what is sent, and check again later if there was anything."""
-        some = bool(self._dead or self._out)
-        self._timer = self._loop.call_later(LOANS_LOOK_S, self._release) if some else None
-        while self._dead:
-            self._dead.popleft().release()
-        if not self._out and not self._dead:
+        """Release the loans that are sent, and check again later unless there were no loans at all."""
+        if self._releasable or self._out:
+            self._timer = self._loop.call_later(LOANS_LOOK_S, self._release)
+        else:
+            self._timer = None
+
+        while self._releasable:
+            self._releasable.popleft().release()
+        if not self._out and not self._releasable:
             self._none_out.set()

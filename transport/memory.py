@@ -1,11 +1,11 @@
-"""The transport within one process: a network of names, for tests and simulations of what uses a transport.
+"""An in-process transport on a simulated network, for tests and simulations of code that uses a transport.
 
-It keeps every rule of interface.py: it copies bytes a frame at a time with a turn of the loop in between, verifies
-checksums, counts loans, and has the same limits. The reader verifies a whole chunk. The holder verifies a chunk before
-it takes a part. If one is wrong, the holder's source is asked to verify it. One task is both ends of a read, so a
-holder keeps nothing after the reader's deadline. `MemoryNetwork` adds what a test wants to do to a network:
+The transport follows every rule of interface.py: it copies bytes a frame at a time with a turn of the loop in between,
+verifies checksums, counts loans, and has the same limits. The reader verifies a whole chunk. The holder verifies a
+chunk before it takes a part. If one is wrong, the holder's source is asked to verify it. One task is both ends of a
+read, so a holder keeps nothing after the reader's deadline. `MemoryNetwork` can inject these faults:
 
-| call | as if |
+| call | simulates |
 |---|---|
 | `stop(name)` | the process was killed: nothing listens there, and all reads from it and by it end |
 | `stall(name)`, `resume(name)` | SIGSTOP, SIGCONT: nothing is refused and nothing answers |
@@ -43,6 +43,7 @@ from kvmesh.transport.limits import CALLS_SERVED_MAX, FRAME_BYTES_DEFAULT, MESSA
 from kvmesh.transport.loans import bring, lend, suspect
 from kvmesh.transport.read_iterator import check_wants, iterated
 from kvmesh.transport.slices import extract_slice
+from kvmesh.transport.tasks import spawn
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class MemoryNetwork:
         return self._ends[address]
 
     async def stop(self, name: str) -> None:
-        """Kill every transport of `name`, without a goodbye to its peers."""
+        """Kill every transport of `name`, without notifying its peers."""
         for transport in [end for end in self._ends.values() if end.name == name]:
             await transport.close()
 
@@ -74,7 +75,7 @@ class MemoryNetwork:
         self._stalled.add(name)
 
     def resume(self, name: str) -> None:
-        """End `stall`. What waited continues."""
+        """Undo `stall`. Blocked calls and reads continue."""
         self._stalled.discard(name)
         self._wake()
 
@@ -83,7 +84,7 @@ class MemoryNetwork:
         self._cut.add(frozenset((a, b)))
 
     def heal(self, a: str, b: str) -> None:
-        """End `cut`. What waited continues."""
+        """Undo `cut`. Blocked calls and reads continue."""
         self._cut.discard(frozenset((a, b)))
         self._wake()
 
@@ -96,8 +97,9 @@ class MemoryNetwork:
             peer = self._ends.get(address)
             if peer is None:
                 raise UnreachableError(f"nothing listens at {address}")
-            blocked = {caller.name, peer.name} & self._stalled or frozenset((caller.name, peer.name)) in self._cut
-            if not blocked:
+
+            names = frozenset((caller.name, peer.name))
+            if names.isdisjoint(self._stalled) and names not in self._cut:
                 return peer
             await self._changed.wait()
 
@@ -113,7 +115,7 @@ class MemoryNetwork:
 
 
 class MemoryTransport(Transport):
-    """One end on a `MemoryNetwork`."""
+    """One node's transport on a `MemoryNetwork`."""
 
     def __init__(
         self, network: MemoryNetwork, name: str, address: str, source: ChunkSource | None, handler: CallHandler
@@ -126,7 +128,7 @@ class MemoryTransport(Transport):
         self.counters = Counters()
         self._answering: set[asyncio.Task[bytes | ProtocolError]] = set()
         self._asking: set[asyncio.Task[bytes | ProtocolError]] = set()
-        """Calls of this node that others answer."""
+        """The handler tasks that peers run for this node's calls."""
         self._reads: set[asyncio.Task[None]] = set()
         self._served: set[asyncio.Task[None]] = set()
 
@@ -170,23 +172,22 @@ class MemoryTransport(Transport):
         finally:
             answering.cancel()
             self._asking.discard(answering)
+
         await self._network.reach(self, address)  # the answer has to come back
         if answering.cancelled():
             raise UnreachableError(f"{address} went away")
+
         answer = answering.result()
         if isinstance(answer, ProtocolError):
             raise answer
         return answer
 
     def answer(self, request: bytes) -> asyncio.Task[bytes | ProtocolError]:
-        """Run the handler for a peer, which calls this."""
+        """Start the handler for a peer's request. The calling peer invokes this directly."""
         if len(self._answering) >= CALLS_SERVED_MAX:
             self.counters.refused += 1
             raise ProtocolError(f"{self.address} refused: too many calls at once")
-        task = asyncio.create_task(self._answer(request))
-        self._answering.add(task)
-        task.add_done_callback(self._answering.discard)
-        return task
+        return spawn(self._answer(request), self._answering)
 
     async def _answer(self, request: bytes) -> bytes | ProtocolError:
         try:
@@ -228,22 +229,23 @@ class MemoryTransport(Transport):
             if not peer.serve():
                 return
             for key, group in itertools.groupby(enumerate(wants), lambda numbered: numbered[1].key):
-                await self._go_on(peer)
+                await self._wait_until_reachable(peer)
                 await self._read_chunk(peer, key, list(group), landed)
         except UnreachableError:
             self.counters.peers_lost += 1
 
-    async def _go_on(self, peer: MemoryTransport) -> None:
+    async def _wait_until_reachable(self, peer: MemoryTransport) -> None:
         if await self._network.reach(self, peer.address) is not peer:
             raise UnreachableError(f"{peer.address} has restarted")
 
     def serve(self) -> bool:
-        """Whether this node serves one more read: that of the current task. The reader calls this."""
+        """Admit the current task's read; False if this node serves too many. The reader invokes this directly."""
         task = asyncio.current_task()
         assert task is not None
         if len(self._served) >= READS_SERVED_MAX:
             self.counters.refused += 1
             return False
+
         self._served.add(task)
         task.add_done_callback(self._served.discard)
         return True
@@ -251,43 +253,55 @@ class MemoryTransport(Transport):
     async def _read_chunk(
         self, peer: MemoryTransport, key: bytes, wants: Sequence[tuple[int, Want]], landed: OnLandings
     ) -> None:
-        if (bringing := bring(peer._source, [key])) is not None:
+        bringing = bring(peer._source, [key])
+        if bringing is not None:
             await asyncio.shield(bringing)
+
         loan = lend(peer._source, key)
         if loan is None:
             for counters in (peer.counters, self.counters):
                 counters.not_held += len(wants)
             landed([Landing(index, Outcome.NOT_HELD, 0) for index, _ in wants])
             return
+
         try:
-            sound = all(want.part is None for _, want in wants) or checksum(loan.buffer) == loan.checksum
-            if not sound:
+            is_intact = all(want.part is None for _, want in wants) or checksum(loan.buffer) == loan.checksum
+            if not is_intact:
                 peer.counters.corrupt += 1
                 suspect(peer._source, key)
             for index, want in wants:
-                landed([await self._copy(peer, loan, sound, index, want)])
+                landed([await self._copy(peer, loan, is_intact, index, want)])
         finally:
             loan.release()
 
-    async def _copy(self, peer: MemoryTransport, loan: Loan, sound: bool, index: int, want: Want) -> Landing:
+    async def _copy(self, peer: MemoryTransport, loan: Loan, is_intact: bool, index: int, want: Want) -> Landing:
         if loan.buffer.nbytes != want.whole_bytes:
             return Landing(index, Outcome.WRONG_SIZE, loan.checksum)
-        if not sound:
+        if not is_intact:
             self.counters.corrupt += 1
             return Landing(index, Outcome.CORRUPT, 0)
-        origin = loan.buffer if want.part is None else extract_slice(loan.buffer, want.part)
-        expected = loan.checksum if want.part is None else checksum(origin)
+
+        if want.part is None:
+            origin = loan.buffer
+            expected = loan.checksum
+        else:
+            origin = extract_slice(loan.buffer, want.part)
+            expected = checksum(origin)
+
         for start in range(0, want.into.nbytes, FRAME_BYTES_DEFAULT):
             frame = slice(start, start + FRAME_BYTES_DEFAULT)
             np.copyto(np.frombuffer(want.into, np.uint8)[frame], np.frombuffer(origin, np.uint8)[frame])
             await asyncio.sleep(0)
-            await self._go_on(peer)
+            await self._wait_until_reachable(peer)
+
         peer.counters.chunks_served += 1
         peer.counters.bytes_served += want.into.nbytes
+
         if checksum(want.into) != expected:
             self.counters.corrupt += 1
             suspect(peer._source, want.key)
             return Landing(index, Outcome.CORRUPT, expected)
+
         self.counters.chunks_read += 1
         self.counters.bytes_read += want.into.nbytes
         return Landing(index, Outcome.LANDED, expected)

@@ -1,4 +1,4 @@
-"""What all transports share for reads: a check of what is wanted, and an iterator over the landings.
+"""The parts of a read that all transports share: validation of the wants, and an iterator over the landings.
 
 Runs on the loop.
 """
@@ -29,12 +29,14 @@ def check_wants(wants: Sequence[Want]) -> None:
             raise CallerError(f"a chunk key has {KEY_BYTES} bytes, not {len(want.key)}")
         if want.into.readonly or not want.into.c_contiguous or not 0 < want.into.nbytes <= CHUNK_BYTES_MAX:
             raise CallerError(f"a chunk is read into a writable, contiguous buffer of 1 to {CHUNK_BYTES_MAX} bytes")
+
     parts = set()
     for want in wants:
         if want.part is not None:
             parts.add((want.part, want.chunk_bytes))
             if want.into.nbytes != want.part.bytes:
                 raise CallerError(f"a part of {want.part.bytes} bytes is read into {want.into.nbytes}")
+
     for part, chunk_bytes in parts:
         _check_part(part, chunk_bytes)
     if len({part for part, _ in parts}) > SLICES_PER_READ_MAX:
@@ -42,8 +44,8 @@ def check_wants(wants: Sequence[Want]) -> None:
 
 
 def _check_part(part: Slice, chunk_bytes: int) -> None:
-    runs = part.run_bytes > 0 and 1 <= part.count <= SLICE_RUNS_MAX
-    if not runs or (part.count > 1 and part.stride_bytes < part.run_bytes):
+    has_runs = part.run_bytes > 0 and 1 <= part.count <= SLICE_RUNS_MAX
+    if not has_runs or (part.count > 1 and part.stride_bytes < part.run_bytes):
         raise CallerError(f"a slice has 1 to {SLICE_RUNS_MAX} runs of at least a byte that do not overlap, not {part}")
     if part.offset_bytes < 0 or not 0 <= part.stride_bytes <= CHUNK_BYTES_MAX:
         raise CallerError(f"a slice must lie within its chunk, not {part}")
@@ -52,7 +54,7 @@ def _check_part(part: Slice, chunk_bytes: int) -> None:
 
 
 class ReadIterator(Reading):
-    """The landings of one read, to iterate, on top of `Transport.start`."""
+    """Adapts the callbacks of `Transport.start` to an asynchronous iterator of landings."""
 
     def __init__(self, count: int, deadline_s: float, start: Callable[[OnLandings, OnReadEnded], CancelRead]) -> None:
         """`start` begins the read of `count` chunks."""
@@ -63,6 +65,8 @@ class ReadIterator(Reading):
         self._over = False
         """Further landings are ignored."""
         self._quiet = asyncio.Event()
+        """Set when no buffer of the read can be written any more."""
+
         ends_s = self._loop.time() + max(0.0, deadline_s)
         self._cancel = start(self._put, self._ended)  # it may raise, so the timer starts after it
         self._timer = self._loop.call_at(ends_s, self._expire)
@@ -80,7 +84,9 @@ class ReadIterator(Reading):
                 await self._waiter
             finally:
                 self._waiter = None
-        landed, self._landed = self._landed, []
+
+        landed = self._landed
+        self._landed = []
         return landed
 
     async def close(self) -> None:
@@ -91,6 +97,7 @@ class ReadIterator(Reading):
     def _put(self, landings: list[Landing]) -> None:
         if self._over:
             return
+
         self._landed += landings
         self._left -= len(landings)
         assert self._left >= 0, "more landings than wants"
@@ -99,7 +106,7 @@ class ReadIterator(Reading):
         self._wake()
 
     def _expire(self) -> None:
-        """The deadline. The transport still reports what has landed before it, and then ends the read."""
+        """Cancel the read at its deadline. The transport still reports what landed before, and then ends the read."""
         self._timer = self._loop.call_later(READ_GRACE_S, self._end)
         self._stop()
 
@@ -107,12 +114,13 @@ class ReadIterator(Reading):
         if not self._over:
             self._over = True
             self._timer.cancel()
-            # Mostly the read ends together with its last landing. Then there is nothing to cancel.
+            # Deferred, because a read usually ends with its last landing, and then there is nothing to cancel.
             self._loop.call_soon(self._stop)
             self._wake()
 
     def _stop(self) -> None:
-        cancel, self._cancel = self._cancel, ended_already
+        cancel = self._cancel
+        self._cancel = ended_already
         cancel()
 
     def _ended(self) -> None:
@@ -126,7 +134,7 @@ class ReadIterator(Reading):
 
 
 def iterated(transport: Transport, address: str, wants: Sequence[Want], deadline_s: float) -> ReadIterator:
-    """`Transport.read`, for all transports."""
+    """The implementation of `Transport.read` that all transports share."""
 
     def start(landed: OnLandings, ended: OnReadEnded) -> CancelRead:
         lease_s = max(0.0, deadline_s) + READ_GRACE_S
@@ -136,4 +144,4 @@ def iterated(transport: Transport, address: str, wants: Sequence[Want], deadline
 
 
 def ended_already() -> None:
-    """Cancels a read that has ended: does nothing."""
+    """The cancel function of a read that has already ended: a no-op."""

@@ -1,11 +1,11 @@
-"""The backend by which each peer is read: the peer's offers, the open link to it, and recent failures.
+"""Chooses the backend for reads from each peer. Tracks the peer's offers, the open link to it, and recent failures.
 
-A peer is asked for its offers by one call at a time. The best offer that can be opened becomes its link. The answer
-becomes stale when a call to the peer fails, when its link is lost, and after `OFFER_KEPT_S`. Then the peer is asked
-again, while reads continue. A peer that answers with another instance has restarted, so the old link is closed. A
-backend that failed for a peer is not used for it for `BACKEND_RETRY_S`.
+At most one query for a peer's offers is in flight. The best offer that can be opened becomes the peer's link. The
+offers become stale when a call to the peer fails, when its link is lost, and after `OFFER_KEPT_S`. Then the peer is
+queried again, while reads continue. A peer that responds with another instance id has restarted, so the old link is
+closed. A backend that failed for a peer is not used for it for `BACKEND_RETRY_S`.
 
-Owns the links. Knows nothing of chunks, and of the transport that is used without a link. Runs on the loop.
+Owns the links. Knows nothing of chunks, or of the transport that is used without a link. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from kvmesh.transport.limits import CALL_TIMEOUT_S, INSTANCE_BYTES, LINK_IDLE_S
 from kvmesh.transport.onesided.contract import OneSidedBackend, RemoteArena
 from kvmesh.transport.onesided.messages import OfferRequest, Offers, decode_answer, encode_request
 from kvmesh.transport.onesided.reader import ArenaLink, ReadContext
+from kvmesh.transport.tasks import spawn
 
 OFFERS_KEPT_MAX: Final = 1024
 """Peers whose offers are kept. Beyond this number, the least recently used one is forgotten."""
@@ -45,16 +46,17 @@ class _Route:
     backend: str = FALLBACK_BACKEND
     """The backend of the link, also while the link is closed because it was idle."""
     came_by: str = ""
-    """The backend of the last bytes. It may be another one, since a first read does not always wait for the link."""
+    """The backend that delivered the latest bytes. It may differ from `backend`, since a first read does not always
+    wait for the link."""
     fresh_until_s: float = 0.0
     used_s: float = 0.0
-    left_out_until_s: dict[str, float] = field(default_factory=dict)
-    """Until when each backend that failed is not used."""
+    skipped_until_s: dict[str, float] = field(default_factory=dict)
+    """For each backend that failed, the time until which it is skipped."""
     refreshing: asyncio.Task[None] | None = None
 
 
 class RouteTable:
-    """The peers that this node reads from."""
+    """The route to each peer that this node reads from."""
 
     def __init__(
         self,
@@ -62,7 +64,7 @@ class RouteTable:
         call: Callable[[str, bytes, float], Awaitable[bytes]],
         context: ReadContext,
     ) -> None:
-        """`backends`: those of this process, the best one first. `call(address, request, timeout_s)`."""
+        """`backends` are this process's, best first. `call(address, request, timeout_s)` makes an RPC."""
         self._loop = asyncio.get_running_loop()
         self._backends = backends
         self._call = call
@@ -77,29 +79,32 @@ class RouteTable:
         return FALLBACK_BACKEND if route is None else route.backend
 
     def came_by(self, address: str) -> str:
-        """The backend that brought the last bytes from this peer."""
+        """The backend that delivered the latest bytes from this peer."""
         route = self._routes.get(address)
-        return FALLBACK_BACKEND if route is None else route.came_by or route.backend
+        if route is None:
+            return FALLBACK_BACKEND
+        return route.came_by or route.backend
 
     def note(self, address: str, backend: str, landings: Sequence[Landing]) -> None:
-        """These landings came by `backend`."""
+        """Record that `backend` delivered these landings from `address`."""
         route = self._routes.get(address)
-        if route is not None and route.came_by != backend and any(one.outcome is Outcome.LANDED for one in landings):
+        if route is None or route.came_by == backend:
+            return
+        if any(landing.outcome is Outcome.LANDED for landing in landings):
             route.came_by = backend
 
     def link(self, address: str) -> tuple[ArenaLink | None, bool]:
-        """Returns the open link or None, and whether this answer is current. If it is not, a task starts to ask the
+        """The open link or None, and whether that result is up to date. If it is not, a task starts to query the
         peer."""
         route = self._route(address)
-        is_current = route.used_s < route.fresh_until_s and (
-            route.link is not None or route.backend == FALLBACK_BACKEND
-        )
+        is_settled = route.link is not None or route.backend == FALLBACK_BACKEND  # not closed for being idle
+        is_current = is_settled and route.used_s < route.fresh_until_s
         if not is_current and route.refreshing is None and self._backends:
             route.refreshing = self._loop.create_task(self._refresh(route))
         return route.link, is_current or not self._backends
 
     async def wait_for_link(self, address: str, timeout_s: float) -> ArenaLink | None:
-        """The link, after the peer has answered; None if there is none, or not in time."""
+        """The link, once the peer has responded; None if there is none, or the wait times out."""
         link, is_current = self.link(address)
         route = self._routes[address]
         if not is_current and route.refreshing is not None:
@@ -108,24 +113,24 @@ class RouteTable:
         return link
 
     def stale(self, address: str) -> None:
-        """What is known of this peer may be wrong: it did not answer, or has restarted."""
+        """Mark this peer's offers as stale: it did not respond, or has restarted."""
         route = self._routes.get(address)
         if route is not None:
             route.fresh_until_s = 0.0
 
     def failed(self, address: str, link: ArenaLink) -> None:
-        """A read over this link failed. If the backend caused the failure, it is not used for this peer for
+        """Record that a read over `link` failed. If the backend caused the failure, it is not used for this peer for
         `BACKEND_RETRY_S`. This also holds if the link is closed already: a peer process that is still alive may hang up
         on every attempt."""
         self.stale(address)
         route = self._routes.get(address)
         if link.broken and route is not None and route.instance == link.instance:
-            route.left_out_until_s[link.backend] = self._loop.time() + BACKEND_RETRY_S
+            route.skipped_until_s[link.backend] = self._loop.time() + BACKEND_RETRY_S
             if route.link is link:
                 self._close_link(route)
 
     def lost(self, arena: RemoteArena) -> None:
-        """The process at the other end of this link has ended."""
+        """Close the link to `arena`, whose process has exited."""
         for route in self._routes.values():
             if route.link is not None and route.link.remote_arena is arena:
                 route.fresh_until_s = 0.0
@@ -139,6 +144,7 @@ class RouteTable:
             task.cancel()
         if refreshing:
             await asyncio.wait(refreshing)
+
         for route in self._routes.values():
             self._close_link(route)
         if self._closing:
@@ -151,6 +157,7 @@ class RouteTable:
             if len(self._routes) >= OFFERS_KEPT_MAX:
                 self._forget_one()
             route = self._routes[address] = _Route(address)
+
         route.used_s = self._loop.time()
         self._routes.move_to_end(address)
         return route
@@ -166,34 +173,38 @@ class RouteTable:
         try:
             await self._open_best(route, await self._request_offers(route.address))
             route.fresh_until_s = self._loop.time() + OFFER_KEPT_S
-        except ProtocolError:  # it knows no offers, or does not follow the protocol
+        except ProtocolError:  # the peer does not support offers, or violates the protocol
             self._close_link(route)
             route.fresh_until_s = self._loop.time() + BACKEND_RETRY_S
         except PeerError:
-            pass  # asked again by the next read
+            pass  # the next read queries the peer again
         finally:
             route.refreshing = None
 
     async def _request_offers(self, address: str) -> Offers:
-        return decode_answer(Offers, await self._call(address, encode_request(OfferRequest()), CALL_TIMEOUT_S))
+        response = await self._call(address, encode_request(OfferRequest()), CALL_TIMEOUT_S)
+        return decode_answer(Offers, response)
 
     async def _open_best(self, route: _Route, offers: Offers) -> None:
-        if route.instance != offers.instance:  # it has restarted: what was known is void
+        if route.instance != offers.instance:  # the peer has restarted: forget its link and failures
             route.instance = offers.instance
-            route.left_out_until_s.clear()
+            route.skipped_until_s.clear()
             self._close_link(route)
+
         for name, backend in self._backends.items():
             if route.link is not None and route.link.backend == name:
                 return
             offer = offers.by_backend.get(name)
-            if offer is None or route.left_out_until_s.get(name, 0.0) > self._loop.time():
+            if offer is None or route.skipped_until_s.get(name, 0.0) > self._loop.time():
                 continue
+
             reader = os.urandom(INSTANCE_BYTES)
             try:
                 arena = await backend.open_arena(offer, route.address, reader)
             except PeerError:
-                route.left_out_until_s[name] = self._loop.time() + BACKEND_RETRY_S
+                route.skipped_until_s[name] = self._loop.time() + BACKEND_RETRY_S
                 continue
+
             self._close_link(route)
             route.link = ArenaLink(
                 name,
@@ -206,15 +217,15 @@ class RouteTable:
             )
             route.backend = name
             return
+
         self._close_link(route)
 
     def _close_link(self, route: _Route) -> None:
-        link, route.link = route.link, None
+        link = route.link
+        route.link = None
         route.backend = FALLBACK_BACKEND
         if link is not None:
-            task = self._loop.create_task(link.remote_arena.close())
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+            spawn(link.remote_arena.close(), self._closing)
 
     def _sweep(self) -> None:
         """Close idle links: each costs both ends a descriptor."""

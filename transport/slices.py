@@ -1,7 +1,7 @@
-"""Gets the runs of a slice out of a chunk in memory.
+"""Extracts the runs of a slice from a chunk in memory.
 
-interface.py defines `Slice`. Other modules check before that it lies in its chunk: read_iterator.py at the reader,
-frames.py at the holder. Pure functions, any thread.
+interface.py defines `Slice`. Callers have already checked that the slice lies within its chunk: read_iterator.py at the
+reader, frames.py at the holder. Pure functions, any thread.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from kvmesh.transport.interface import Slice
 
 def run_count(part: Slice | None) -> int:
     """The number of contiguous runs. A whole chunk is one, and runs that touch are one."""
-    return 1 if part is None or part.stride_bytes == part.run_bytes else part.count
+    if part is None or part.stride_bytes == part.run_bytes:
+        return 1
+    return part.count
 
 
 def runs(part: Slice) -> Iterator[tuple[int, int]]:
@@ -31,6 +33,8 @@ def extract_slice(chunk: memoryview, part: Slice) -> memoryview:
     """All bytes of the slice: a view if it is one run, otherwise a copy without the gaps."""
     if run_count(part) == 1:
         return chunk[part.offset_bytes : part.offset_bytes + part.bytes]
-    shape, strides = (part.count, part.run_bytes), (part.stride_bytes, 1)
+
+    shape = (part.count, part.run_bytes)
+    strides = (part.stride_bytes, 1)
     with_gaps = np.ndarray(shape, np.uint8, chunk, part.offset_bytes, strides)
     return np.ascontiguousarray(with_gaps).reshape(-1).data

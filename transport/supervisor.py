@@ -1,7 +1,7 @@
-"""Runs the endless tasks and threads of every process, so that none dies in silence.
+"""Runs the long-lived tasks and threads of every process, so that none dies silently.
 
 An unexpected exception is logged and counted, and the work starts again. Work that cannot start again reports with
-`failed`, which fails ``/healthz``. ``tests/test_supervision.py`` refuses an endless task that is started otherwise.
+`failed`, which fails ``/healthz``. ``tests/test_supervision.py`` fails if a long-lived task is started in another way.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ RESTART_S_MIN: Final = 0.1
 RESTART_S_MAX: Final = 10.0
 
 errors: Final[Counter[str]] = Counter()
-"""Of this process, by the name of the task."""
+"""The unexpected exceptions in this process, counted by task name."""
 faults: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, str]] = weakref.WeakKeyDictionary()
-"""By loop: why its node must be restarted."""
+"""For each event loop with a fatal failure, why its node must be restarted."""
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ def supervised_task(name: str, work: Callable[[], Awaitable[object]]) -> asyncio
 
 
 def supervised_thread(name: str, work: Callable[[], object]) -> threading.Thread:
-    """The same as a daemon thread, which the caller starts."""
+    """Like `supervised_task`, but returns a daemon thread, which the caller starts."""
 
     def run() -> None:
         for pause_s in _pauses():
@@ -58,12 +58,16 @@ def supervised_thread(name: str, work: Callable[[], object]) -> threading.Thread
 
 def report_error(task: asyncio.Task[Any]) -> None:
     """A done callback for a task that runs once, and whose result nobody reads."""
-    if not task.cancelled() and (error := task.exception()) is not None:
+    if task.cancelled():
+        return
+
+    error = task.exception()
+    if error is not None:
         _count(getattr(task.get_coro(), "__qualname__", "a task"), error, "its work is incomplete")
 
 
 def failed(name: str, error: Exception, loop: asyncio.AbstractEventLoop) -> None:
-    """Work that cannot restart has ended. Any thread may call this."""
+    """Report that work which cannot restart has failed. Any thread may call this."""
     faults[loop] = f"{name} has failed: restart this process"
     _count(name, error, "restart this process")
 

@@ -1,4 +1,4 @@
-"""The system calls of Linux that not every Python has: memfds and their seals, pidfds, and NUMA policies.
+"""Linux system calls that some Python builds lack: memfds and their seals, pidfds, and NUMA policies.
 
 Python has a call or a constant only if the C library had it at build time. conda-forge builds with glibc 2.17, so its
 Python lacks ``os.memfd_create``, ``os.pidfd_open`` and the seals of ``fcntl`` on any kernel. No Python has ``mbind``.
@@ -20,10 +20,16 @@ from pathlib import Path
 from typing import Final
 
 # From the kernel's headers linux/memfd.h, fcntl.h, mempolicy.h, mman.h and falloc.h: the same everywhere.
-MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_HUGETLB = 1, 2, 4
-F_ADD_SEALS, F_GET_SEALS = 1033, 1034
-F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
-MPOL_DEFAULT, MPOL_INTERLEAVE = 0, 3
+MFD_CLOEXEC = 1
+MFD_ALLOW_SEALING = 2
+MFD_HUGETLB = 4
+F_ADD_SEALS = 1033
+F_GET_SEALS = 1034
+F_SEAL_SEAL = 1
+F_SEAL_SHRINK = 2
+F_SEAL_GROW = 4
+MPOL_DEFAULT = 0
+MPOL_INTERLEAVE = 3
 MADV_POPULATE_READ = 22
 FALLOC_FL_KEEP_SIZE = 1
 
@@ -33,7 +39,7 @@ NUMBERS: Final = {
     "aarch64": {"memfd_create": 279, "pidfd_open": 434, "mbind": 235, "set_mempolicy": 237, "get_mempolicy": 236,
                 "fallocate": 47},
 }  # fmt: skip
-"""From asm/unistd_64.h and asm-generic/unistd.h."""
+"""System call numbers, from asm/unistd_64.h and asm-generic/unistd.h."""
 NODES_WITH_CPUS = Path("/sys/devices/system/node/has_cpu")
 
 
@@ -46,7 +52,9 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
 
 def pidfd_open(pid: int) -> int:
     """As ``os.pidfd_open``."""
-    return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else _call("pidfd_open", pid, 0)
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call("pidfd_open", pid, 0)
 
 
 def reserve_space(fd: int, size_bytes: int) -> None:
@@ -55,7 +63,7 @@ def reserve_space(fd: int, size_bytes: int) -> None:
 
 
 def seal_size(fd: int) -> None:
-    """Fix the size of a memfd for good."""
+    """Seal a memfd, so that its size can never change."""
     fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_GROW | F_SEAL_SHRINK | F_SEAL_SEAL)
 
 
@@ -66,7 +74,11 @@ def can_shrink(fd: int) -> bool:
 
 def map_arena(fd: int, size_bytes: int, *, writable: bool) -> mmap.mmap:
     """Map an arena, and leave it out of core dumps: each mapping would be written whole, with all tenants' chunks."""
-    mapping = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED, mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0))
+    protection = mmap.PROT_READ
+    if writable:
+        protection |= mmap.PROT_WRITE
+
+    mapping = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED, protection)
     with contextlib.suppress(OSError):  # a sandbox may refuse it
         mapping.madvise(mmap.MADV_DONTDUMP)
     return mapping
@@ -76,19 +88,22 @@ def interleave(address: int, size_bytes: int) -> None:
     """Spread the future pages of a mapped memfd over the NUMA nodes, whichever process allocates them. The kernel does
     not do that for huge pages: see `interleave_thread`."""
     with contextlib.suppress(OSError):  # no NUMA in this kernel, or a seccomp profile such as Docker's
-        if policy := _interleave_policy():
+        policy = _interleave_policy()
+        if policy:
             _call("mbind", address, size_bytes, *policy, 0)
 
 
 def interleave_thread() -> None:
     """Spread all pages that this thread allocates over the NUMA nodes."""
     with contextlib.suppress(OSError):
-        if policy := _interleave_policy():
+        policy = _interleave_policy()
+        if policy:
             _call("set_mempolicy", *policy)
 
 
 def _interleave_policy() -> tuple[int, bytes, int] | None:
-    """The mode, the mask of nodes and its bits. None if the operator has chosen a policy, as with numactl.
+    """The mode, the node mask and its length in bits, as ``mbind`` takes them. None if the operator has chosen a
+    policy, as with numactl.
 
     A node without CPUs is slow memory (CXL) or that of a GPU (Grace Hopper). The kernel itself removes the nodes that
     the process's cpuset does not allow.
@@ -97,10 +112,12 @@ def _interleave_policy() -> tuple[int, bytes, int] | None:
     _call("get_mempolicy", ctypes.addressof(mode), 0, 0, 0, 0)
     if mode.value != MPOL_DEFAULT:
         return None
+
     mask = 0
     for nodes in NODES_WITH_CPUS.read_text().replace(",", " ").split():  # such as 0-1,4
         first, _, last = nodes.partition("-")
         mask |= (2 << int(last or first)) - (1 << int(first))
+
     words = mask.bit_length() // 64 + 1
     return MPOL_INTERLEAVE, mask.to_bytes(8 * words, "little"), 64 * words + 1  # the kernel reads one bit less
 
@@ -109,9 +126,10 @@ def _call(name: str, *arguments: int | bytes) -> int:
     machine = os.uname().machine
     if machine not in NUMBERS or sys.maxsize < 1 << 32:  # a 32-bit process has other numbers
         raise OSError(errno.ENOSYS, f"this Python has no {name} on {machine}")
+
     syscall = ctypes.CDLL(None, use_errno=True).syscall
     syscall.restype = ctypes.c_long
-    words = (ctypes.c_long(one) if isinstance(one, int) else one for one in (NUMBERS[machine][name], *arguments))
+    words = [ctypes.c_long(word) if isinstance(word, int) else word for word in (NUMBERS[machine][name], *arguments)]
     result: int = syscall(*words)
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -120,5 +138,6 @@ def _call(name: str, *arguments: int | bytes) -> int:
 
 def trim_heap() -> None:
     """Return the free pages of the C heap to the kernel. Only glibc keeps them, and has this call."""
-    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if malloc_trim is not None:
         malloc_trim(0)
