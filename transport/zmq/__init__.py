@@ -1,11 +1,11 @@
 """Transfers chunks and RPCs over TCP, in ZeroMQ's wire protocol (ZMTP).
 
-Plain sockets speak it (`kvmesh.transport.zmq.zmtp`), without libzmq. Any DEALER of libzmq can talk to a node's port.
-Measured over loopback, in chunks of 1 MiB:
+The protocol is implemented on plain sockets (`kvmesh.transport.zmq.zmtp`), and any libzmq DEALER can talk to a node's
+port. libzmq and `sendfile` are not used for these reasons, measured over loopback with chunks of 1 MiB:
 
-- libzmq receives into its own memory. With the copy from there to the arena, a read reached 0.63 of the rate of raw
-  TCP.
-- Its ROUTER wakes the holder for each frame, and frees each one in a thread of pyzmq's, under the interpreter's lock:
-  83 ms of processor time for 256 MiB, and 68 without it.
+- libzmq receives into its own memory. With the copy from there to the arena, a read reached 0.63 of the throughput
+  of raw TCP.
+- Its ROUTER wakes the holder for each frame, and frees each one in a pyzmq thread that holds the GIL: 83 ms of CPU
+  time for 256 MiB, against 68 ms without it.
 - `sendfile` does not avoid the kernel's copies: it reads the arena page by page, and cost more than `sendall`.
 """

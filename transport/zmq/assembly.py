@@ -6,8 +6,8 @@ that message is written, and the read ends. After the items of a message, its by
 into the buffers (`receive`), except those that came with the header (`take`). The checksum is computed on the way
 (hashed_buffer.py).
 
-A wanted part of a chunk is treated like a chunk. One thread at a time uses this module. Others run while bytes are
-copied and hashed.
+A wanted part of a chunk is treated like a chunk. One thread at a time uses this module. Other threads can run while
+bytes are copied and hashed.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ from kvmesh.transport.hashed_buffer import HashedBuffer, hashed_buffer
 from kvmesh.transport.interface import Landing, Outcome, Want
 
 Fill = Callable[[HashedBuffer, memoryview], int]
-"""Receives the next bytes of a hashed buffer. The view is their place, and the limit for their number."""
+"""Receives the next bytes of a hashed buffer. The view is their destination, and its length limits their number."""
 
 
 class _Chunk(msgspec.Struct, eq=False):
-    """A chunk with at least one item."""
+    """A chunk for which at least one item has arrived."""
 
     index: int
     into: memoryview
     hashed_buffer: HashedBuffer
     size_bytes: int
-    claim: int
-    """The checksum as it came, XORed with a hash of the key that the holder means."""
+    masked_checksum: int
+    """The checksum as received: XORed with a hash of the key of the chunk that the holder sent."""
     checksum: int
     """The checksum that the wanted chunk must have."""
     announced: int = 0
-    """Where the items so far end."""
+    """The bytes that its items have announced so far."""
     filled: int = 0
-    """Where the bytes so far end."""
+    """The bytes received so far."""
 
 
 class Assembly:
-    """The wanted chunks of one read."""
+    """Reassembles the wanted chunks of one read."""
 
     def __init__(self, wants: Sequence[Want]) -> None:
         self._wants = wants
-        self._told = bytearray(len(wants))
+        self._has_last_item = bytearray(len(wants))
         """Whether the last item of each chunk has come."""
         self._left = len(wants)
         self._partial: dict[int, _Chunk] = {}
@@ -56,7 +56,7 @@ class Assembly:
         self._coming: deque[_Chunk] = deque()
         """The chunks whose announced bytes are still to come, in order."""
         self.expected = 0
-        """The number of these bytes."""
+        """The number of announced bytes that are still to come."""
 
     @property
     def complete(self) -> bool:
@@ -67,14 +67,14 @@ class Assembly:
         """Take the items of one message, whose bytes come next. Returns the chunks that ended without bytes."""
         landings: list[Landing] = []
         for item in items:
-            if item.index >= len(self._wants) or self._told[item.index]:
+            if item.index >= len(self._wants) or self._has_last_item[item.index]:
                 raise FrameError("a chunk that was not requested, or is already finished")
             if item.state == HELD:
                 self._announce(item)
             elif item.bytes or item.offset or item.index in self._partial:
                 raise FrameError("a payload for a chunk that is marked as not sent")
             else:
-                self._told[item.index] = True
+                self._has_last_item[item.index] = True
                 self._left -= 1
                 landings.append(Landing(item.index, OUTCOMES[item.state], item.checksum))
         return landings
@@ -83,17 +83,20 @@ class Assembly:
         chunk = self._partial.pop(item.index, None)
         if chunk is None:
             want = self._wants[item.index]
-            into, expected = want.into.cast("B"), mask_checksum(item.checksum, want.key, want.part)
+            into = want.into.cast("B")
+            expected = mask_checksum(item.checksum, want.key, want.part)
             chunk = _Chunk(item.index, into, hashed_buffer(into), len(into), item.checksum, expected)
+
         end = item.offset + item.bytes
-        if item.offset != chunk.announced or end <= item.offset or item.checksum != chunk.claim:
+        if item.offset != chunk.announced or end <= item.offset or item.checksum != chunk.masked_checksum:
             raise FrameError("a piece that does not follow the one before")
         if chunk.filled != chunk.announced:
             raise FrameError("two pieces of a chunk in one message")
         if end > chunk.size_bytes:
             raise FrameError("a piece that ends beyond its chunk")
+
         if end == chunk.size_bytes:
-            self._told[item.index] = True
+            self._has_last_item[item.index] = True
         else:
             self._partial[item.index] = chunk
         chunk.announced = end
@@ -101,22 +104,23 @@ class Assembly:
         self.expected += item.bytes
 
     def take(self, data: memoryview) -> list[Landing]:
-        """Take the next bytes, no more than are expected. Returns the chunks that ended with them."""
+        """Copy the next payload bytes from `data`, which must not exceed `expected`. Returns the chunks that they
+        complete."""
         landings: list[Landing] = []
         while data:
             chunk = self._coming[0]
             piece = data[: chunk.announced - chunk.filled]
             chunk.hashed_buffer.copy(piece)
-            self._came(chunk, len(piece), landings)
+            self._advance(chunk, len(piece), landings)
             data = data[len(piece) :]
         return landings
 
-    def receive(self, fill: Fill, most: int) -> tuple[int, list[Landing]]:
-        """Receive what is there of the next bytes, at most `most`, and no more than are expected. Returns their number,
-        and the chunks that ended with them. `fill` receives, as `PeerConnection.fill`. If the connection has ended, its
-        exception is raised here."""
+    def receive(self, fill: Fill, bytes_max: int) -> tuple[int, list[Landing]]:
+        """Receive the available payload bytes, at most `bytes_max`, which must not exceed `expected`. Returns their
+        number, and the chunks that they complete. `fill` does the receiving, like `PeerConnection.fill`. If the
+        connection has closed, its exception propagates."""
         landings: list[Landing] = []
-        left = most
+        left = bytes_max
         while left:
             chunk = self._coming[0]
             size_bytes = min(chunk.announced - chunk.filled, left)
@@ -125,21 +129,23 @@ class Assembly:
             except BlockingIOError:
                 break
             except OSError:
-                if left < most:
-                    break  # what came before the end counts; the next call raises again
+                if left < bytes_max:
+                    break  # keep the bytes that arrived before the error; the next call raises again
                 raise
+
             left -= count
-            self._came(chunk, count, landings)
+            self._advance(chunk, count, landings)
             if count < size_bytes:
                 break
-        return most - left, landings
+        return bytes_max - left, landings
 
-    def _came(self, chunk: _Chunk, count: int, landings: list[Landing]) -> None:
-        """`count` more bytes of the first chunk are there."""
+    def _advance(self, chunk: _Chunk, count: int, landings: list[Landing]) -> None:
+        """Account for `count` more received bytes of the first chunk in `_coming`."""
         self.expected -= count
         chunk.filled += count
         if chunk.filled == chunk.announced:
             self._coming.popleft()
+
         if chunk.filled == chunk.size_bytes:
             self._left -= 1
             outcome = Outcome.LANDED if chunk.hashed_buffer.digest() == chunk.checksum else Outcome.CORRUPT

@@ -1,16 +1,16 @@
-"""The thread that receives bulk, and its interface to the loop.
+"""The thread that receives chunk data, and its interface to the loop.
 
 The loop gives the thread commands: `start`, `cancel` and `stop`. While the thread waits for the network, the loop runs
-a command itself, because waking the thread would take longer. It then holds the lock that the thread holds at work.
-Otherwise the command waits in a queue. The thread reports to the loop through `call_soon_threadsafe`, in batches: a new
-report joins the batch that the loop has not taken yet.
+a command itself, because waking the thread would take longer. To do so it takes `_at_work`, the lock that the thread
+holds while it works. Otherwise the command waits in a queue. The thread reports to the loop through
+`call_soon_threadsafe`, in batches: a new report joins the batch that the loop has not taken yet.
 
 Only the buffers are shared. The thread may write to a read's buffers from `start` until it has reported the end. It
 reports the end by itself (last chunk, lost connection, malformed message) or in answer to `cancel`. Later bytes belong
 to no read and are dropped.
 
 Below 8 cores one thread serves all connections, otherwise several do (lanes.py). `ConnectionPool` has the connections,
-and `ReadReceiver` handles what they bring.
+and `ReadReceiver` handles what arrives on them.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ log = logging.getLogger(__name__)
 
 
 class BulkThread:
-    """The thread of one transport."""
+    """One receiving thread of a transport."""
 
     def __init__(self, counters: Counters, new_zmtp: Callable[[], ZmtpConnection], *, alone: bool = True) -> None:
-        """`alone`: a peer has further connections here, and none in other threads."""
+        """`alone`: this is the transport's only bulk thread, so it may open several connections to a peer."""
         self._loop = asyncio.get_running_loop()
         self._commands: deque[Callable[[], None]] = deque()
         self._lock = threading.Lock()  # a command is either run, or refused because the thread has ended
@@ -48,21 +48,24 @@ class BulkThread:
         self._ended = self._loop.create_future()
         self._reports: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
+
         self._at_work = threading.Lock()
         """Held while the attributes below are used: by the thread at work, or by the loop."""
         self._wakes_at_s = 0.0
         """When the thread wakes up by itself."""
         self._unfinished: list[PeerConnection[ActiveRead]] = []
+        per_peer_max = CONNECTIONS_PER_PEER_MAX if alone else 1
         self._pool: ConnectionPool[ActiveRead] = ConnectionPool(
-            HostResolver(self._run_command).look_up, new_zmtp, self._wake, CONNECTIONS_PER_PEER_MAX if alone else 1
+            HostResolver(self._run_command).look_up, new_zmtp, self._wake, per_peer_max
         )
         self._reads = ReadReceiver(self._pool, counters, self._notify, self._commands)
+
         self._thread = threading.Thread(target=self._run, name="kvmesh-bulk", daemon=True)
         self._thread.start()
 
     # --- called on the loop ----------------------------------------------------------------------------------------
     def start(self, read: BulkRead) -> None:
-        """Start a read. `read.on_ended` is always called in the end."""
+        """Start a read. `read.on_ended` is always called eventually."""
         if not self._run_command(lambda: self._reads.start(read)):
             self._loop.call_soon(read.on_ended)
 
@@ -77,12 +80,12 @@ class BulkThread:
         self._thread.join()  # it has nothing left to do: this does not wait
 
     def _run_command(self, command: Callable[[], None]) -> bool:
-        """Run `command`: here if the thread waits for the network, otherwise there. Returns False if the thread has
-        ended."""
+        """Run `command`: on the caller's thread if the bulk thread is waiting for the network, otherwise on the bulk
+        thread. Returns False if that has exited."""
         if self._at_work.acquire(blocking=False):
             try:
                 if self._open:
-                    while self._commands:  # the thread was at work when they came
+                    while self._commands:  # queued while the thread was busy
                         self._commands.popleft()()
                     command()
                     if self._due_s < self._wakes_at_s:
@@ -90,6 +93,7 @@ class BulkThread:
                 return self._open
             finally:
                 self._at_work.release()
+
         with self._lock:
             if self._open:
                 self._commands.append(command)
@@ -98,7 +102,7 @@ class BulkThread:
 
     def _run_reports(self) -> None:
         self._is_scheduled = False
-        for _ in range(len(self._reports)):  # what comes meanwhile causes another call
+        for _ in range(len(self._reports)):  # reports that arrive meanwhile schedule another call
             self._reports.popleft()()
 
     # --- the thread ------------------------------------------------------------------------------------------------
@@ -125,9 +129,11 @@ class BulkThread:
         readable = dict.fromkeys((*self._unfinished, *self._pool.handle_events(events)))
         while self._commands:
             self._commands.popleft()()
+
         self._unfinished = [connection for connection in readable if self._reads.receive(connection)]
         for connection in self._pool.check():
             self._reads.lose(connection)
+
         if time.monotonic() >= self._reads.report_at_s:
             self._reads.report()
         self._wakes_at_s = self._due_s
@@ -137,13 +143,15 @@ class BulkThread:
             self._open = False
         while self._commands:
             self._commands.popleft()()
+
         self._reads.end_all()
         self._pool.close_all()
         os.close(self._wake)
         self._notify([lambda: self._ended.set_result(None)])
 
     def _notify(self, calls: Iterable[Callable[[], None]]) -> None:
-        """Wake the loop at once: a caller that waits for the end of a read goes first."""
+        """Schedule `calls` on the loop. The loop is woken at once, because a caller may be waiting for the end of a
+        read."""
         self._reports.extend(calls)
         if not self._is_scheduled:
             self._is_scheduled = True

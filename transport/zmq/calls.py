@@ -1,4 +1,4 @@
-"""The caller's end of calls: one connection for each peer, with any number of calls at the same time.
+"""The client side of calls (RPCs): one connection per peer, shared by any number of concurrent calls.
 
 The first call opens the connection. It is closed when it is idle. When it is lost (refused, reset, silent for too
 long), every call on it ends at once with `UnreachableError`, and the next call opens another. Knows nothing of what the
@@ -34,11 +34,11 @@ from kvmesh.transport.zmq.message_connection import MessageConnection
 from kvmesh.transport.zmq.zmtp import Mechanism, ZmtpError
 
 RECEIVES_PER_TURN: Final = 64
-"""System calls and messages of one connection, before the loop does other work."""
+"""The most system calls and messages of one connection before the loop does other work."""
 
 
 class Caller:
-    """Calls to any peers."""
+    """Sends calls to any peer."""
 
     def __init__(self, counters: Counters, mechanism: Callable[[], Mechanism]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -60,11 +60,13 @@ class Caller:
             raise ProtocolError(f"a request of {len(request)} bytes: at most {MESSAGE_BYTES_MAX}")
         if self._pool.is_closed:
             raise UnreachableError("this transport is closed")
+
         self._pool.catch_up(address)
         connection = self._pool.connection_for(address)
         if len(connection.reads) >= CALLS_PER_PEER_MAX:
             self._counters.refused += 1
             raise UnreachableError(f"{len(connection.reads)} calls to {address} are already pending")
+
         call_id = next(self._ids)
         answer: asyncio.Future[bytes] = self._loop.create_future()
         connection.reads[call_id] = answer
@@ -75,7 +77,7 @@ class Caller:
                 return await answer
         except TimeoutError:
             if not answer.cancelled():
-                return answer.result()  # it came in the same turn of the loop as the timeout
+                return answer.result()  # the response arrived in the same turn of the loop as the timeout
             raise UnreachableError(f"{address} did not respond within {timeout_s:g} s") from None
         finally:
             if connection.reads.pop(call_id, None) is not None:
@@ -92,17 +94,18 @@ class Caller:
         sent = connection.zmtp.send(encode(message), *payload)
         with contextlib.suppress(ZmtpError):  # the send queue is full
             connection.zmtp.probe(time.monotonic())
+
         self._pool.due_s = min(self._pool.due_s, connection.due_s)
         self._pool.flush(connection)
         self._pool.arm()
         return sent
 
-    def _lose(self, connection: PeerConnection[asyncio.Future[bytes]], why: str = "") -> None:
+    def _lose(self, connection: PeerConnection[asyncio.Future[bytes]], reason: str = "") -> None:
         if connection.closed:
             return
         self._pool.close(connection)
         for call_id in list(connection.reads):
-            self._end(connection, call_id, UnreachableError(why or f"nothing answers at {connection.address}"))
+            self._end(connection, call_id, UnreachableError(reason or f"nothing answers at {connection.address}"))
 
     def _end(self, connection: PeerConnection[asyncio.Future[bytes]], call_id: int, answer: bytes | Exception) -> None:
         waiting = connection.reads.pop(call_id, None)
@@ -113,23 +116,27 @@ class Caller:
         else:
             waiting.set_result(answer)
 
-    # --- what comes ------------------------------------------------------------------------------------------------
+    # --- receiving -------------------------------------------------------------------------------------------------
     def _receive(self, connection: PeerConnection[asyncio.Future[bytes]]) -> bool:
         if connection.closed:
             return False
+
         zmtp = connection.zmtp
         assert isinstance(zmtp, MessageConnection)
         zmtp.received_s = time.monotonic()
+
         try:
             for _ in range(RECEIVES_PER_TURN):
                 parts = zmtp.message()
                 if parts is not None:
                     self._handle(connection, parts)
-                elif count := connection.receive(zmtp.room()):
-                    zmtp.received(count)
-                else:
+                    continue
+
+                count = connection.receive(zmtp.room())
+                if not count:
                     self._pool.flush(connection)
                     return False
+                zmtp.received(count)
         except ZmtpError as error:
             self._lose(connection, f"nothing answers at {connection.address}: {error}")
         except OSError:

@@ -1,14 +1,14 @@
 """Encryption after a CURVE handshake, between a socket and ZMTP.
 
 `CurveFrameCipher` is CURVE's own format, which libzmq speaks: it encrypts each frame with its flags. It is slow, and
-for calls. `AesGcmRecordCipher` is for bulk: the whole stream is sent in records of AES-256-GCM,
+used only for calls. `AesGcmRecordCipher` is for chunk data: the whole stream is sent in records of AES-256-GCM,
 
     length u32 big-endian | ciphertext and tag
 
-The length is authenticated. The nonce is the number of the record, which is not sent. So a record that is left out,
-repeated or moved cannot be decrypted, and the connection ends. Each direction has its own key, and a new one after
-`RECORDS_PER_KEY` records. A record is encrypted from the arena, and decrypted into its buffer, without a copy between.
-Neither holds the interpreter's lock meanwhile.
+The length is authenticated. The nonce is the number of the record, which is not sent. So a record that is dropped,
+replayed or reordered cannot be decrypted, and the connection ends. Each direction has its own key, and a new one after
+`RECORDS_PER_KEY` records. A record is encrypted from the arena, and decrypted into its buffer, without an intermediate
+copy. Both release the GIL.
 
 One thread at a time may use each direction of a cipher.
 """
@@ -31,13 +31,13 @@ from kvmesh.transport.limits import KIB, MIB
 from kvmesh.transport.zmq.zmtp import COMMAND, LONG, MORE, Buffer, FrameCipher, RecordCipher, ZmtpError, frame_header
 
 RECORD_BYTES: Final = 128 * KIB
-"""The largest plaintext of a record for a peer that does not say what it takes."""
+"""The largest plaintext of a record for a peer that does not advertise a limit."""
 RECORD_BYTES_MAX: Final = 512 * KIB
-"""What we take, and say in the handshake."""
+"""The largest plaintext of a record that this node accepts, and advertises in the handshake."""
 RECORDS_PER_KEY: Final = 1 << 24
-"""At most 2 TiB. AES-GCM allows more, so no connection comes near its limit."""
+"""One key encrypts at most 2 TiB. AES-GCM allows more, so no connection comes near its limit."""
 ENCRYPTED_AT_ONCE_BYTES: Final = 1 * MIB
-"""What is encrypted before it is sent: then it is still in the cache."""
+"""The bytes that are encrypted before each send: few enough to be still in the CPU cache."""
 RECEIVED_AT_ONCE_BYTES: Final = 2 * RECORD_BYTES_MAX
 LENGTH: Final = struct.Struct(">I")
 TAG_BYTES: Final = 16
@@ -47,21 +47,22 @@ BOX_FLAGS: Final = {b"\0": 0, b"\1": MORE, b"\2": COMMAND}
 
 
 class AesGcmRecordCipher(RecordCipher):
-    """The format of bulk."""
+    """Encrypts the stream of a bulk connection in AES-256-GCM records."""
 
     def __init__(self, shared: bytes, *, as_server: bool, record_bytes: int = RECORD_BYTES) -> None:
-        """`shared`: the secret of both ends from their handshake. No other connection has it. `record_bytes`: the
-        largest plaintext of a record that the peer takes."""
+        """`shared`: the secret from the handshake, unique to this connection. `record_bytes`: the largest plaintext of
+        a record that the peer accepts."""
         self._record_bytes = min(record_bytes, RECORD_BYTES_MAX)
         to_reader, to_holder = (expand(shared, f"kvmesh records 1 {way}") for way in ("to reader", "to holder"))
         self._out = _Keys(to_reader if as_server else to_holder)
         self._in = _Keys(to_holder if as_server else to_reader)
+
         self._raw = memoryview(bytearray(RECEIVED_AT_ONCE_BYTES))
         self._low = self._high = 0
         self._plain = memoryview(b"")
-        """What is decrypted and not taken yet."""
+        """Decrypted bytes that the caller has not taken yet."""
 
-    # --- in ----------------------------------------------------------------------------------------------------------
+    # --- receiving ---------------------------------------------------------------------------------------------------
     @property
     def has_buffered(self) -> bool:
         return bool(self._plain) or self._size() > 0
@@ -75,18 +76,22 @@ class AesGcmRecordCipher(RecordCipher):
             while not (size_bytes := self._size()):
                 if not self._receive_raw(connection):
                     return 0
+
             direct = into[:size_bytes] if size_bytes <= len(into) else memoryview(bytearray(size_bytes))
             at = self._low + LENGTH.size
             length = self._raw[self._low : at]
             self._low = at + size_bytes + TAG_BYTES
+
             cipher, nonce = self._in.next()
             try:
                 cipher.decrypt_into(nonce, self._raw[at : self._low], length, direct)
             except InvalidTag:
                 raise ZmtpError("a record failed authentication: modified, dropped or replayed") from None
+
             if size_bytes <= len(into):
                 return size_bytes
             self._plain = direct
+
         count = min(len(into), len(self._plain))
         into[:count] = self._plain[:count]
         self._plain = self._plain[count:]
@@ -94,13 +99,14 @@ class AesGcmRecordCipher(RecordCipher):
 
     def _size(self) -> int:
         """The size of the next record's plaintext if all of it is here, otherwise 0."""
-        here = self._high - self._low - LENGTH.size
-        if here < 0:
+        buffered_bytes = self._high - self._low - LENGTH.size
+        if buffered_bytes < 0:
             return 0
+
         record_bytes: int = LENGTH.unpack_from(self._raw, self._low)[0]
         if not TAG_BYTES < record_bytes <= RECORD_BYTES_MAX + TAG_BYTES:
             raise ZmtpError(f"a record of {record_bytes} bytes")
-        return record_bytes - TAG_BYTES if here >= record_bytes else 0
+        return record_bytes - TAG_BYTES if buffered_bytes >= record_bytes else 0
 
     def _receive_raw(self, connection: socket.socket) -> int:
         if self._low == self._high:
@@ -108,12 +114,14 @@ class AesGcmRecordCipher(RecordCipher):
         elif self._low:
             rest = self._high - self._low
             self._raw[:rest] = self._raw[self._low : self._high]
-            self._low, self._high = 0, rest
+            self._low = 0
+            self._high = rest
+
         count = connection.recv_into(self._raw[self._high :])
         self._high += count
         return count
 
-    # --- out ---------------------------------------------------------------------------------------------------------
+    # --- sending -----------------------------------------------------------------------------------------------------
     def encrypt(self, sending: deque[Buffer]) -> memoryview:
         pieces: list[memoryview] = []
         total = 0
@@ -125,10 +133,12 @@ class AesGcmRecordCipher(RecordCipher):
             if piece:
                 pieces.append(piece)
                 total += LENGTH.size + len(piece) + TAG_BYTES
+
         encrypted = np.empty(total, np.uint8).data
         at = 0
         for piece in pieces:
-            body_at, end = at + LENGTH.size, at + LENGTH.size + len(piece) + TAG_BYTES
+            body_at = at + LENGTH.size
+            end = body_at + len(piece) + TAG_BYTES
             LENGTH.pack_into(encrypted, at, end - body_at)
             cipher, nonce = self._out.next()
             cipher.encrypt_into(nonce, piece, encrypted[at:body_at], encrypted[body_at:end])
@@ -157,32 +167,45 @@ class _Keys:
 
 
 class CurveFrameCipher(FrameCipher):
-    """CURVE's own format."""
+    """Encrypts each frame in CURVE's own MESSAGE format."""
 
     def __init__(self, shared: bytes, *, as_server: bool, peer_nonce: int) -> None:
         self._shared = shared
-        self._theirs, self._ours = (b"CurveZMQMESSAGEC", b"CurveZMQMESSAGES")[:: 1 if as_server else -1]
+        if as_server:
+            self._our_prefix = b"CurveZMQMESSAGES"
+            self._peer_prefix = b"CurveZMQMESSAGEC"
+        else:
+            self._our_prefix = b"CurveZMQMESSAGEC"
+            self._peer_prefix = b"CurveZMQMESSAGES"
         self._peer_nonce = peer_nonce
         self._nonce = 3  # after those of the handshake, at either end
 
     def decrypt(self, flags: int, body: bytes) -> tuple[int, bytes]:
-        short = body[8:16]
-        nonce = int.from_bytes(short, "big")
+        short_nonce = body[8:16]
+        nonce = int.from_bytes(short_nonce, "big")
         if flags & ~LONG or not body.startswith(MESSAGE) or nonce <= self._peer_nonce:
             raise ZmtpError("a message is out of order, or not encrypted")
+
         try:
-            plain = nacl.crypto_box_open_afternm(body[16:], self._theirs + short, self._shared)
+            plain = nacl.crypto_box_open_afternm(body[16:], self._peer_prefix + short_nonce, self._shared)
         except CryptoError:
             raise ZmtpError("a message failed authentication") from None
         self._peer_nonce = nonce
+
         inner_flags = BOX_FLAGS.get(plain[:1])
         if inner_flags is None:
             raise ZmtpError("an encrypted message without flags")
         return inner_flags, plain[1:]
 
     def encrypt(self, flags: int, body: Buffer) -> bytes:
-        short = self._nonce.to_bytes(8, "big")
+        short_nonce = self._nonce.to_bytes(8, "big")
         self._nonce += 1
-        flag = b"\2" if flags & COMMAND else b"\1" if flags & MORE else b"\0"
-        encrypted = nacl.crypto_box_afternm(flag + body, self._ours + short, self._shared)
-        return frame_header(0, 16 + len(encrypted)) + MESSAGE + short + encrypted
+
+        if flags & COMMAND:
+            flag = b"\2"
+        elif flags & MORE:
+            flag = b"\1"
+        else:
+            flag = b"\0"
+        encrypted = nacl.crypto_box_afternm(flag + body, self._our_prefix + short_nonce, self._shared)
+        return frame_header(0, 16 + len(encrypted)) + MESSAGE + short_nonce + encrypted

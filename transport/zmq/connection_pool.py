@@ -1,10 +1,10 @@
-"""The connections of one node to its peers. The pool chooses one for a read, and finds out which are lost or idle.
+"""The connections of one node to its peers. The pool chooses one for a read, and detects which are lost or idle.
 
-They are plain sockets that speak ZMTP (zmtp.py) to the peer's ROUTER, so bodies can be received straight into their
-buffers. This module does not look at what comes. Nothing blocks: it connects, sends and receives as far as possible,
-and `wait` returns when more is possible. If a host is a name, a thread looks it up while the connection waits. A peer
-has a limited number of connections, and a read uses the one with the fewest reads. One thread uses a pool, or the loop
-(loop_connection_pool.py), which makes calls over it as well.
+The connections are plain sockets that speak ZMTP (zmtp.py) to the peer's ROUTER, so frame bodies can be received
+straight into their buffers. This module does not parse what arrives. Nothing blocks: the pool connects, sends and
+receives as far as it can, and `wait` returns when more is possible. If a host is a name, a thread looks it up while the
+connection waits. A peer has a limited number of connections, and a read uses the one with the fewest reads. A pool
+belongs to one thread, or to the loop (loop_connection_pool.py), which also uses pools for calls.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from kvmesh.transport.zmq.host_resolver import SocketAddress, numeric, split_add
 from kvmesh.transport.zmq.zmtp import Buffer, ZmtpConnection, ZmtpError
 
 CONNECTIONS_PER_PEER_MAX: Final = 2
-"""Connections for bulk to one peer. Reads at the same time are spread over them, so a small read does not wait for all
-of a large one. The rate of several reads is the same with one (0.9 to 1.0 of the rate with 2). There are more only if
-these have as many reads as a peer serves on them."""
+"""Bulk connections to one peer. Concurrent reads are spread over them, so a small read does not wait for all of a large
+one. Throughput hardly differs: one connection reaches 0.9 to 1.0 of that of two. More are opened only if each has as
+many reads as a peer serves on one connection."""
 
 
 TICK_S: Final = HEARTBEAT_INTERVAL_S / 20
@@ -61,22 +61,22 @@ class PeerConnection(Generic[R]):
     opened_s: float
     used_s: float
     socket: socket.socket | None = None
-    """None until the host's name is looked up, and after the end."""
+    """None until the host name is resolved, and after the connection is closed."""
     connected: bool = False
     lost: bool = False
-    """It has failed. The next check closes it."""
+    """Whether the connection has failed. The next check closes it."""
     closed: bool = False
     wake_fd: int = -1
     """An eventfd that ends a wait in `fill`."""
     wait_ms: int = 0
-    """How long the next `fill` may wait for bytes. Those after it may not: a chunk may have landed meanwhile."""
+    """How long the next `fill` may wait for bytes. Later calls must not wait: a chunk may have landed meanwhile."""
     watched: int = 0
     """The events of the socket that the pool waits for."""
     unsent: bytearray = field(default_factory=bytearray)
-    """Encrypted, if the connection is."""
+    """Bytes that the socket has not taken yet. On an encrypted connection they are ciphertext."""
     reads: dict[int, R] = field(default_factory=dict)
     window_bytes: int = 0
-    """The credit with which the last read here was fast enough."""
+    """The flow-control window that the latest read on this connection earned by its throughput."""
     receiving: R | None = None
     """The read whose bytes come next. If None, they are dropped."""
 
@@ -86,7 +86,8 @@ class PeerConnection(Generic[R]):
         return self.socket.fileno()
 
     def receive(self, into: memoryview) -> int:
-        """Receive what is there; 0 if nothing is. Raises `OSError` if the connection has ended."""
+        """Receive the available bytes, and return their number, which may be 0. Raises `OSError` if the connection has
+        closed."""
         assert self.socket is not None
         cipher = self.zmtp.record_cipher
         try:
@@ -98,13 +99,15 @@ class PeerConnection(Generic[R]):
         return count
 
     def fill(self, buffer: HashedBuffer, into: memoryview) -> int:
-        """Receive a hashed buffer's next bytes, at most into `into`: those that are there, or come within `wait_ms`.
-        Raises `BlockingIOError` if there are none, and another `OSError` if the connection has ended."""
+        """Receive the next bytes of `buffer`, whose destination is `into`: those that are available, or arrive within
+        `wait_ms`. Raises `BlockingIOError` if there are none, and another `OSError` if the connection has ended."""
         assert self.socket is not None
         cipher = self.zmtp.record_cipher
         if cipher is None:
-            wait_ms, self.wait_ms = self.wait_ms, 0
+            wait_ms = self.wait_ms
+            self.wait_ms = 0
             return buffer.receive(self.fileno(), len(into), self.wake_fd, wait_ms)
+
         count = cipher.receive(self.socket, into)
         if not count:
             raise ConnectionError("closed by the peer")
@@ -113,19 +116,21 @@ class PeerConnection(Generic[R]):
 
     @property
     def has_buffered(self) -> bool:
-        """Whether there are bytes that have left the socket already."""
+        """Whether the cipher holds received bytes, which epoll does not report."""
         cipher = self.zmtp.record_cipher
         return cipher is not None and cipher.has_buffered
 
     @property
     def due_s(self) -> float:
         """When the connection must be checked."""
-        due = self.zmtp.due_s if self.connected else self.opened_s + CONNECT_TIMEOUT_S
-        return due if self.reads else min(due, self.used_s + LINK_IDLE_S)
+        due_s = self.zmtp.due_s if self.connected else self.opened_s + CONNECT_TIMEOUT_S
+        if self.reads:
+            return due_s
+        return min(due_s, self.used_s + LINK_IDLE_S)
 
 
 class ConnectionPool(Generic[R]):
-    """All connections, and the wait for events on them."""
+    """The outgoing connections of one thread, with an epoll to wait for their events."""
 
     def __init__(
         self,
@@ -135,24 +140,26 @@ class ConnectionPool(Generic[R]):
         per_peer_max: int = CONNECTIONS_PER_PEER_MAX,
         reads_max: float | None = None,
     ) -> None:
-        """`look_up`: as `HostResolver.look_up`. `new_zmtp` makes a connection of ZMTP. `wake_fd`: an eventfd
-        that ends a wait. `reads_max`: if each connection to a peer has so many, there is a further
-        one."""
+        """`look_up`: like `HostResolver.look_up`. `new_zmtp` creates the ZMTP state of a connection. `wake_fd`: an
+        eventfd that interrupts a wait. `reads_max`: if every connection to a peer has this many reads, another one is
+        opened."""
         self._new_zmtp = new_zmtp
         self._reads_max = READS_PER_CONNECTION_MAX if reads_max is None else reads_max
         self._per_peer_max = per_peer_max
         self._wake_fd = wake_fd
         self._look_up = look_up
+
         self._epoll = select.epoll()
         if wake_fd >= 0:
             self._epoll.register(wake_fd, select.EPOLLIN)
+
         self._by_address: dict[str, list[PeerConnection[R]]] = {}
         self._by_fd: dict[int, PeerConnection[R]] = {}
         self.due_s = math.inf
         """When `check` has something to do."""
 
     def fileno(self) -> int:
-        """A descriptor that is readable if a wait would end."""
+        """A descriptor that is readable whenever `wait` would return events."""
         return self._epoll.fileno()
 
     def __iter__(self) -> Iterator[PeerConnection[R]]:
@@ -163,11 +170,13 @@ class ConnectionPool(Generic[R]):
         connections = self._by_address.get(address, [])
         if connections and not connections[0].reads and not connections[0].lost:
             return connections[0]
+
         connections = [connection for connection in connections if not connection.lost]
         best = min(connections, key=lambda connection: len(connection.reads), default=None)
-        is_enough = len(connections) >= self._per_peer_max
-        if best is not None and (not best.reads or (is_enough and len(best.reads) < self._reads_max)):
+        has_enough = len(connections) >= self._per_peer_max
+        if best is not None and (not best.reads or (has_enough and len(best.reads) < self._reads_max)):
             return best
+
         host, port = split_address(address)
         now = time.monotonic()
         connection: PeerConnection[R] = PeerConnection(address, self._new_zmtp(), now, now, wake_fd=self._wake_fd)
@@ -176,12 +185,13 @@ class ConnectionPool(Generic[R]):
             self._connect(connection, socket_address)
         elif not self._look_up(host, port, functools.partial(self.resolved, connection)):
             raise UnreachableError("too many DNS lookups are pending")
+
         self._by_address.setdefault(address, []).append(connection)
         self.due_s = min(self.due_s, connection.due_s)
         return connection
 
     def resolved(self, connection: PeerConnection[R], address: SocketAddress | None) -> None:
-        """The host's name was looked up. None: it does not exist."""
+        """Connect once the host name is resolved. `address` is None if there is no such host."""
         if connection.closed:
             return
         try:
@@ -192,47 +202,52 @@ class ConnectionPool(Generic[R]):
             self.mark_lost(connection)
 
     def mark_lost(self, connection: PeerConnection[R]) -> None:
-        """The next `check` returns it as lost."""
+        """Mark the connection, so that the next `check` returns it as lost."""
         connection.lost = True
         self.due_s = 0.0
 
     def _connect(self, connection: PeerConnection[R], address: SocketAddress) -> None:
-        family, where = address
+        family, endpoint = address
         with contextlib.ExitStack() as stack:
             try:
                 new_socket = stack.enter_context(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
                 for level, option, value in OPTIONS:
                     new_socket.setsockopt(level, option, value)
-                code = new_socket.connect_ex(where)
+                code = new_socket.connect_ex(endpoint)
                 self._epoll.register(new_socket, select.EPOLLOUT)
             except OSError as error:  # also if this process has no descriptor left
                 code = error.errno or errno.EINVAL
             if code not in (0, errno.EINPROGRESS):
                 raise UnreachableError(f"cannot connect to {connection.address}: {errno.errorcode.get(code, code)}")
             stack.pop_all()
-        connection.socket, connection.watched = new_socket, select.EPOLLOUT
+
+        connection.socket = new_socket
+        connection.watched = select.EPOLLOUT
         self._by_fd[new_socket.fileno()] = connection
 
     def wait(self, until_s: float) -> list[tuple[int, int]]:
         """Wait for events, which `handle_events` takes. Others may use the connections meanwhile."""
-        return self._epoll.poll(None if until_s == math.inf else max(0.0, until_s - time.monotonic()))
+        if until_s == math.inf:
+            return self._epoll.poll(None)
+        return self._epoll.poll(max(0.0, until_s - time.monotonic()))
 
     def handle_events(self, events: list[tuple[int, int]]) -> list[PeerConnection[R]]:
         """Handle what `wait` returned. Returns the connections that have bytes or have ended."""
         readable: list[PeerConnection[R]] = []
-        for fd, happened in events:
+        for fd, event_mask in events:
             connection = self._by_fd.get(fd)
             if connection is None:
                 with contextlib.suppress(BlockingIOError):
                     os.eventfd_read(self._wake_fd)
                 continue
+
             if not connection.connected:
                 self._connected(connection)
-            elif happened & ~select.EPOLLOUT:
+            elif event_mask & ~select.EPOLLOUT:
                 readable.append(connection)
                 if not connection.zmtp.ready:  # once it is ready, it gets heartbeats
                     self.due_s = min(self.due_s, time.monotonic() + HEARTBEAT_INTERVAL_S)
-            if happened & select.EPOLLOUT:
+            if event_mask & select.EPOLLOUT:
                 self.flush(connection)
         return readable
 
@@ -249,21 +264,27 @@ class ConnectionPool(Generic[R]):
         """Send as much as possible."""
         if not connection.connected or connection.socket is None:
             return
+
         zmtp = connection.zmtp
         try:
             while connection.unsent or zmtp.outgoing:
                 if not connection.unsent:
-                    connection.unsent, inside = zmtp.take_outgoing()
-                    sending: deque[Buffer] = deque([inside] if inside else ())
+                    connection.unsent, to_encrypt = zmtp.take_outgoing()
+                    sending: deque[Buffer] = deque()
+                    if to_encrypt:
+                        sending.append(to_encrypt)
                     while sending and zmtp.record_cipher is not None:
                         connection.unsent += zmtp.record_cipher.encrypt(sending)
                 del connection.unsent[: connection.socket.send(connection.unsent)]
         except BlockingIOError:
             pass
         except OSError:
-            zmtp.take_outgoing()  # receiving reports the end, after what came before it
+            zmtp.take_outgoing()  # the receive path reports the error, after the bytes that arrived before it
             connection.unsent.clear()
-        watched = select.EPOLLIN | (select.EPOLLOUT if connection.unsent else 0)
+
+        watched = select.EPOLLIN
+        if connection.unsent:
+            watched |= select.EPOLLOUT
         if watched != connection.watched:
             connection.watched = watched
             self._epoll.modify(connection.socket, watched)
@@ -273,6 +294,7 @@ class ConnectionPool(Generic[R]):
         now = time.monotonic()
         if now < self.due_s:
             return []
+
         lost: list[PeerConnection[R]] = []
         self.due_s = math.inf
         for connection in self:
@@ -282,12 +304,14 @@ class ConnectionPool(Generic[R]):
                 self.close(connection)
             else:
                 self.due_s = min(self.due_s, connection.due_s)
+
         self.due_s = max(self.due_s, now + TICK_S)
         return lost
 
     def _tick(self, connection: PeerConnection[R], now: float) -> bool:
         if not connection.connected:
             return now - connection.opened_s < CONNECT_TIMEOUT_S
+
         try:
             connection.zmtp.tick(now)
         except ZmtpError:
@@ -296,7 +320,7 @@ class ConnectionPool(Generic[R]):
         return True
 
     def read_ended(self, connection: PeerConnection[R]) -> None:
-        """A read on the connection has ended."""
+        """Record that a read on the connection has ended, which restarts its idle timeout."""
         connection.used_s = time.monotonic()
         self.due_s = min(self.due_s, connection.used_s + LINK_IDLE_S)
 
@@ -308,6 +332,7 @@ class ConnectionPool(Generic[R]):
             del self._by_fd[connection.socket.fileno()]
             connection.socket.close()
             connection.socket = None
+
         connections = self._by_address[connection.address]
         connections.remove(connection)
         if not connections:

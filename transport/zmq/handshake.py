@@ -19,7 +19,7 @@ class Null(Mechanism):
     is_read_only = False
 
     def __init__(self, ours: bytes = b"DEALER", theirs: bytes = b"ROUTER", *, node: bytes = b"") -> None:
-        """`node`: the name of this node for the peer, at most 255 bytes."""
+        """`ours` and `theirs` are socket types. `node`: the name that this node gives the peer, at most 255 bytes."""
         self._ours = ours
         self._theirs = theirs
         self._node = node
@@ -32,6 +32,7 @@ class Null(Mechanism):
     def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
         if name != b"READY":
             raise ZmtpError(f"unexpected command {name!r} in a NULL handshake")
+
         properties = decode_properties(data)
         if properties.get(b"socket-type") != self._theirs:
             raise ZmtpError(f"the peer is not a {self._theirs.decode()} socket")
@@ -41,9 +42,12 @@ class Null(Mechanism):
 
 
 def encode_socket(kind: bytes, node: bytes) -> bytes:
-    """The metadata of a socket. `node`: the name of this process, which all its connections have; empty: none."""
-    found = encode_property(b"Socket-Type", kind) + encode_property(b"Identity", b"")
-    return found + encode_property(NODE, node) if node else found
+    """Encode a socket's handshake metadata. `node`: the name that all connections of this process share; empty for
+    none."""
+    metadata = encode_property(b"Socket-Type", kind) + encode_property(b"Identity", b"")
+    if node:
+        metadata += encode_property(NODE, node)
+    return metadata
 
 
 def encode_property(name: bytes, value: bytes) -> bytes:
@@ -52,14 +56,14 @@ def encode_property(name: bytes, value: bytes) -> bytes:
 
 
 def decode_properties(data: bytes) -> dict[bytes, bytes]:
-    """The properties of a handshake's metadata. Names are in lower case, since their case has no meaning."""
-    found: dict[bytes, bytes] = {}
+    """The properties of a handshake's metadata. Names are in lower case, since they are case-insensitive."""
+    properties: dict[bytes, bytes] = {}
     at = 0
     while at < len(data):
         value_at = at + 1 + data[at] + 4
         end = value_at + int.from_bytes(data[value_at - 4 : value_at], "big")
         if not data[at] or end > len(data):
             raise ZmtpError("truncated metadata")
-        found[data[at + 1 : value_at - 4].lower()] = data[value_at:end]
+        properties[data[at + 1 : value_at - 4].lower()] = data[value_at:end]
         at = end
-    return found
+    return properties

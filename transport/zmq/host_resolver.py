@@ -23,32 +23,34 @@ SocketAddress = tuple[socket.AddressFamily, Any]
 
 
 class HostResolver:
-    """The lookups under way."""
+    """Runs DNS lookups in background threads."""
 
     def __init__(self, run: Callable[[Callable[[], None]], object]) -> None:
-        """`run(call)` runs a call where the connections live. Any thread may call it, and it must not raise."""
+        """`run(call)` runs `call` on the thread that owns the connections. Any thread may call it, and it must not
+        raise."""
         self._run = run
-        self._at_once = 0
+        self._pending = 0
 
     def look_up(self, host: str, port: int, found: Callable[[SocketAddress | None], None]) -> bool:
-        """Calls `found` in the end, with None if there is no such host. Returns False if too many lookups are under
-        way, or no thread is free."""
+        """Start a lookup, which eventually calls `found` with the address, or with None if there is no such host.
+        Returns False if too many lookups are pending, or no thread can be started."""
 
         def look_up() -> None:
             address = named(host, port)
             self._run(lambda: answer(address))
 
         def answer(address: SocketAddress | None) -> None:
-            self._at_once -= 1
+            self._pending -= 1
             found(address)
 
-        if self._at_once >= NAMES_AT_ONCE_MAX:
+        if self._pending >= NAMES_AT_ONCE_MAX:
             return False
+
         try:
             threading.Thread(target=look_up, name="kvmesh-name", daemon=True).start()
         except RuntimeError:  # this process has no thread left
             return False
-        self._at_once += 1
+        self._pending += 1
         return True
 
 
@@ -63,18 +65,18 @@ def split_address(address: str) -> tuple[str, int]:
 def numeric(host: str, port: int) -> SocketAddress | None:
     """The address if `host` is an IP address; None if it is a name. Does not block."""
     try:
-        family, _, _, _, where = socket.getaddrinfo(
+        family, _, _, _, address = socket.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
         )[0]
     except (OSError, UnicodeError):
         return None
-    return family, where
+    return family, address
 
 
 def named(host: str, port: int) -> SocketAddress | None:
     """The IPv4 address of a name; None if it has none. Blocks as long as the resolver does."""
     try:
-        family, _, _, _, where = socket.getaddrinfo(host, port, socket.AF_INET, socket.SOCK_STREAM)[0]
+        family, _, _, _, address = socket.getaddrinfo(host, port, socket.AF_INET, socket.SOCK_STREAM)[0]
     except (OSError, UnicodeError):
         return None
-    return family, where
+    return family, address

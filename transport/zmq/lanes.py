@@ -1,7 +1,7 @@
-"""Several threads that receive bulk, each with connections of its own: one thread cannot fill a fast network card.
+"""Lanes: several threads that receive chunk data, each with its own connections, since one cannot saturate a fast NIC.
 
-A read is dealt over the lanes like cards, so its front still lands first. Parts of one chunk stay together, because the
-holder verifies the chunk once for all of them. Runs on the loop.
+The chunks of a read are dealt round-robin over the lanes, so its prefix still arrives first. Parts of one chunk stay
+together, because the holder verifies the chunk once for all of them. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -16,32 +16,36 @@ from kvmesh.transport.zmq.bulk_thread import BulkThread
 from kvmesh.transport.zmq.reads import BulkRead
 
 LANES_MAX: Final = 8
-"""With 16, the threads waited for Python's lock more than they gained."""
+"""With 16 lanes, contention for the GIL cost more than the threads gained."""
 CORES_PER_LANE: Final = 4
-"""The others are for the kernel's share of the network, and for engines."""
+"""One core in this many runs a lane. The others are left to the kernel's network stack, and to engines."""
 LANE_BYTES_MIN: Final = 8 * MIB
-"""A read uses one lane for each of these: for fewer bytes a further lane costs more than it brings."""
+"""A read uses one lane per this many bytes: for fewer, another lane costs more than it gains."""
 
 
 def lane_count() -> int:
-    """The lanes of a node: 1 below 8 cores."""
+    """The number of lanes on this host: 1 below 8 cores."""
     return max(1, min(LANES_MAX, len(os.sched_getaffinity(0)) // CORES_PER_LANE))
 
 
 class Lanes:
-    """The threads, with the interface of one."""
+    """Several bulk threads behind the interface of one `BulkThread`."""
 
     def __init__(self, threads: Sequence[BulkThread]) -> None:
         self._threads = threads
         self._reads = [0] * len(threads)
-        """The reads under way on each lane."""
+        """The number of reads in progress on each lane."""
         self._dealt: dict[BulkRead, list[tuple[int, BulkRead]]] = {}
 
     def start(self, read: BulkRead) -> None:
-        """Start a read. `read.on_ended` is always called in the end."""
-        hands = _deal(read.wants, len(self._threads))
-        first = min(range(len(self._threads)), key=self._reads.__getitem__) if len(hands) == 1 else 0
-        parts = self._dealt[read] = [(first + n, self._part(read, first + n, hand)) for n, hand in enumerate(hands)]
+        """Start a read. `read.on_ended` is always called eventually."""
+        shares = _deal(read.wants, len(self._threads))
+        first_lane = 0
+        if len(shares) == 1:  # take the least busy lane
+            first_lane = min(range(len(self._threads)), key=self._reads.__getitem__)
+
+        parts = [(lane, self._part(read, lane, share)) for lane, share in enumerate(shares, first_lane)]
+        self._dealt[read] = parts
         for lane, part in parts:
             self._reads[lane] += 1
             self._threads[lane].start(part)
@@ -56,11 +60,11 @@ class Lanes:
         for thread in self._threads:
             await thread.stop()
 
-    def _part(self, read: BulkRead, lane: int, hand: Sequence[int]) -> BulkRead:
+    def _part(self, read: BulkRead, lane: int, share: Sequence[int]) -> BulkRead:
         """The part of a read that one lane gets: the wants with these indexes."""
 
         def landed(landings: list[Landing]) -> None:
-            read.on_landed([Landing(hand[one.index], one.outcome, one.checksum) for one in landings])
+            read.on_landed([Landing(share[landing.index], landing.outcome, landing.checksum) for landing in landings])
 
         def ended() -> None:
             self._reads[lane] -= 1
@@ -70,16 +74,18 @@ class Lanes:
                 del self._dealt[read]
                 read.on_ended()
 
-        part = BulkRead(read.address, [read.wants[index] for index in hand], read.ends_s, landed, ended, read.loss)
+        part = BulkRead(read.address, [read.wants[index] for index in share], read.ends_s, landed, ended, read.loss)
         return part
 
 
 def _deal(wants: Sequence[Want], lanes: int) -> list[list[int]]:
     """The indexes of the wants for each lane that is used."""
     lanes = min(lanes, sum(want.into.nbytes for want in wants) // LANE_BYTES_MIN)
-    hands: list[list[int]] = [[] for _ in range(max(1, lanes))]
-    chunks = 0
+    shares: list[list[int]] = [[] for _ in range(max(1, lanes))]
+
+    chunk_number = 0
     for index, want in enumerate(wants):
-        chunks += index > 0 and want.key != wants[index - 1].key
-        hands[chunks % len(hands)].append(index)
-    return [hand for hand in hands if hand]
+        if index > 0 and want.key != wants[index - 1].key:
+            chunk_number += 1
+        shares[chunk_number % len(shares)].append(index)
+    return [share for share in shares if share]

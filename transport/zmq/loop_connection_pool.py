@@ -1,5 +1,8 @@
-"""Connections on which the loop itself receives. They are for small reads and calls, which take less time than waking a
-thread and being woken by it. The rest of the code is the same as for bulk (connection_pool.py)."""
+"""A connection pool that the event loop drives itself.
+
+It serves small reads and calls, which take less time than a round trip to another thread. Everything else is shared
+with the bulk threads (connection_pool.py).
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,8 @@ class LoopConnectionPool(ConnectionPool[R]):
         per_peer_max: int = CONNECTIONS_PER_PEER_MAX,
         reads_max: float | None = None,
     ) -> None:
-        """`receive` handles a bounded part of what has come, and returns whether there may be more. `lose` gets each
-        connection that has ended, and closes it."""
+        """`receive` handles a bounded part of the received data, and returns whether there may be more. `lose` gets
+        each connection that has ended, and closes it."""
         super().__init__(
             HostResolver(self._run_on_loop).look_up, new_zmtp, per_peer_max=per_peer_max, reads_max=reads_max
         )
@@ -43,7 +46,7 @@ class LoopConnectionPool(ConnectionPool[R]):
         self._loop.add_reader(self.fileno(), self._turn)
 
     def arm(self) -> None:
-        """Schedule the next turn. Must be called after each change from outside."""
+        """Schedule the next turn. Must be called after each change made outside a turn."""
         if self._timer is not None and self.due_s < self._timer.when():
             self._timer.cancel()
             self._timer = None
@@ -52,7 +55,8 @@ class LoopConnectionPool(ConnectionPool[R]):
 
     def catch_up(self, address: str) -> None:
         """Catch up after the loop was blocked: close connections that have ended, and those to `address` that the peer
-        will soon give up because it got no heartbeat. Must be called before one is used again, never from `receive`."""
+        is about to drop for lack of heartbeats. Must be called before a connection is reused, and never from
+        `receive`."""
         now = time.monotonic()
         for connection in self._by_address.get(address, ()):
             timeout_s = QUIET_HEARTBEAT_TIMEOUT_S if connection.zmtp.is_quiet else HEARTBEAT_TIMEOUT_S
@@ -75,10 +79,12 @@ class LoopConnectionPool(ConnectionPool[R]):
     def _turn(self) -> None:
         if self.is_closed:
             return
+
         readable = dict.fromkeys((*self._unfinished, *self.handle_events(self.wait(0.0))))
         self._unfinished = [connection for connection in readable if self._receive_from(connection)]
         if self._unfinished:
             self._loop.call_soon(self._turn)
+
         for connection in self.check():
             self._lose(connection)
         self.arm()
@@ -92,7 +98,7 @@ class LoopConnectionPool(ConnectionPool[R]):
             return False
 
     def _run_on_loop(self, call: Callable[[], None]) -> None:
-        """Called by the threads that look up names."""
+        """Schedule `call` on the loop. The resolver's threads call this."""
         with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
             self._loop.call_soon_threadsafe(self._run, call)
 

@@ -4,10 +4,11 @@ A message has up to `frame_bytes` of payload, which is sent from the arena witho
 
 A part of a chunk is sent only after the whole chunk was verified against the checksum of its put. A thread does that,
 and copies the part if it has gaps or is large. Meanwhile the read sends nothing. Adjacent wants of one chunk share the
-loan and the verification. A read has one copied part in memory at a time, and those that its credit lets wait.
+loan and the verification. A read keeps one copied part in memory at a time, plus those that its credit allows to be
+queued.
 
-A holder may have chunks outside of the arena, for example on disk. These are brought there first, some ahead of the one
-that is sent.
+A holder may have chunks outside of the arena, for example on disk. Those are loaded into the arena first, a few ahead
+of the one that is being sent.
 
 Knows neither readers nor credit nor sockets (read_scheduler.py does). Runs on the loop.
 """
@@ -48,9 +49,10 @@ EXTRACT_ON_LOOP_BYTES_MAX: Final = 1 * MIB
 """The loop copies a part up to this size from a verified chunk: waking a thread for each layer takes as long."""
 
 BRING_AHEAD: Final = 3
-"""Chunks that are brought into the arena while the one before them is sent."""
+"""How many chunks are prefetched into the arena while an earlier one is sent."""
 BRING_TRIES_MAX: Final = 200
-"""For one chunk. The source may have no room until earlier ones are sent, or may evict it again meanwhile."""
+"""The most attempts to load one chunk. The source may have no free space until earlier chunks are sent, or may evict
+the chunk again meanwhile."""
 
 
 @dataclass(slots=True)
@@ -59,9 +61,9 @@ class _Chunk:
 
     view: memoryview
     checksum: int
-    """The checksum of its put."""
+    """The checksum that was computed at put."""
     is_valid: bool | None = None
-    """Whether the bytes still match it; None if nobody has checked."""
+    """Whether the bytes still match the checksum; None until they are verified."""
 
 
 @dataclass(slots=True)
@@ -75,7 +77,7 @@ class _Sending:
 
 
 class Packer:
-    """The wants of one read, and how far they are sent."""
+    """Packs one read's wants into messages, and tracks how far they are sent."""
 
     def __init__(
         self,
@@ -99,13 +101,14 @@ class Packer:
         self._threads = threads
         self._counters = counters
         self._on_ready = on_ready
+
         self._index = 0
         self._chunk: _Chunk | None = None
         self._extracting: asyncio.Future[_Sending | None] | None = None
         self._sending: _Sending | None = None
         self._bringing: asyncio.Future[Any] | None = None
         self._tries = 0
-        """How often the source was asked to bring the current want's chunk."""
+        """How often the source was asked to load the current want's chunk."""
 
     @property
     def complete(self) -> bool:
@@ -122,50 +125,58 @@ class Packer:
         ready."""
         items: list[Item] = []
         payload: list[Buffer] = []
-        room = min(credit_bytes, self.frame_bytes + ITEM_COST_BYTES * ITEMS_PER_MESSAGE_MAX)
+        room_bytes = min(credit_bytes, self.frame_bytes + ITEM_COST_BYTES * ITEMS_PER_MESSAGE_MAX)
+
         while self._index < self.count and len(items) < ITEMS_PER_MESSAGE_MAX:
-            item = self._next(room - ITEM_COST_BYTES, payload)
+            item = self._next_item(room_bytes - ITEM_COST_BYTES, payload)
             if item is None:
                 break
             items.append(item)
-            room -= ITEM_COST_BYTES + item.bytes
+            room_bytes -= ITEM_COST_BYTES + item.bytes
             if self._sending is not None:
                 break  # the rest of the chunk comes with another message
         if not items:
             return None
+
         spent = cost(items)
         self._counters.bytes_served += spent - ITEM_COST_BYTES * len(items)
         return [encode(Bulk(MESH_PROTOCOL_VERSION, self._id, items)), *payload], spent
 
-    def _next(self, room_bytes: int, payload: list[Buffer]) -> Item | None:
+    def _next_item(self, room_bytes: int, payload: list[Buffer]) -> Item | None:
         """The next item. Adds its bytes to `payload`. None if it does not fit, or a part is not ready."""
         if self._bringing is not None:
             if not self._bringing.done():
                 return None
             self._bringing = None
+
         key, chunk_bytes, part = self._wanted[self._index]
         if self._extracting is not None:
             if not self._extracting.done():
                 return None
-            extracting, self._extracting = self._extracting, None
+            extracting = self._extracting
+            self._extracting = None
             self._sending = extracting.result()
+
             if self._sending is None:
                 self._counters.corrupt += 1
                 suspect(self._source, key)
+
         if self._sending is None:
             size_bytes = chunk_bytes if part is None else part.bytes
             if min(size_bytes, self.frame_bytes) > room_bytes:
                 return None
-            reason = self._begin(key, chunk_bytes, part)
-            if reason is not None:
+            failure = self._begin(key, chunk_bytes, part)
+            if failure is not None:
                 self._advance(key)
-                return reason
+                return failure
+
         sending = self._sending
         if sending is None:
             return None
         piece = sending.view[sending.offset : sending.offset + self.frame_bytes]
         if len(piece) > room_bytes:
             return None
+
         item = Item(self._index, HELD, mask_checksum(sending.checksum, key, part), sending.offset, len(piece))
         payload.append(piece)
         sending.offset += len(piece)
@@ -175,15 +186,16 @@ class Packer:
         return item
 
     def _advance(self, key: bytes) -> None:
-        """Go to the next want. Forget the chunk if that wants another one."""
+        """Move to the next want. Drop the current chunk unless that want is for the same `key`."""
         self._index += 1
-        self._sending, self._tries = None, 0
+        self._sending = None
+        self._tries = 0
         if self._index == self.count or self._wanted[self._index][0] != key:
             self._chunk = None
 
     def _begin(self, key: bytes, chunk_bytes: int, part: Slice | None) -> Item | None:
-        """Begin with the current want: then it is in `_sending`, or a thread works on it. Otherwise returns an item
-        with the reason."""
+        """Start on the current want. Returns None if it is in `_sending`, or is being loaded or extracted. If it cannot
+        be served, returns an item that says why."""
         chunk = self._chunk
         if chunk is None:
             if self._tries < BRING_TRIES_MAX and self._bring(key):
@@ -193,10 +205,12 @@ class Packer:
                 self._counters.not_held += 1
                 return Item(self._index, NOT_HELD, 0, 0, 0)
             chunk = self._chunk = _Chunk(self._loans.export(loan), loan.checksum)
+
         if len(chunk.view) != chunk_bytes:
             return Item(self._index, WRONG_SIZE, chunk.checksum, 0, 0)
         if chunk.is_valid is False:
             return Item(self._index, CORRUPT_AT_HOLDER, 0, 0, 0)
+
         if part is None:
             self._sending = _Sending(chunk.view, chunk.checksum)
         elif chunk.is_valid and part.bytes <= EXTRACT_ON_LOOP_BYTES_MAX:
@@ -207,11 +221,12 @@ class Packer:
         return None
 
     def _bring(self, key: bytes) -> bool:
-        """Have the source bring the chunk of the current want. Whether to wait for it."""
+        """Ask the source to load the current want's chunk, and to prefetch the next ones. Returns whether to wait."""
         self._tries += 1
         self._bringing = bring(self._source, [key])
         if self._bringing is None:
             return False
+
         ahead = range(self._index + 1, min(self._index + 1 + BRING_AHEAD, self.count))
         bring(self._source, [self._wanted[index][0] for index in ahead])
         self._bringing.add_done_callback(lambda _: self._on_ready())

@@ -1,14 +1,14 @@
 """The holder's end of reads: it decides which read sends next, and when a read ends.
 
-Each read has credit, a lease of time, and a `Packer` that makes its messages (packer.py). One message is a *turn*.
-Readers are nodes, and share this one evenly by bytes, whatever each of them wants, in however many reads and over
-however many connections: each gets `TURN_BYTES`, then the next one. If it takes more, its next turn is shorter. A chunk
-is taken on loan when its first piece is sent, and released when the last one has been sent (loans.py). So the credit
-limits what a reader keeps from eviction, and what waits here for it.
+Each read has credit, a time limit, and a `Packer` that makes its messages (packer.py). Sending one message is a *turn*.
+Each reading node gets an equal share of bytes, whatever it requests, and over however many reads and connections: it
+gets `TURN_BYTES`, then the next node does. If it overdraws, its next share is smaller. A chunk is taken on loan when
+its first piece is sent, and released when the last one has been sent (loans.py). So the credit limits what a reader
+keeps from eviction, and what is queued for it here.
 
-A read ends when everything is sent, when the reader cancels it or is lost, when its time is over, or when it needs
-credit and gets none for too long. This module knows nothing of sockets: `send` takes (connection, message), and raises
-`FullError` if the message must wait and `GoneError` if the connection is lost. Runs on the loop.
+A read ends when everything is sent, when the reader cancels it or is lost, when it expires, or when it needs credit and
+gets none for too long. This module knows nothing of sockets: `send` takes (connection, message), and raises `FullError`
+if the message must wait and `GoneError` if the connection is lost. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -41,14 +41,15 @@ from kvmesh.transport.zmq.router_socket import FullError, GoneError
 from kvmesh.transport.zmq.zmtp import Buffer
 
 FRAMES_PER_WINDOW: Final = 16
-"""A frame is at most 1/16 of the window, so that several are under way at once. Frames of 4 MiB made a single read 3 to
-18 % faster. But the front of a get then waits behind the frames of other gets. Of 32 gets from two holders, 7 in 10
-asked for their front twice, instead of 2 in 10."""
+"""A frame is at most 1/16 of the window, so that several are in flight at once. Frames of 4 MiB made a single read 3 to
+18 % faster, but the first chunks of a get then wait behind the frames of other gets. Of 32 gets from two holders, 7 in
+10 requested their first chunks twice, instead of 2 in 10."""
 FRAMES_PER_WINDOW_ALONE: Final = 4
-"""The same for a read of one chunk: nothing of its read waits behind it, and each frame takes both ends time."""
+"""Frames per window for a read of one chunk: no other chunk of the read waits behind it, and each frame costs both ends
+time."""
 FRAME_S: Final = 0.004
-"""The frames of a fast read grow to what it brings in this time, over all its lanes: each frame takes Python's lock at
-both ends."""
+"""The frames of a fast read grow to the bytes that it transfers in this time, over all its lanes, because each frame
+takes the GIL at both ends."""
 GROWN_FRAME_BYTES_MAX: Final = FRAME_BYTES_MAX - ITEM_COST_BYTES * ITEMS_PER_MESSAGE_MAX
 WANTS_SERVED_MAX: Final = 1 << 20
 """Wants of all the reads that one holder serves: 40 MiB of keys and sizes."""
@@ -57,11 +58,12 @@ WANTS_SERVED_MAX: Final = 1 << 20
 log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = 1 * MIB
-"""Bytes of one reader before the next one."""
+"""The bytes that are sent to one reader before the next one is served."""
 TURNS_AT_ONCE: Final = 16
 """Turns before the loop does other work. A message that is sent without a copy takes about 30 us."""
 PUMP_S: Final = 0.001
-"""The same limit as a time, because a message with parts of chunks takes longer."""
+"""The longest time of sending before the loop does other work. A message with parts of chunks takes longer than a
+zero-copy one."""
 Send = Callable[[bytes, Sequence[Buffer], int, int], None]
 
 
@@ -71,7 +73,7 @@ class _Served:
 
     reader: _Reader
     connection: bytes
-    """Its name."""
+    """The name of the read's connection."""
     id: int
     packer: Packer
     credit_bytes: int
@@ -79,17 +81,17 @@ class _Served:
     """The most credit that it has had."""
     lease_s: float
     ends_s: float
-    """When its time is over."""
+    """When the read expires."""
     active_s: float
-    """When it last could send. Since then it waits for credit."""
+    """When the read last sent a message. It has waited for credit since."""
     began_s: float
     frame_bytes_min: int
     sent_bytes: int = 0
-    """Including the next message, as its credit counts."""
+    """The credit used so far, including that of the message that is about to be sent."""
     unsent: list[Buffer] | None = None
     """A message that the socket did not take."""
     waiting: bool = False
-    """It stands in line for a turn."""
+    """Whether the read is in its reader's `line`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -99,13 +101,13 @@ class _Reader:
     name: bytes
     reads: int = 0
     lanes: set[bytes] = field(default_factory=set)
-    """The connections of these reads, and of those that have ended meanwhile: their bytes may still be under way."""
+    """The connections of its reads, including reads that have ended: their bytes may still be in flight."""
     line: deque[_Served] = field(default_factory=deque)
     """Its reads that can send, in order."""
     turn_bytes: int = TURN_BYTES
     """The bytes that are left of its turn. Negative if it took more."""
     waiting: bool = False
-    """It stands in line for a turn."""
+    """Whether the reader is queued for a turn."""
 
 
 class ReadScheduler:
@@ -126,12 +128,14 @@ class ReadScheduler:
         self._threads = threads
         self._counters = counters
         self._on_drop = on_drop
+
         self._readers: dict[bytes, _Reader] = {}
         self._reads: dict[tuple[bytes, int], _Served] = {}
-        """By the name of their connection, and their number there."""
+        """The reads, by connection name and read id."""
         self._wants = 0
         self._speeds: dict[bytes, float] = {}
-        """Bytes a second of the last read on each connection, with its parts on other lanes."""
+        """The throughput in bytes per second of the latest read on each connection, including its parts on other
+        lanes."""
         self._line: deque[_Reader] = deque()
         self._pumping = False
         self.loans = LoansOut()
@@ -142,17 +146,14 @@ class ReadScheduler:
         return list(self._readers)
 
     def open(self, connection: bytes, message: ReadRequest, payload: bytes, node: bytes = b"") -> str | None:
-        """Serve one more read on a connection from `node`. Without a name of the node, the connection counts as one.
-        Returns the reason if it is refused."""
+        """Start serving a read on a connection from `node`. If `node` is empty, the connection counts as a node of its
+        own. Returns the reason if the read is refused."""
         wanted = WantedList(message, payload)
         reader = self._readers.get(node or connection) or _Reader(node or connection)
-        if (connection, message.id) in self._reads:
-            return "this read is open already"
-        here = sum(one == connection for one, _ in self._reads) if reader.reads >= READS_PER_CONNECTION_MAX else 0
-        if here >= READS_PER_CONNECTION_MAX or len(self._reads) >= READS_SERVED_MAX:
-            return "too many reads at once"
-        if self._wants + wanted.count > WANTS_SERVED_MAX:
-            return "too many chunks asked for at once"
+        refusal = self._refusal(reader, connection, message.id, wanted.count)
+        if refusal is not None:
+            return refusal
+
         frames = FRAMES_PER_WINDOW if wanted.count > 1 else FRAMES_PER_WINDOW_ALONE
         frame_bytes = min(FRAME_BYTES_DEFAULT, message.window_bytes // frames)
         fast_bytes = self._fast_frame_bytes(connection, message.window_bytes)
@@ -164,8 +165,9 @@ class ReadScheduler:
             self.loans,
             self._threads,
             self._counters,
-            lambda: self._wait(read),
+            lambda: self._enqueue(read),
         )
+
         now = self._loop.time()
         read = _Served(
             reader=reader,
@@ -180,13 +182,15 @@ class ReadScheduler:
             began_s=now,
             frame_bytes_min=frame_bytes,
         )
+
         self._readers[reader.name] = reader
         reader.reads += 1
         reader.lanes.add(connection)
         self._reads[connection, read.id] = read
         self._wants += packer.count
+
         if self._pumping:
-            self._wait(read)
+            self._enqueue(read)
         else:  # the reader waits for the first bytes, so it gets one turn now
             self._pump_soon()
             self._turn(read)
@@ -196,16 +200,19 @@ class ReadScheduler:
         """Add credit to a read. Returns False if it has more than any reader may have: then the read is ended."""
         read = self._reads.get((connection, read_id))
         if read is None:
-            return True  # the last pieces are under way, and the reader does not know yet that it needs no credit
+            return True  # the last pieces are in flight, and the reader does not know yet that it needs no credit
+
         read.credit_bytes += credit_bytes
         read.window_bytes = max(read.window_bytes, read.credit_bytes)
+
         elapsed_s = max(self._loop.time() - read.began_s, FRAME_S)
         self._speeds[connection] = len(read.reader.lanes) * read.sent_bytes / elapsed_s
         read.packer.frame_bytes = max(read.frame_bytes_min, self._fast_frame_bytes(connection, read.window_bytes))
+
         if read.credit_bytes > READ_WINDOW_BYTES_MAX:
             self._end(read)
             return False
-        self._wait(read)
+        self._enqueue(read)
         return True
 
     def end(self, connection: bytes, read_id: int) -> bool:
@@ -220,11 +227,11 @@ class ReadScheduler:
         self._speeds.pop(connection, None)
         for reader in self._readers.values():
             reader.lanes.discard(connection)
-        for read in [read for (one, _), read in self._reads.items() if one == connection]:
+        for read in [read for (name, _), read in self._reads.items() if name == connection]:
             self._end(read)
 
     def sweep(self, idle_s: float = SERVED_READ_IDLE_S) -> None:
-        """End the reads whose time is over, or that have waited for credit for `idle_s`. Retry those whose socket was
+        """End the reads that have expired, or that have waited for credit for `idle_s`. Retry those whose socket was
         full."""
         now = self._loop.time()
         for read in list(self._reads.values()):
@@ -234,16 +241,32 @@ class ReadScheduler:
                 self._counters.refused += 1
                 self._drop(read, f"no credit for {idle_s:g} s")
             elif read.unsent is not None:
-                self._wait(read)
+                self._enqueue(read)
 
     def close(self) -> None:
         """End every read."""
         for read in list(self._reads.values()):
             self._end(read)
 
+    def _refusal(self, reader: _Reader, connection: bytes, read_id: int, want_count: int) -> str | None:
+        """Why a new read must be refused; None if it can be served."""
+        if (connection, read_id) in self._reads:
+            return "this read is open already"
+
+        is_connection_full = (
+            reader.reads >= READS_PER_CONNECTION_MAX  # checked first, because counting is slower
+            and sum(name == connection for name, _ in self._reads) >= READS_PER_CONNECTION_MAX
+        )
+        if is_connection_full or len(self._reads) >= READS_SERVED_MAX:
+            return "too many reads at once"
+        if self._wants + want_count > WANTS_SERVED_MAX:
+            return "too many chunks asked for at once"
+        return None
+
     def _fast_frame_bytes(self, connection: bytes, window_bytes: int) -> int:
-        """What a connection brings one of its reads in `FRAME_S`; 0 if that is less than an ordinary frame."""
-        reads = max(1, sum(one == connection for one, _ in self._reads))
+        """The bytes that a connection delivers to one of its reads in `FRAME_S`; 0 if that is less than an ordinary
+        frame."""
+        reads = max(1, sum(name == connection for name, _ in self._reads))
         size_bytes = int(self._speeds.get(connection, 0.0) * FRAME_S / reads)
         size_bytes = min(size_bytes, window_bytes // FRAMES_PER_WINDOW_ALONE, GROWN_FRAME_BYTES_MAX)
         return size_bytes if size_bytes >= MIB else 0
@@ -262,12 +285,12 @@ class ReadScheduler:
         self._counters.expired += 1
         self._drop(read, f"its {read.lease_s:g} s are over")
 
-    def _drop(self, read: _Served, why: str) -> None:
+    def _drop(self, read: _Served, reason: str) -> None:
         self._end(read)
-        self._on_drop(read.connection, read.id, why)
+        self._on_drop(read.connection, read.id, reason)
 
     # --- turns -------------------------------------------------------------------------------------------------------
-    def _wait(self, read: _Served) -> None:
+    def _enqueue(self, read: _Served) -> None:
         reader = read.reader
         if not read.waiting:
             read.waiting = True
@@ -292,6 +315,7 @@ class ReadScheduler:
             read.waiting = False
             if self._reads.get((read.connection, read.id)) is read:
                 self._turn(read)
+
         self._pumping = False
         if self._line:
             self._pump_soon()
@@ -316,6 +340,7 @@ class ReadScheduler:
         if now >= read.ends_s:
             self._expire(read)
             return
+
         message = read.unsent
         if message is None:
             try:
@@ -326,17 +351,19 @@ class ReadScheduler:
                 return
             if packed is None:
                 return  # it waits for credit, or for a part
+
             message, cost_bytes = packed
             read.credit_bytes -= cost_bytes
             read.sent_bytes += cost_bytes
             read.reader.turn_bytes -= cost_bytes
+
         if not self._deliver(read, message):
             return
         read.active_s = now
         if read.packer.complete:
             self._end(read)
         else:
-            self._wait(read)
+            self._enqueue(read)
 
     def _deliver(self, read: _Served, message: list[Buffer]) -> bool:
         """Send a message. Returns whether the socket took it."""

@@ -1,11 +1,11 @@
-"""The reads that this node makes: it receives bytes from the connections straight into the buffers.
+"""The reader's end of reads: receives chunk data from the connections straight into the destination buffers.
 
 A message on a bulk connection is a header, and the bytes that it announces. This module decodes the header. The read's
 `Assembly` receives the bytes, straight into their buffers. Bytes of a read that has ended are received into a scratch
 buffer. Each connection gets a bounded share of a turn, so no peer blocks the others.
 
 If a connection is lost or malformed, its reads end. A message that does not fit its read ends that read. Runs on the
-bulk thread, or on the loop for small reads. Callbacks of the loop go through `notify`.
+bulk thread, or on the loop for small reads. Callbacks to the loop go through `notify`.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ from kvmesh.transport.zmq.zmtp import FirstFrame, NextFrame, ZmtpError
 log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = FRAME_BYTES_DEFAULT + 64 * KIB
-"""Bytes that one connection may bring before the next one: a large frame and its header, which take about a
-millisecond. A connection that is alone may finish its frame."""
+"""The bytes that are received from one connection before the next is served: a large frame and its header, which take
+about a millisecond. The only busy connection may finish its frame."""
 WAIT_MS: Final = 100
-"""The longest wait for the bytes of a frame, if no other connection has a read. Commands end it."""
+"""The longest wait for the bytes of a frame, if no other connection has a read. A command interrupts it."""
 WAIT_MS_UNREPORTED: Final = 4
-"""The same while chunks have landed that the loop does not know of."""
+"""The longest such wait while there are landed chunks that have not been reported to the loop."""
 FRAME_COST_BYTES: Final = KIB
 """Each frame also uses this much of the turn: even an empty one takes some microseconds."""
 SCRATCH_BYTES: Final = 64 * KIB
@@ -66,8 +66,8 @@ REPORT_S_MAX: Final = 0.02
 REPORT_SHARE: Final = 1 / 8
 """Landed chunks are reported to the loop in groups. The wait between two reports is this share of the time that the
 read has taken, within `REPORT_S_MIN` and `REPORT_S_MAX`. Each report wakes the loop and the client behind it, and takes
-processor time from the bytes that are still to come. Two reports do not wait: the end of a read, and what lands just
-before its caller will end it. After that it would be lost."""
+CPU time from the rest of the transfer. Two kinds of report are not delayed: the end of a read, and chunks that land
+just before the caller's deadline, after which they would be lost."""
 REPORT_SLOWER_MAX: Final = 4
 """If several reads share a connection, the wait is multiplied by their number, up to this factor. Each read gets only a
 part of the bytes in that time, and a report of one chunk costs nearly as much as a report of ten. With 32 gets, reports
@@ -76,12 +76,12 @@ GRANT_S_MAX: Final = 5.0
 """A reader grants credit at least this often. A holder ends reads without grants, and half a window takes long on a
 slow path."""
 Notify = Callable[[Iterable[Callable[[], None]]], None]
-"""Makes the loop call these, soon and in this order."""
+"""Schedules these callbacks on the loop, in order."""
 
 
 @dataclass(slots=True, eq=False)
 class BulkRead:
-    """One read. The loop calls both functions."""
+    """A read as the caller requests it. Both callbacks run on the loop."""
 
     address: str
     wants: Sequence[Want]
@@ -89,35 +89,35 @@ class BulkRead:
     """When the holder gives the read up, by the monotonic clock. The caller cancels it `READ_GRACE_S` before that."""
     on_landed: Callable[[list[Landing]], None]
     on_ended: Callable[[], None]
-    """No buffer of the read is written any more. Called exactly once."""
+    """Called exactly once, when no buffer of the read can be written any more."""
     loss: threading.Lock = field(default_factory=threading.Lock)
-    """Taken when its peer is lost. The parts of a read that is dealt over several threads share it, so that one lost
-    peer counts once."""
+    """Acquired when the peer is lost. The parts of a read that is split over several lanes share this lock, so that one
+    lost peer counts once."""
 
 
 @dataclass(slots=True, eq=False)
 class ActiveRead:
-    """One read under way."""
+    """The state of a read in progress."""
 
     read: BulkRead
     id: int
     connection: PeerConnection[ActiveRead]
     assembly: Assembly
     window_bytes: int
-    """Bytes that the holder may have under way."""
+    """The bytes that the holder may have in flight."""
     credit_bytes: int
-    """The part of them that it has not used yet."""
+    """The part of the window that the holder has not used yet."""
     began_s: float
     granted_s: float
     used_bytes: int = 0
-    """The credit that it has used in all."""
+    """The total credit that the holder has used."""
 
 
 class ReadReceiver:
-    """All reads under way."""
+    """Receives all reads in progress on one connection pool."""
 
     def __init__(self, pool: ConnectionPool[ActiveRead], counters: Counters, notify: Notify, commands: Sized) -> None:
-        """It stops receiving while there are `commands`."""
+        """`receive` returns early while `commands` is not empty, so that they do not wait."""
         self._pool = pool
         self._counters = counters
         self._notify = notify
@@ -125,8 +125,8 @@ class ReadReceiver:
         self._active: dict[BulkRead, ActiveRead] = {}
         self._ids = itertools.count(1)
         self._scratch = memoryview(bytearray(SCRATCH_BYTES))
-        self._busy = 0
-        """The connections with reads."""
+        self._busy_connections = 0
+        """The number of connections that have reads."""
         self._unreported: dict[BulkRead, list[Landing]] = {}
         self._reported_s = 0.0
         self.report_at_s = math.inf
@@ -134,25 +134,29 @@ class ReadReceiver:
 
     @property
     def count(self) -> int:
-        """The number of reads under way."""
+        """The number of reads in progress."""
         return len(self._active)
 
     # --- reads -----------------------------------------------------------------------------------------------------
     def start(self, read: BulkRead) -> None:
-        """Send the request to the peer. `read.on_ended` is always called in the end."""
+        """Send the request to the peer. `read.on_ended` is always called eventually."""
         try:
             connection = self._pool.connection_for(read.address)
         except UnreachableError:
-            self._counters.peers_lost += read.loss.acquire(blocking=False)
+            self._count_lost_peer(read)
             self._notify([read.on_ended])
             return
-        id_, now = next(self._ids), time.monotonic()
+
+        read_id = next(self._ids)
+        now = time.monotonic()
         window_bytes = max(READ_WINDOW_BYTES, connection.window_bytes // (1 + len(connection.reads)))
-        active = ActiveRead(read, id_, connection, Assembly(read.wants), window_bytes, window_bytes, now, now)
-        self._busy += not connection.reads
-        self._active[read] = connection.reads[id_] = active
+        active = ActiveRead(read, read_id, connection, Assembly(read.wants), window_bytes, window_bytes, now, now)
+        if not connection.reads:
+            self._busy_connections += 1
+        self._active[read] = connection.reads[read_id] = active
+
         lease_s = max(read.ends_s - now, READ_GRACE_S)  # if the read begins too late, it is cancelled soon
-        if connection.zmtp.send(*encode_read(id_, window_bytes, lease_s, read.wants)):
+        if connection.zmtp.send(*encode_read(read_id, window_bytes, lease_s, read.wants)):
             self._pool.flush(connection)
         else:
             self._counters.refused += 1
@@ -163,12 +167,15 @@ class ReadReceiver:
         active = self._active.pop(read, None)
         if active is None:
             return
+
         connection = active.connection
         del connection.reads[active.id]
-        self._busy -= not connection.reads
+        if not connection.reads:
+            self._busy_connections -= 1
         self._pool.read_ended(connection)
         if connection.receiving is active:
             connection.receiving = None
+
         if cancel:
             self._send(connection, Cancel(MESH_PROTOCOL_VERSION, active.id))
             self._pool.flush(connection)
@@ -178,7 +185,8 @@ class ReadReceiver:
         """Report what has landed, with one call for each read, and then call `then`."""
         landed = [functools.partial(read.on_landed, landings) for read, landings in self._unreported.items()]
         self._unreported.clear()
-        self._reported_s, self.report_at_s = time.monotonic(), math.inf
+        self._reported_s = time.monotonic()
+        self.report_at_s = math.inf
         if landed or then:
             self._notify([*landed, *then])
 
@@ -191,26 +199,32 @@ class ReadReceiver:
         """The connection has ended: end its reads."""
         if connection.closed:
             return
-        self._counters.peers_lost += sum(
-            active.read.loss.acquire(blocking=False) for active in connection.reads.values()
-        )
+
+        for active in connection.reads.values():
+            self._count_lost_peer(active.read)
         self._pool.close(connection)
         for active in list(connection.reads.values()):
             self.end(active.read)
 
+    def _count_lost_peer(self, read: BulkRead) -> None:
+        if read.loss.acquire(blocking=False):  # once, however many lanes the read uses
+            self._counters.peers_lost += 1
+
     def _send(self, connection: PeerConnection[ActiveRead], message: Message, *payload: bytes) -> None:
         if not connection.zmtp.send(encode(message), *payload):
-            self._pool.mark_lost(connection)  # the peer has not read for long
+            self._pool.mark_lost(connection)  # the send queue is full: the peer has stopped reading
 
-    # --- what comes ------------------------------------------------------------------------------------------------
+    # --- receiving -------------------------------------------------------------------------------------------------
     def receive(self, connection: PeerConnection[ActiveRead]) -> bool:
         """Receive what has arrived on a connection, up to its share of the turn. Returns whether there may be more. The
-        caller must then call again, because bytes that have left the socket cause no event."""
+        caller must then call again, because epoll does not report bytes that are already buffered here."""
         if connection.closed:
             return False
+
         zmtp = connection.zmtp
         zmtp.received_s = time.monotonic()
         share = TURN_BYTES
+
         try:
             while share > 0 and not self._commands:
                 if zmtp.left:
@@ -226,6 +240,7 @@ class ReadReceiver:
                         continue
                     count = connection.receive(zmtp.room())
                     zmtp.received(count)
+
                 if not count:
                     self._pool.flush(connection)
                     return False
@@ -247,27 +262,33 @@ class ReadReceiver:
 
     def _is_alone(self, connection: PeerConnection[ActiveRead]) -> bool:
         """Whether the bulk thread has no other connection to read from. The loop always has other work."""
-        return self._busy == 1 and connection.wake_fd >= 0
+        return self._busy_connections == 1 and connection.wake_fd >= 0
 
-    def _fill(self, connection: PeerConnection[ActiveRead], most: int) -> int:
-        """Receive up to `most` bytes of a part, or all of it if no other connection waits. Returns their number."""
-        zmtp, active = connection.zmtp, connection.receiving
-        staged = zmtp.take(most)
+    def _fill(self, connection: PeerConnection[ActiveRead], bytes_max: int) -> int:
+        """Receive up to `bytes_max` bytes of a part, or all of it if no other connection waits. Returns their
+        number."""
+        zmtp = connection.zmtp
+        active = connection.receiving
+        staged = zmtp.take(bytes_max)
+
         if active is None:
             if staged:
                 return len(staged)
-            count = connection.receive(self._scratch[: min(most, zmtp.left)])
+            count = connection.receive(self._scratch[: min(bytes_max, zmtp.left)])
             zmtp.passed(count)
             return count
+
         if staged:
-            count, landings = len(staged), active.assembly.take(staged)
+            count = len(staged)
+            landings = active.assembly.take(staged)
         else:
-            if self._is_alone(connection):  # nothing else needs this thread, so it may wait where it holds no lock
+            if self._is_alone(connection):  # nothing else needs this thread, so it may block, without the GIL
                 connection.wait_ms = WAIT_MS_UNREPORTED if self._unreported else WAIT_MS
-                most = zmtp.left
-            count, landings = active.assembly.receive(connection.fill, min(most, zmtp.left))
+                bytes_max = zmtp.left
+            count, landings = active.assembly.receive(connection.fill, min(bytes_max, zmtp.left))
             connection.wait_ms = 0
             zmtp.passed(count)
+
         if landings:
             self._report_corrupt(active, landings)
             self._landed(active, landings)
@@ -281,6 +302,7 @@ class ReadReceiver:
                 if event.size_bytes > expected or (event.size_bytes < expected and not event.more):
                     self._malformed(active, "the payload size does not match its items")
             return
+
         connection.receiving = None
         try:
             message = decode_at_reader(event.data)
@@ -291,6 +313,7 @@ class ReadReceiver:
         except FrameError:
             self._counters.malformed += 1
             return
+
         active = connection.reads.get(message.id)
         if active is None:
             return  # late: the read has ended
@@ -309,32 +332,36 @@ class ReadReceiver:
         except FrameError as error:
             self._malformed(active, str(error))
             return
+
         connection = active.connection
         connection.receiving = active if more else None
         spent = cost(message.items)
         active.used_bytes += spent
         active.credit_bytes -= spent
+
         now = time.monotonic()
         if 2 * active.credit_bytes <= active.window_bytes or now - active.granted_s >= GRANT_S_MAX:
             self._grant(active, now)
+
         if landings:
             self._landed(active, landings)
 
     def _grant(self, active: ActiveRead, now: float) -> None:
         """Give the holder more credit. Each grant wakes the holder, so a read that has proved fast gets much credit at
-        once. A slow read gets little: if it is cancelled, the bytes under way were sent for nothing."""
-        second_bytes = active.used_bytes / max(now - active.began_s, 1e-3)
+        once. A slow read gets little: if it is cancelled, the bytes in flight are wasted."""
+        bytes_per_s = active.used_bytes / max(now - active.began_s, 1e-3)
         active.granted_s = now
-        fast_bytes = min(active.used_bytes, int(second_bytes), READ_WINDOW_BYTES_MAX)
+        fast_bytes = min(active.used_bytes, int(bytes_per_s), READ_WINDOW_BYTES_MAX)
         active.window_bytes = max(active.window_bytes, fast_bytes)
         active.connection.window_bytes = fast_bytes
+
         credit_bytes = active.window_bytes - active.credit_bytes
         self._send(active.connection, CreditGrant(MESH_PROTOCOL_VERSION, active.id, credit_bytes))
         active.credit_bytes = active.window_bytes
 
-    def _malformed(self, active: ActiveRead, why: str) -> None:
+    def _malformed(self, active: ActiveRead, reason: str) -> None:
         self._counters.malformed += 1
-        log.warning("%s sent a malformed response to a read: %s", active.connection.address, why)
+        log.warning("%s sent a malformed response to a read: %s", active.connection.address, reason)
         self.end(active.read, cancel=True)
 
     def _report_corrupt(self, active: ActiveRead, landings: list[Landing]) -> None:
@@ -355,10 +382,12 @@ class ReadReceiver:
                     counters.not_held += 1
                 case Outcome.CORRUPT:
                     counters.corrupt += 1
+
         self._unreported.setdefault(active.read, []).extend(landings)
         if active.assembly.complete:
             self.end(active.read)  # which reports it at once
             return
+
         now = time.monotonic()
         wait_s = min(REPORT_S_MAX, max(REPORT_S_MIN, (now - active.began_s) * REPORT_SHARE))
         wait_s *= min(REPORT_SLOWER_MAX, len(active.connection.reads))

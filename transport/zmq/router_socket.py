@@ -1,11 +1,11 @@
 """The node's mesh port: it accepts connections, and speaks as a ROUTER with the DEALERs at their other ends.
 
-These are plain sockets that speak ZMTP (zmtp.py), not a socket of libzmq. So one system call sends much of the arena
-(sender.py). A lost peer is known by name and at once, and one that breaks the protocol can be disconnected. Before its
-handshake, a peer can make us hold only a few KiB and one message.
+The port uses plain sockets that speak ZMTP (zmtp.py), not a libzmq socket. So one system call can send a large part of
+the arena (sender.py), a lost peer is identified at once, and a peer that violates the protocol can be disconnected.
+Before its handshake, a peer can make us hold only a few KiB and one message.
 
-A received message is a header and at most one payload. Its sender is its connection, so no peer can act on another's
-requests. Runs on the loop, and never blocks.
+A received message is a header and at most one payload. Its connection identifies its sender, so no peer can act on
+another's requests. Runs on the loop, and never blocks.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 CONNECTIONS_SERVED_MAX: Final = 16_384
 """Connections to one mesh port. Each costs a descriptor and some KiB. Further ones are closed."""
 COMMAND_BYTES_MAX: Final = 16 * KIB
-"""Limit for the greeting, handshake and PONG bytes that wait to be sent on one accepted connection. A peer that asks
-but never reads cannot make us keep more."""
+"""Limit for the greeting, handshake and PONG bytes that wait to be sent on one accepted connection. A peer that sends
+PINGs but never reads cannot make us buffer more."""
 SEND_QUEUE_BUFFERS: Final = 4096
-"""Buffers that wait to be sent on one accepted connection. Most messages have two. Further answers are dropped, and
-bulk waits for the reader's next credit."""
+"""Buffers that wait to be sent on one accepted connection. Most messages have two. Further responses are dropped, and
+chunk data waits for the reader's next credit."""
 
 
 log = logging.getLogger(__name__)
@@ -57,14 +57,14 @@ BACKLOG: Final = 512
 REFUSAL_LOG_INTERVAL_S: Final = 60.0
 """The time between two log lines about refused connections of one host."""
 REFUSAL_HOSTS_MAX: Final = 256
-"""Hosts that are logged within that time."""
+"""The most hosts whose refusals are logged within `REFUSAL_LOG_INTERVAL_S`."""
 REFUSALS_PER_S_MAX: Final = 20
 """Refused connections per host and second. Further new connections of that host in the same second are closed without a
 handshake. A handshake takes the loop about 0.5 ms, and members would have to wait for it."""
 
 
 class FullError(Exception):
-    """Too much waits for this peer: try again later."""
+    """The send queue for this peer is full: try again later."""
 
 
 class GoneError(Exception):
@@ -72,11 +72,11 @@ class GoneError(Exception):
 
 
 class _Command(bytes):
-    """Commands of ZMTP after the handshake. They are counted apart from other buffers that wait."""
+    """ZMTP commands after the handshake. They are counted separately from other queued buffers."""
 
 
 class _Client:
-    """One connection."""
+    """One accepted connection."""
 
     __slots__ = ("address", "closed", "connection", "has_buffered", "mechanism", "name", "outbox", "sender", "socket")
 
@@ -97,7 +97,8 @@ class _Client:
         self.connection = MessageConnection(mechanism)
         self.closed = False
         self.has_buffered = False
-        """Whether bytes that have left the socket are handled in the next turn. They cause no event."""
+        """Whether buffered bytes are scheduled for the next turn of the loop. The socket does not report them as
+        readable."""
 
 
 class RouterSocket:
@@ -112,17 +113,19 @@ class RouterSocket:
         keys: ClusterKeys | None = None,
         lanes: int = 1,
     ) -> None:
-        """`on_message(peer, parts)`; `on_gone(peer)`, once for each peer. With `keys`, a peer must have one of them.
-        `lanes`: threads that send. Each connection belongs to one of them."""
+        """`on_message(peer, parts)` gets each message, and `on_gone(peer)` is called once for each peer. With `keys`, a
+        peer must have one of them. `lanes`: the number of sender threads; each connection belongs to one."""
         self._keys = keys
         if keys is not None:  # without a key, PyNaCl is not needed
             from kvmesh.transport.zmq.secure import CurveServer
 
             self._curve = CurveServer
-        self._logged: dict[str, float] = {}
+
+        self._refusal_logged_s: dict[str, float] = {}
         self._refusals: Counter[str] = Counter()
-        """By host, within the second `_refusals_s`."""
+        """Refused connections by host, within the second `_refusals_s`."""
         self._refusals_s = 0
+
         self._loop = asyncio.get_running_loop()
         self._on_message = on_message
         self._on_gone = on_gone
@@ -145,7 +148,7 @@ class RouterSocket:
         peer.sender.send(peer.outbox, message(*parts, cipher=peer.connection.frame_cipher), flow, had_bytes)
 
     def drop(self, name: bytes, flow: int) -> None:
-        """Drop the messages of this flow that are not begun."""
+        """Drop the queued messages of this flow whose sending has not begun."""
         peer = self._peers.get(name)
         if peer is not None:
             peer.sender.drop(peer.outbox, flow)
@@ -160,29 +163,36 @@ class RouterSocket:
             await sender.stop()
 
     # --- connections -------------------------------------------------------------------------------------------------
-    def _floods(self, host: str, refused: int = 0) -> bool:
-        """Count `refused` connections of `host`. Returns whether too many were refused in this second."""
+    def _current_refusals(self) -> Counter[str]:
+        """The connections that were refused in this second, by host."""
         second = int(time.monotonic())
         if second != self._refusals_s:
             self._refusals_s = second
             self._refusals.clear()
-        if refused:
-            self._refusals[host] += refused
-        return self._refusals[host] >= REFUSALS_PER_S_MAX
+        return self._refusals
+
+    def _count_refusal(self, host: str) -> None:
+        self._current_refusals()[host] += 1
+
+    def _is_flooding(self, host: str) -> bool:
+        return self._current_refusals()[host] >= REFUSALS_PER_S_MAX
 
     def _welcome(self, accepted: socket.socket, address: tuple[Any, ...]) -> None:
-        if len(self._peers) >= CONNECTIONS_SERVED_MAX or self._floods(str(address[0])):
+        if len(self._peers) >= CONNECTIONS_SERVED_MAX or self._is_flooding(str(address[0])):
             self._counters.refused += 1
             accepted.close()
             return
+
         try:
             for level, option, value in OPTIONS:
                 accepted.setsockopt(level, option, value)
         except OSError:  # the peer has gone already
             accepted.close()
             return
+
         mechanism = Null(b"ROUTER", b"DEALER") if self._keys is None else self._curve(self._keys)
-        peer = _Client(next(self._names).to_bytes(8, "big"), accepted, address, mechanism, next(self._next_sender))
+        name = next(self._names).to_bytes(8, "big")
+        peer = _Client(name, accepted, address, mechanism, next(self._next_sender))
         self._peers[peer.name] = peer
         peer.connection.open(time.monotonic())
         self._loop.add_reader(accepted, self._receive, peer)
@@ -200,23 +210,29 @@ class RouterSocket:
     def _tick(self) -> None:
         self._ticker = self._loop.call_later(TICK_S, self._tick)
         now = time.monotonic()
-        accepted = {identity.server.public for identity in self._keys.identities()} if self._keys is not None else ()
+        accepted_keys: set[bytes] = set()
+        if self._keys is not None:
+            accepted_keys = {identity.server.public for identity in self._keys.identities()}
+
         for peer in list(self._peers.values()):
             identity = peer.mechanism.identity
-            if identity is not None and identity.server.public not in accepted:
+            if identity is not None and identity.server.public not in accepted_keys:
                 self._lose(peer)  # its key was removed from the ring
             elif now >= peer.connection.due_s:
                 try:
                     peer.connection.tick(now)
                     self._flush(peer)
                 except ZmtpError:
-                    self._counters.late_handshakes += not peer.connection.ready
+                    if not peer.connection.ready:
+                        self._counters.late_handshakes += 1
                     self._lose(peer)
 
     def node_of(self, name: bytes) -> bytes:
         """The node that a connection comes from: its name, or else its host."""
         peer = self._peers.get(name)
-        return b"" if peer is None else peer.mechanism.peer_node or str(peer.address[0]).encode()
+        if peer is None:
+            return b""
+        return peer.mechanism.peer_node or str(peer.address[0]).encode()
 
     def is_read_only(self, name: bytes) -> bool:
         """Whether a peer has a read-only key."""
@@ -224,16 +240,18 @@ class RouterSocket:
         return peer is None or peer.mechanism.is_read_only
 
     def is_for_calls(self, name: bytes) -> bool:
-        """Whether the loop encrypts what is sent to a peer. That is too slow for chunks."""
+        """Whether the connection is only for calls: the loop encrypts each of its frames, which is too slow for
+        chunks."""
         peer = self._peers.get(name)
         return peer is None or peer.connection.frame_cipher is not None
 
-    # --- what comes --------------------------------------------------------------------------------------------------
+    # --- receiving ---------------------------------------------------------------------------------------------------
     def _receive(self, peer: _Client) -> None:
         if not peer.has_buffered:
             self._catch(peer, self._receive_some)
 
     def _catch(self, peer: _Client, act: Callable[[_Client], None]) -> None:
+        """Run `act`. If the peer is refused, violates the protocol or has disconnected, close its connection."""
         try:
             act(peer)
         except BlockingIOError:
@@ -241,13 +259,14 @@ class RouterSocket:
         except RefusedError as error:
             setattr(self._counters, error.counter, getattr(self._counters, error.counter) + 1)
             self._refuse(peer, error)
-            self._floods(str(peer.address[0]), 1)
+            self._count_refusal(str(peer.address[0]))
             self._lose(peer)
         except ZmtpError as error:
             self._counters.malformed += 1
             # A port scan causes many of these: they are counted, but only logged for debugging.
             log.debug("closed a mesh port connection from %s: %s", peer.address, error)
-            self._floods(str(peer.address[0]), not peer.connection.ready)
+            if not peer.connection.ready:
+                self._count_refusal(str(peer.address[0]))
             self._lose(peer)
         except OSError:
             self._lose(peer)
@@ -257,21 +276,31 @@ class RouterSocket:
         command = b"\x05ERROR" + bytes((len(error.reason),)) + error.reason
         with contextlib.suppress(OSError):
             peer.socket.send(frame_header(COMMAND, len(command)) + command)
-        host, now = str(peer.address[0]), time.monotonic()
-        if now - self._logged.get(host, -math.inf) >= REFUSAL_LOG_INTERVAL_S:
-            self._logged = {one: at for one, at in self._logged.items() if now - at < REFUSAL_LOG_INTERVAL_S}
-            if len(self._logged) < REFUSAL_HOSTS_MAX:
-                self._logged[host] = now
-                log.warning("a connection to the mesh port from %s is refused: %s", host, error)
+
+        host = str(peer.address[0])
+        now = time.monotonic()
+        if now - self._refusal_logged_s.get(host, -math.inf) < REFUSAL_LOG_INTERVAL_S:
+            return
+
+        self._refusal_logged_s = {
+            other: logged_s
+            for other, logged_s in self._refusal_logged_s.items()
+            if now - logged_s < REFUSAL_LOG_INTERVAL_S
+        }
+        if len(self._refusal_logged_s) < REFUSAL_HOSTS_MAX:
+            self._refusal_logged_s[host] = now
+            log.warning("a connection to the mesh port from %s is refused: %s", host, error)
 
     def _receive_some(self, peer: _Client) -> None:
         """Receive with one system call."""
         connection = peer.connection
-        into, cipher = connection.room(), connection.record_cipher
+        into = connection.room()
+        cipher = connection.record_cipher
         count = peer.socket.recv_into(into) if cipher is None else cipher.receive(peer.socket, into)
         if not count:
             self._lose(peer)
             return
+
         connection.received_s = time.monotonic()
         connection.received(count)
         self._take(peer)
@@ -291,6 +320,7 @@ class RouterSocket:
                 connection.received(connection.record_cipher.receive(peer.socket, connection.room()))
             else:
                 return
+
         peer.has_buffered = True
         self._loop.call_soon(self._continue, peer)
 
@@ -300,19 +330,22 @@ class RouterSocket:
             self._catch(peer, self._take)
 
     def _flush(self, peer: _Client) -> None:
-        """Send what ZMTP itself must send."""
+        """Send ZMTP's own traffic: the greeting, the handshake and heartbeats."""
         if not peer.connection.outgoing or peer.closed:
             return
+
         plain, encrypted = peer.connection.take_outgoing()
         # Under the lock, because the thread takes messages from the other end.
         with peer.outbox.lock:
             first = peer.outbox.queue.first  # chunks wait elsewhere, and may be many on a slow path
-            waiting = sum(len(one) for one, *_ in first if isinstance(one, (_Command, Plaintext)))
+            waiting = sum(len(buffer) for buffer, *_ in first if isinstance(buffer, (_Command, Plaintext)))
             is_full = len(first) >= SEND_QUEUE_BUFFERS
         if waiting + len(plain) + len(encrypted) > COMMAND_BYTES_MAX or is_full:
             raise ZmtpError("the peer does not read its responses")
+
         if plain:
-            peer.sender.send(peer.outbox, [_Command(plain) if self._keys is None else Plaintext(plain)])
+            buffer = _Command(plain) if self._keys is None else Plaintext(plain)
+            peer.sender.send(peer.outbox, [buffer])
         peer.outbox.record_cipher = peer.connection.record_cipher
         if encrypted:
             peer.sender.send(peer.outbox, [_Command(encrypted)])
@@ -324,25 +357,28 @@ def listen(host: str, port: int) -> tuple[socket.socket, str]:
     address = _address(host)
     if not 0 <= port < 1 << 16:
         raise SettingsError(f"cannot listen on port {port}: use one from 1 to 65535, or 0 for any free one")
+
     is_v6 = address.version == 6
+    family = socket.AF_INET6 if is_v6 else socket.AF_INET
     try:
         listening = socket.create_server(
             (str(address), port),
-            family=socket.AF_INET6 if is_v6 else socket.AF_INET,
+            family=family,
             backlog=BACKLOG,
             dualstack_ipv6=is_v6 and address.is_unspecified,
         )
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            what = f"--mesh-port: port {port} on {host} is in use; choose another, or 0 for any free port"
+            problem = f"--mesh-port: port {port} on {host} is in use; choose another, or 0 for any free port"
         elif error.errno == errno.EADDRNOTAVAIL:
-            what = f"--bind {host}: this host does not have that address"
+            problem = f"--bind {host}: this host does not have that address"
         else:
-            what = f"cannot listen on port {port} of {host}: {error.strerror}"
-        raise SettingsError(what) from None
+            problem = f"cannot listen on port {port} of {host}: {error.strerror}"
+        raise SettingsError(problem) from None
+
     listening.setblocking(False)
-    printed = f"[{address}]" if is_v6 else str(address)
-    return listening, f"{printed}:{listening.getsockname()[1]}"
+    printed_host = f"[{address}]" if is_v6 else str(address)
+    return listening, f"{printed_host}:{listening.getsockname()[1]}"
 
 
 def check_loopback(host: str) -> None:

@@ -7,12 +7,12 @@
                                                    ◀──────────────  READY     box of metadata (S' → C')
 
 S and C are the long-term keys (access.py). S' and C' are new for each connection and forgotten with it, so recorded
-traffic cannot be decrypted later. A server has several long-term keys while a cluster changes its key. HELLO shows
+traffic cannot be decrypted later. A server has several long-term keys while a cluster rotates its key. HELLO shows
 which one the client means.
 
-Our own readers of chunks name in the metadata how bulk is sent: `sealed` in encrypted records (ciphers.py) or `clear`.
-Both ends must have the same setting. Clients that do not name it, such as callers and libzmq, continue with CURVE's own
-messages.
+A kvmesh node that reads chunks states in its metadata how they are to be sent: `sealed` (in encrypted records, see
+ciphers.py) or `clear`. Both ends must have the same setting. Clients that state nothing, such as callers and libzmq,
+continue with CURVE's own messages.
 
 Does no I/O, as `Mechanism` (zmtp.py) requires.
 """
@@ -34,7 +34,7 @@ from kvmesh.transport.zmq.zmtp import NODE, FrameCipher, Mechanism, RecordCipher
 
 BULK: Final = b"X-Kvmesh-Bulk"
 RECORD: Final = b"X-Kvmesh-Record"
-"""The largest record that this end takes, as a number in decimal."""
+"""The metadata property for the largest record that this end accepts, as a decimal number."""
 SEALED: Final = b"sealed"
 CLEAR: Final = b"clear"
 HELLO_BYTES: Final = 194
@@ -43,7 +43,7 @@ INITIATE_BYTES_MIN: Final = 248
 
 
 class CurveServer(Mechanism):
-    """The server's end."""
+    """The server side of the CURVE handshake."""
 
     name = b"CURVE"
     as_server = True
@@ -56,10 +56,12 @@ class CurveServer(Mechanism):
         """The key pairs that the peer used."""
         self.record_cipher: RecordCipher | None = None
         self.frame_cipher: FrameCipher | None = None
+
         self._keys = keys
         self._bulk = CLEAR if keys.clear_bulk else SEALED
         self._client = b""
-        self._public, self._secret = b"", b""
+        self._public = b""
+        self._secret = b""
         self._cookie = b""
         self._nonce = 0
         self.peer_node = b""
@@ -81,25 +83,30 @@ class CurveServer(Mechanism):
     def _welcome(self, data: bytes) -> bytes:
         if len(data) != HELLO_BYTES or data[:2] != b"\1\0":
             raise ZmtpError("unsupported HELLO version")
-        self._client, short = data[74:106], data[106:114]
-        self._nonce = int.from_bytes(short, "big")
+        self._client = data[74:106]
+        short_nonce = data[106:114]
+        self._nonce = int.from_bytes(short_nonce, "big")
+
         for identity in self._keys.identities():
             try:
-                nacl.crypto_box_open(data[114:], b"CurveZMQHELLO---" + short, self._client, identity.server.secret)
+                nacl.crypto_box_open(
+                    data[114:], b"CurveZMQHELLO---" + short_nonce, self._client, identity.server.secret
+                )
             except CryptoError:
                 continue
             self.identity = identity
             break
         else:
             raise RefusedError("the peer has a different cluster key", "wrong_key")
+
         self._public, self._secret = nacl.crypto_box_keypair()
-        # INITIATE returns it. This server keeps its state, so the cookie must only be the same.
+        # INITIATE echoes the cookie. This server keeps its own state, so the cookie only has to match.
         self._cookie = secrets.token_bytes(96)
-        long = secrets.token_bytes(16)
+        long_nonce = secrets.token_bytes(16)
         box = nacl.crypto_box(
-            self._public + self._cookie, b"WELCOME-" + long, self._client, self.identity.server.secret
+            self._public + self._cookie, b"WELCOME-" + long_nonce, self._client, self.identity.server.secret
         )
-        return b"\x07WELCOME" + long + box
+        return b"\x07WELCOME" + long_nonce + box
 
     def _ready(self, data: bytes) -> bytes:
         assert self.identity is not None
@@ -108,19 +115,25 @@ class CurveServer(Mechanism):
         nonce = int.from_bytes(data[96:104], "big")
         if nonce <= self._nonce:
             raise ZmtpError("the nonce did not increase")
+
         shared = nacl.crypto_box_beforenm(self._client, self._secret)
         plain = nacl.crypto_box_open_afternm(data[104:], b"CurveZMQINITIATE" + data[96:104], shared)
-        client, vouch, metadata = plain[:32], plain[32:128], plain[128:]
+        client = plain[:32]
+        vouch = plain[32:128]
+        metadata = plain[128:]
+
         vouched = nacl.crypto_box_open(vouch[16:], b"VOUCH---" + vouch[:16], client, self._secret)
         if vouched != self._client + self.identity.server.public:
             raise RefusedError("the peer has a different cluster key", "wrong_key")
         self.is_read_only = hmac.compare_digest(client, self.identity.reader.public)
         if not self.is_read_only and not hmac.compare_digest(client, self.identity.member.public):
             raise RefusedError("the peer has a different cluster key", "wrong_key")
+
         properties = decode_properties(metadata)
         if properties.get(b"socket-type") != b"DEALER":
             raise ZmtpError("the peer is not a DEALER socket")
         self.peer_node = properties.get(NODE.lower(), b"")
+
         bulk = properties.get(BULK.lower())
         ready = encode_socket(b"ROUTER", b"")
         if bulk is None:
@@ -135,33 +148,39 @@ class CurveServer(Mechanism):
                 record_bytes = _record_bytes(properties)
                 self.record_cipher = AesGcmRecordCipher(shared, as_server=True, record_bytes=record_bytes)
                 ready += encode_property(RECORD, b"%d" % RECORD_BYTES_MAX)
+
         self.ready = True
         nonce_bytes = (1).to_bytes(8, "big")
         return b"\x05READY" + nonce_bytes + nacl.crypto_box_afternm(ready, b"CurveZMQREADY---" + nonce_bytes, shared)
 
 
 class CurveClient(Mechanism):
-    """The client's end, which reads chunks or calls."""
+    """The client side of the CURVE handshake, on a connection for reads or for calls."""
 
     name = b"CURVE"
     as_server = False
 
     def __init__(self, access: Access, *, for_calls: bool = False, node: bytes = b"") -> None:
-        """`node`: the name of this node for the peer."""
+        """`node`: the name that this node gives the peer."""
         self.ready = False
         self.peer_node = b""
         self._node = node
         self.record_cipher: RecordCipher | None = None
         self.frame_cipher: FrameCipher | None = None
         self._credentials = access.credentials()
-        self._bulk = b"" if for_calls else CLEAR if access.clear_bulk else SEALED
+        if for_calls:
+            self._bulk = b""
+        else:
+            self._bulk = CLEAR if access.clear_bulk else SEALED
         self._public, self._secret = nacl.crypto_box_keypair()
         self._shared = b""
 
     def begin(self) -> Iterable[bytes]:
-        short = (1).to_bytes(8, "big")
-        box = nacl.crypto_box(bytes(64), b"CurveZMQHELLO---" + short, self._credentials.server_public, self._secret)
-        return [b"\x05HELLO\1\0" + bytes(72) + self._public + short + box]
+        short_nonce = (1).to_bytes(8, "big")
+        box = nacl.crypto_box(
+            bytes(64), b"CurveZMQHELLO---" + short_nonce, self._credentials.server_public, self._secret
+        )
+        return [b"\x05HELLO\1\0" + bytes(72) + self._public + short_nonce + box]
 
     def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
         try:
@@ -177,28 +196,35 @@ class CurveClient(Mechanism):
     def _initiate(self, data: bytes) -> bytes:
         if len(data) != WELCOME_BYTES:
             raise ZmtpError("unsupported WELCOME version")
-        server, own = self._credentials.server_public, self._credentials.own
+
+        server = self._credentials.server_public
+        key_pair = self._credentials.own
         plain = nacl.crypto_box_open(data[16:], b"WELCOME-" + data[:16], server, self._secret)
-        transient, cookie = plain[:32], plain[32:]
+        transient = plain[:32]
+        cookie = plain[32:]
         self._shared = nacl.crypto_box_beforenm(transient, self._secret)
-        long, short = secrets.token_bytes(16), (2).to_bytes(8, "big")
-        vouch = nacl.crypto_box(self._public + server, b"VOUCH---" + long, transient, own.secret)
+
+        long_nonce = secrets.token_bytes(16)
+        short_nonce = (2).to_bytes(8, "big")
+        vouch = nacl.crypto_box(self._public + server, b"VOUCH---" + long_nonce, transient, key_pair.secret)
         metadata = encode_socket(b"DEALER", self._node)
         if self._bulk:
             metadata += encode_property(BULK, self._bulk) + encode_property(RECORD, b"%d" % RECORD_BYTES_MAX)
-        box = nacl.crypto_box_afternm(own.public + long + vouch + metadata, b"CurveZMQINITIATE" + short, self._shared)
-        return b"\x08INITIATE" + cookie + short + box
+
+        box = nacl.crypto_box_afternm(
+            key_pair.public + long_nonce + vouch + metadata, b"CurveZMQINITIATE" + short_nonce, self._shared
+        )
+        return b"\x08INITIATE" + cookie + short_nonce + box
 
     def _finish(self, data: bytes) -> None:
-        properties = decode_properties(
-            nacl.crypto_box_open_afternm(data[8:], b"CurveZMQREADY---" + data[:8], self._shared)
-        )
+        metadata = nacl.crypto_box_open_afternm(data[8:], b"CurveZMQREADY---" + data[:8], self._shared)
+        properties = decode_properties(metadata)
         if properties.get(b"socket-type") != b"ROUTER":
             raise ZmtpError("the peer is not a ROUTER socket")
+
         if not self._bulk:
-            self.frame_cipher = CurveFrameCipher(
-                self._shared, as_server=False, peer_nonce=int.from_bytes(data[:8], "big")
-            )
+            peer_nonce = int.from_bytes(data[:8], "big")
+            self.frame_cipher = CurveFrameCipher(self._shared, as_server=False, peer_nonce=peer_nonce)
         elif self._bulk == SEALED:
             record_bytes = _record_bytes(properties)
             self.record_cipher = AesGcmRecordCipher(self._shared, as_server=False, record_bytes=record_bytes)
@@ -206,6 +232,8 @@ class CurveClient(Mechanism):
 
 
 def _record_bytes(properties: Mapping[bytes, bytes]) -> int:
-    """The largest record that the peer takes."""
-    told = properties.get(RECORD.lower(), b"")
-    return max(RECORD_BYTES, int(told)) if told.isdigit() and len(told) < 10 else RECORD_BYTES
+    """The largest record that the peer accepts."""
+    advertised = properties.get(RECORD.lower(), b"")
+    if advertised.isdigit() and len(advertised) < 10:
+        return max(RECORD_BYTES, int(advertised))
+    return RECORD_BYTES

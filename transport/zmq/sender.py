@@ -1,10 +1,10 @@
-"""The thread that sends bulk, as fast as each connection takes it.
+"""The thread that sends chunk data, as fast as each connection accepts it.
 
-An `Outbox` has what waits to be sent on one connection. The loop sends the first bytes of a read itself, so that they
-wait for no thread. It hands over further bytes, and those that the socket does not take. Then the outbox belongs to the
+An `Outbox` holds the queued data of one connection. The loop sends the first bytes of a read itself, so that they wait
+for no thread. It hands over further bytes, and those that the socket does not take. Then the outbox belongs to the
 thread until it is empty. Many reads of one peer share a connection. Each is a *flow*, whose messages keep their order.
-The flow that was sent least goes first, so reads that begin together end together. The thread serves the connections in
-turn, `TURN_BYTES` each, in few system calls, without the interpreter's lock.
+The flow with the fewest bytes sent goes first, so reads that begin together end together. The thread serves the
+connections in turn, `TURN_BYTES` each, in few system calls, without the GIL.
 
 The loop reads the socket (router_socket.py), and decides when the connection has ended. If the outbox belongs to the
 thread then, the thread closes the socket, because a descriptor must not be closed during a system call.
@@ -34,20 +34,21 @@ waking a thread would take a tenth of it."""
 
 
 DIRECT_ENCRYPTED_BYTES_MAX: Final = 16 * KIB
-"""The same on an encrypted connection, since encryption takes longer than sending."""
+"""The most that the loop itself sends on an encrypted connection. It is lower, since encryption takes longer than
+sending."""
 
 log = logging.getLogger(__name__)
 
 TURN_BYTES: Final = 2 * MIB
-"""Bytes of one connection before the next one."""
+"""The bytes that are sent on one connection before the next is served."""
 BUFFERS_PER_CALL: Final = 256
 """Buffers of one system call. The kernel takes up to 1024."""
 CALL_BYTES: Final = 1400 * KIB
-"""Bytes of one system call. Only between two calls does the kernel learn what has arrived, and get the sent pages back
-while they are still in the cache. A large frame in three calls took a quarter less time than in one."""
+"""Bytes of one system call. Only between two calls does the kernel process acknowledgements, and get the sent pages
+back while they are still in the CPU cache. A large frame in three calls took a quarter less time than in one."""
 CATCH_UP_BYTES: Final = READ_WINDOW_BYTES
-"""A new flow goes before flows that were sent more, until it has been sent this much itself. When many reads start
-together, the first has its whole window sent before the last one asks."""
+"""A new flow goes before flows that have sent more, until it has sent this much itself. When many reads start together,
+the first one has sent its whole window before the last request arrives."""
 OLDEST_FLOW_EVERY: Final = 32
 """Every 32nd message comes from the flow that has waited longest. So no flow waits for ever while new ones begin. With
 every 8th, the first of many reads that start together kept their lead, because they are the ones that wait longest
@@ -55,26 +56,30 @@ then."""
 
 
 WAIT_MS: Final = 100
-"""The longest wait for one connection's room, if no other one has anything to send. New work ends it."""
+"""The longest wait for space in one socket's send buffer, if no other connection has data to send. New work interrupts
+it."""
 
 
 def _compiled() -> Callable[..., int] | None:
-    """`send(fd, buffers, call_bytes, wake_fd, wait_ms)` in C, which holds no lock meanwhile. None: it is missing."""
+    """The C function `send(fd, buffers, call_bytes, wake_fd, wait_ms)`, which releases the GIL; None if it is
+    unavailable."""
     if os.environ.get("KVMESH_PLAIN"):
         return None
+
     try:
-        found: Callable[..., int] = import_module("._sending", "kvmesh.transport").send
+        module = import_module("._sending", "kvmesh.transport")
     except ImportError:
         return None
-    return found
+    send: Callable[..., int] = module.send
+    return send
 
 
 COMPILED: Final = _compiled()
 
 
 class FairQueue:
-    """The messages that wait for one connection. Those of one flow keep their order, and the flow that was sent least
-    goes first."""
+    """The queued messages of one connection. Messages of one flow keep their order, and the flow with the fewest bytes
+    sent goes first."""
 
     __slots__ = ("_flows", "_sent_messages", "first", "waiting")
 
@@ -82,15 +87,15 @@ class FairQueue:
         self.first: deque[Sequence[Buffer]] = deque()
         """The messages of flow 0."""
         self._flows: dict[int, deque[tuple[int, Sequence[Buffer]]]] = {}
-        """The other flows with messages, the one that waits longest first. Each message has the bytes that its flow has
-        been sent with it."""
+        """The queues of the other flows, longest waiting first. Each message is stored with its flow's byte count up to
+        and including it."""
         self._sent_messages = 0
         self.waiting = 0
         """The number of buffers in all messages."""
 
     def put(self, buffers: Sequence[Buffer], flow: int, had_bytes: int) -> None:
-        """Add one message of a flow. `had_bytes` is what the flow has been sent with it. Messages of flow 0 go before
-        all others."""
+        """Add one message of a flow. `had_bytes` is the flow's byte count up to and including this message. Messages of
+        flow 0 go before all others."""
         self.waiting += len(buffers)
         if flow:
             self._flows.setdefault(flow, deque()).append((min(had_bytes, CATCH_UP_BYTES), buffers))
@@ -105,11 +110,12 @@ class FairQueue:
             self._sent_messages += 1
             flow = next(iter(self._flows))
             if self._sent_messages % OLDEST_FLOW_EVERY:
-                flow = min(self._flows, key=lambda each: self._flows[each][0][0])  # the first of equal ones
+                flow = min(self._flows, key=lambda other: self._flows[other][0][0])  # ties: the longest waiting
             messages = self._flows.pop(flow)
             _, buffers = messages.popleft()
             if messages:
                 self._flows[flow] = messages  # after the others
+
         self.waiting -= len(buffers)
         sending.extend(buffers)
         return sum(map(len, buffers))
@@ -130,7 +136,7 @@ class Plaintext(bytes):
 
 
 class Outbox:
-    """What waits to be sent on one connection."""
+    """The queued data of one connection."""
 
     __slots__ = (
         "broken",
@@ -152,11 +158,11 @@ class Outbox:
         self.sending: deque[Buffer] = deque()
         """The buffers that are being sent, by the loop or the thread."""
         self.record_cipher: RecordCipher | None = None
-        """It encrypts everything after the handshake."""
+        """The cipher for everything after the handshake."""
         self.raw = memoryview(b"")
-        """What is encrypted and not sent yet."""
+        """Bytes that are encrypted but not sent yet."""
         self.in_thread = False
-        """Whether it belongs to the thread. This and "the queue is empty" change only under the lock."""
+        """Whether the thread owns the outbox. This flag and the emptiness of the queue change only under the lock."""
         self.closed = False
         self.broken = False
         """Sending failed, perhaps in the middle of a frame: nothing may follow."""
@@ -175,7 +181,7 @@ class Outbox:
 
 
 class Sender:
-    """The thread, and its interface to the loop."""
+    """A sender thread, and its interface to the loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -183,13 +189,15 @@ class Sender:
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._stopping = False
         self._ended = self._loop.create_future()
+
         # The thread owns the following.
         self._epoll = select.epoll()
         self._epoll.register(self._wake, select.EPOLLIN)
         self._by_fd: dict[int, Outbox] = {}
         self._ready: deque[Outbox] = deque()
         self._full: set[Outbox] = set()
-        """Those that wait for room."""
+        """The outboxes whose socket buffer is full."""
+
         self._thread = threading.Thread(target=self._run, name="kvmesh-send", daemon=True)
         try:
             self._thread.start()
@@ -200,23 +208,25 @@ class Sender:
 
     # --- called on the loop ----------------------------------------------------------------------------------------
     def send(self, outbox: Outbox, buffers: Sequence[Buffer], flow: int = 0, had_bytes: int = 0) -> None:
-        """Send one message, after the earlier ones of its flow. `flow`, `had_bytes`: as in `FairQueue.put`. After an
-        error, the reader of the socket sees its end."""
+        """Send one message, after the earlier ones of its flow. `flow`, `had_bytes`: as in `FairQueue.put`. A send
+        error shuts the socket down, which the receiving code then notices."""
         if outbox.closed or outbox.broken:
             return
         with outbox.lock:
             if outbox.in_thread:
                 outbox.queue.put(buffers, flow, had_bytes)
                 return
+
         outbox.sending.extend(buffers)
-        most = DIRECT_SEND_BYTES_MAX if outbox.record_cipher is None else DIRECT_ENCRYPTED_BYTES_MAX
-        if max(had_bytes, sum(map(len, buffers))) <= most and _send_all(outbox):
+        direct_bytes_max = DIRECT_SEND_BYTES_MAX if outbox.record_cipher is None else DIRECT_ENCRYPTED_BYTES_MAX
+        if max(had_bytes, sum(map(len, buffers))) <= direct_bytes_max and _send_all(outbox):
             return
+
         outbox.in_thread = True
         self._hand_over(outbox)
 
     def drop(self, outbox: Outbox, flow: int) -> None:
-        """Drop the messages of this flow that are not begun."""
+        """Drop the queued messages of this flow whose sending has not begun."""
         with outbox.lock:
             outbox.queue.drop(flow)
 
@@ -225,7 +235,7 @@ class Sender:
         outbox.closed = True
         with outbox.lock:
             has_thread = outbox.in_thread or outbox.registered
-        if has_thread:  # to the thread, which may be about to return it
+        if has_thread:  # the thread closes the socket, even if it is about to return the outbox
             with contextlib.suppress(OSError):  # so that system calls of the thread fail at once
                 outbox.socket.shutdown(socket.SHUT_RDWR)
             self._hand_over(outbox)
@@ -239,6 +249,7 @@ class Sender:
         os.eventfd_write(self._wake, 1)
         await asyncio.shield(self._ended)
         self._thread.join()  # it has nothing left to do: this does not wait
+
         while self._commands:  # if the thread failed
             self._drop(self._commands.popleft())
         self._epoll.close()
@@ -251,7 +262,7 @@ class Sender:
     # --- the thread ------------------------------------------------------------------------------------------------
     def _run(self) -> None:
         try:
-            while not (self._stopping and not self._commands and not self._ready):
+            while not self._stopping or self._commands or self._ready:
                 self._turn()
         except Exception as error:  # noqa: BLE001 - it is logged
             supervisor.failed("the sender thread", error, self._loop)
@@ -269,6 +280,7 @@ class Sender:
                 os.eventfd_read(self._wake)
             while self._commands:
                 self._ready.append(self._commands.popleft())
+
         for _ in range(len(self._ready)):
             outbox = self._ready.popleft()
             try:
@@ -285,25 +297,30 @@ class Sender:
         if outbox.closed:
             self._drop(outbox)
             return False
-        sending, queue = outbox.sending, outbox.queue
+
+        sending = outbox.sending
+        queue = outbox.queue
         size_bytes = sum(map(len, sending))
         with outbox.lock:
             while queue.waiting and size_bytes < TURN_BYTES and len(sending) < BUFFERS_PER_CALL:
                 size_bytes += queue.move(sending)
-        is_alone = not (self._ready or self._full)
+
+        # Block on this socket only if no other connection has data to send.
+        wake_fd = -1 if self._ready or self._full else self._wake
         try:
-            _send(outbox, self._wake if is_alone else -1)
+            _send(outbox, wake_fd)
         except BlockingIOError:
             self._wait_for_room(outbox)
             return False
         except OSError:
             _fail(outbox)
+
         with outbox.lock:
             more = outbox.in_thread = bool(queue.waiting)
-        return more  # not `outbox.handed`, which the loop may have changed since
+        return more  # not `outbox.in_thread`, which the loop may have changed since
 
     def _wait_for_room(self, outbox: Outbox) -> None:
-        """Wait until the socket takes more."""
+        """Have epoll report when the socket is writable again."""
         self._full.add(outbox)
         events = select.EPOLLOUT | select.EPOLLONESHOT
         if outbox.registered:
@@ -320,6 +337,7 @@ class Sender:
             outbox.registered = False
             del self._by_fd[outbox.socket.fileno()]
             self._epoll.unregister(outbox.socket)
+
         with outbox.lock:
             outbox.queue.clear()
         outbox.sending.clear()
@@ -328,7 +346,7 @@ class Sender:
 
 
 def _fail(outbox: Outbox) -> None:
-    """Send nothing more after an error. The reader of the socket sees its end, and closes the outbox."""
+    """Send nothing more after an error. The receiving code notices the shutdown, and closes the outbox."""
     outbox.broken = True
     outbox.sending.clear()
     outbox.raw = memoryview(b"")
@@ -351,26 +369,34 @@ def _send_all(outbox: Outbox) -> bool:
 
 def _send(outbox: Outbox, wake_fd: int = -1) -> None:
     """Send what the socket takes, and remove it from `sending`. Raises `OSError`, and `BlockingIOError` if the socket
-    does not take everything now. `wake_fd`: it may wait for room, until this is readable."""
+    does not take everything now. With a `wake_fd`, the call may wait for buffer space until that descriptor is
+    readable."""
     if outbox.record_cipher is not None:
         _send_encrypted(outbox, outbox.record_cipher)
         return
+
     sending = outbox.sending
     while sending:
         if COMPILED is not None:
             size_bytes = sum(map(len, sending))
-            sent = COMPILED(outbox.socket.fileno(), sending, CALL_BYTES, wake_fd, WAIT_MS if wake_fd >= 0 else 0)
+            wait_ms = WAIT_MS if wake_fd >= 0 else 0
+            sent = COMPILED(outbox.socket.fileno(), sending, CALL_BYTES, wake_fd, wait_ms)
         else:
             call = _call(sending)
             size_bytes = sum(map(len, call))
             sent = outbox.socket.sendmsg(call)
+
         is_full = sent < size_bytes
         while sending and sent >= len(sending[0]):
             sent -= len(sending.popleft())
         if sent:
             first = sending.popleft()
-            sending.appendleft(Plaintext(first[sent:]) if isinstance(first, Plaintext) else memoryview(first)[sent:])
-        if is_full:  # it would take a little now, and a little more later
+            if isinstance(first, Plaintext):
+                sending.appendleft(Plaintext(first[sent:]))
+            else:
+                sending.appendleft(memoryview(first)[sent:])
+
+        if is_full:  # retrying at once would only send small pieces
             raise BlockingIOError
 
 

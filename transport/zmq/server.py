@@ -1,8 +1,8 @@
 """The serving end over ZeroMQ: it answers the calls and reads of peers at the node's port.
 
-It decodes each message, counts and drops malformed ones, runs the handler of calls (in a bounded number of tasks), and
-passes reads to the `ReadScheduler`. The `RouterSocket` names each connection, and a peer is known by that name. So no
-peer can act on another's requests. When the connection is lost, all of its requests end. Runs on the loop.
+The server decodes each message, counts and drops malformed ones, runs the handler of calls (in a bounded number of
+tasks), and passes reads to the `ReadScheduler`. The `RouterSocket` names each connection, and a peer is known by that
+name. So no peer can act on another's requests. When the connection is lost, all of its requests end. Runs on the loop.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ class Server:
         for_readers: CallHandler | None = None,
         lanes: int = 1,
     ) -> None:
-        """`verifying`: threads that verify chunks. `for_readers` answers peers with a read-only key. `lanes`: threads
-        that send."""
+        """`verifying`: threads that verify chunks. `for_readers` handles the calls of peers with a read-only key.
+        `lanes`: the number of sender threads."""
         self._for_readers = for_readers or _refuse_reader
         self._loop = asyncio.get_running_loop()
         self._source = source
@@ -82,6 +82,7 @@ class Server:
         self._calls: dict[tuple[bytes, int], asyncio.Task[None]] = {}
         self._per_caller: Counter[bytes] = Counter()
         self._suspects: Counter[bytes] = Counter()  # by reader, since the last sweep
+
         keys = access if isinstance(access, ClusterKeys) else None  # nobody calls a node with a read-only key
         self._port = RouterSocket(listening, self._receive, self._forget, counters, keys, lanes)
         self.scheduler = ReadScheduler(source, self._port.send, verifying, counters, self._dropped)
@@ -111,32 +112,41 @@ class Server:
         except FrameError:
             self._counters.malformed += 1
             return
+
         if self._port.is_for_calls(peer) and not isinstance(message, Call | Cancel):
-            is_reader = self._port.is_read_only(peer)
-            self._counters.reader_refused += is_reader
-            self._counters.refused += not is_reader
-            self._refuse(peer, message.id, NO_CHUNKS_FOR_READERS if is_reader else NO_CHUNKS_HERE)
+            self._refuse_chunks(peer, message.id)
             return
+
         match message:
             case Call():
                 self._call(peer, message.id, payload)
             case ReadRequest():
                 self._read(peer, message, payload)
             case CreditGrant():
-                self._counters.malformed += not self.scheduler.grant(peer, message.id, message.credit_bytes)
+                if not self.scheduler.grant(peer, message.id, message.credit_bytes):
+                    self._counters.malformed += 1
             case Cancel():
                 self._cancel(peer, message.id)
             case CorruptChunkReport():
                 self._suspect(peer, payload)
 
-    def _read(self, peer: bytes, message: ReadRequest, payload: bytes) -> None:
-        refused = self.scheduler.open(peer, message, payload, self._port.node_of(peer))
-        if refused is not None:
+    def _refuse_chunks(self, peer: bytes, request_id: int) -> None:
+        """Refuse a message about chunks on a connection that is only for calls."""
+        if self._port.is_read_only(peer):
+            self._counters.reader_refused += 1
+            self._refuse(peer, request_id, NO_CHUNKS_FOR_READERS)
+        else:
             self._counters.refused += 1
-            self._refuse(peer, message.id, refused)
+            self._refuse(peer, request_id, NO_CHUNKS_HERE)
+
+    def _read(self, peer: bytes, message: ReadRequest, payload: bytes) -> None:
+        refusal = self.scheduler.open(peer, message, payload, self._port.node_of(peer))
+        if refusal is not None:
+            self._counters.refused += 1
+            self._refuse(peer, message.id, refusal)
 
     def _suspect(self, peer: bytes, key: bytes) -> None:
-        """A reader says that a chunk came to it corrupt. What that says of our copy, the source finds out."""
+        """Handle a reader's report of a corrupt chunk: the source verifies whether our copy is corrupt too."""
         self._suspects[peer] += 1
         if self._suspects[peer] <= SUSPECTS_PER_SWEEP_MAX:
             suspect(self._source, key)
@@ -182,7 +192,7 @@ class Server:
         if task is not None:
             task.cancel()
         self.scheduler.end(peer, request_id)
-        self._port.drop(peer, request_id)  # up to a whole window waits there
+        self._port.drop(peer, request_id)  # up to a whole window may be queued there
 
     # --- sending ---------------------------------------------------------------------------------------------------
     def _send(self, peer: bytes, message: Message, *payload: bytes) -> None:
@@ -193,15 +203,15 @@ class Server:
         except GoneError:
             pass
 
-    def _dropped(self, peer: bytes, read_id: int, why: str) -> None:
-        """A read has ended before its last chunk."""
+    def _dropped(self, peer: bytes, read_id: int, reason: str) -> None:
+        """Discard the queued data of a read that ended before its last chunk, and tell the reader why."""
         self._port.drop(peer, read_id)
-        self._refuse(peer, read_id, why)
+        self._refuse(peer, read_id, reason)
 
     def _refuse(self, peer: bytes, request_id: int, text: str) -> None:
         self._send(peer, Refusal(MESH_PROTOCOL_VERSION, request_id, text[:REFUSAL_CHARS_MAX]))
 
-    # --- peers that go ---------------------------------------------------------------------------------------------
+    # --- cleanup ---------------------------------------------------------------------------------------------------
     def _forget(self, peer: bytes) -> None:
         self.scheduler.forget(peer)
         for caller, call_id in list(self._calls):

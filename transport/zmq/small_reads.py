@@ -1,6 +1,6 @@
-"""Small reads: like those of the bulk thread, but on the loop, over its own connections (loop_connection_pool.py).
+"""Runs small reads on the loop instead of the bulk thread, over separate connections (loop_connection_pool.py).
 
-So a read of at most `SMALL_READ_BYTES_MAX` does not wait behind a large one. Beside gets of 256 MiB, a get of 64 KiB
+So a read of at most `SMALL_READ_BYTES_MAX` does not wait behind a large one. During gets of 256 MiB, a get of 64 KiB
 takes 0.8 ms; it would take 2.9 ms if the bulk thread read it. Runs on the loop.
 """
 
@@ -27,7 +27,7 @@ class SmallReads:
         self._reads = ReadReceiver(self._pool, counters, self._notify, ())
 
     def start(self, read: BulkRead) -> None:
-        """Start a read. `read.on_ended` is always called in the end, but not in here."""
+        """Start a read. `read.on_ended` is always called eventually, but never from within this call."""
         if self._pool.is_closed:
             self._notify([read.on_ended])
             return

@@ -68,7 +68,7 @@ async def open_zmq(
     insecure: bool = False,
     lanes: int | None = None,
 ) -> ZmqTransport:
-    """A transport that listens on `port` of `host` (0: any free port). Raises `SettingsError` if it cannot.
+    """Open a transport that listens on `port` of `host` (0: any free port). Raises `SettingsError` if it cannot.
 
     With `access`, peers need a key of the cluster, and the connections are encrypted. A peer with a read-only key is
     answered by `for_readers` and reads no chunk. A transport that has such a key itself can only make calls. Without
@@ -78,11 +78,13 @@ async def open_zmq(
     keep_freed_pages()
     if access is None and not insecure:
         check_loopback(host)
-    return ZmqTransport(host, port, source, handler, access, for_readers, lane_count() if lanes is None else lanes)
+    if lanes is None:
+        lanes = lane_count()
+    return ZmqTransport(host, port, source, handler, access, for_readers, lanes)
 
 
 class ZmqTransport(Transport):
-    """One node's end. Make it with `open_zmq`, on the loop that it runs on."""
+    """One node's end of the data plane over TCP. Create it with `open_zmq`, on the loop that it runs on."""
 
     def __init__(
         self,
@@ -95,18 +97,26 @@ class ZmqTransport(Transport):
         lanes: int = 1,
     ) -> None:
         listening, self._address = listen(host, port)
-        self._sealed = access is not None and not access.clear_bulk
-        self._on_loop, self._in_threads = Counters(), [Counters() for _ in range(lanes)]
+        self._encrypts_chunks = access is not None and not access.clear_bulk
+        self._loop_counters = Counters()
+        self._thread_counters = [Counters() for _ in range(lanes)]
+
         node = secrets.token_hex(8).encode()
         mechanism = _mechanism(access, node)
-        threads = [BulkThread(one, lambda: ZmtpConnection(mechanism()), alone=lanes == 1) for one in self._in_threads]
+        threads = [
+            BulkThread(counters, lambda: ZmtpConnection(mechanism()), alone=lanes == 1)
+            for counters in self._thread_counters
+        ]
         self._bulk = threads[0] if lanes == 1 else Lanes(threads)
-        self._caller = Caller(self._on_loop, _mechanism(access, node, for_calls=True))
-        self._small = SmallReads(self._on_loop, lambda: ZmtpConnection(mechanism()))
+        self._caller = Caller(self._loop_counters, _mechanism(access, node, for_calls=True))
+        self._small = SmallReads(self._loop_counters, lambda: ZmtpConnection(mechanism()))
+
         self.verifying = ThreadPoolExecutor(COPY_THREADS, "kvmesh-verify")
         """Threads that verify chunks for peers."""
-        # Last, since it accepts peers from now on.
-        self._server = Server(listening, source, handler, self.verifying, self._on_loop, access, for_readers, lanes)
+        # The server comes last, because it starts accepting peers at once.
+        self._server = Server(
+            listening, source, handler, self.verifying, self._loop_counters, access, for_readers, lanes
+        )
         self._closing: asyncio.Task[None] | None = None
 
     @property
@@ -126,10 +136,12 @@ class ZmqTransport(Transport):
         if not wants:
             asyncio.get_running_loop().call_soon(ended)
             return ended_already
-        small = not self._sealed and is_small(len(wants), sum(want.into.nbytes for want in wants))
-        way = self._small if small else self._bulk  # decryption takes longer than waking the thread
-        way.start(read)
-        return functools.partial(way.cancel, read)
+
+        # Encrypted reads always use a thread: decryption takes longer than waking one.
+        on_loop = not self._encrypts_chunks and is_small(len(wants), sum(want.into.nbytes for want in wants))
+        receiver = self._small if on_loop else self._bulk
+        receiver.start(read)
+        return functools.partial(receiver.cancel, read)
 
     def read(self, address: str, wants: Sequence[Want], *, deadline_s: float) -> Reading:
         return iterated(self, address, wants, deadline_s)
@@ -140,7 +152,7 @@ class ZmqTransport(Transport):
     came_by = backend
 
     def stats(self) -> Counters:
-        return total([self._on_loop, *self._in_threads])
+        return total([self._loop_counters, *self._thread_counters])
 
     async def close(self) -> None:
         if self._closing is None:
@@ -153,6 +165,7 @@ class ZmqTransport(Transport):
         self._small.close()
         await self._bulk.stop()
         self.verifying.shutdown()
+
         try:
             async with asyncio.timeout(LOANS_RETURN_S):
                 await self._server.scheduler.loans.all_back()
@@ -161,7 +174,7 @@ class ZmqTransport(Transport):
 
 
 def _mechanism(access: Access | None, node: bytes, *, for_calls: bool = False) -> Callable[[], Mechanism]:
-    """The mechanism of our own connections, which name this `node`."""
+    """A factory for the security mechanism of outgoing connections, which identify this node as `node`."""
     if access is None:
         return functools.partial(Null, node=node)
     from kvmesh.transport.zmq.secure import CurveClient
@@ -173,8 +186,8 @@ def keep_freed_pages() -> None:
     """Let glibc keep the pages of freed frames. Another C library has no such call, and nothing changes.
 
     A holder joins the runs of parts in its own frames, which are freed once they are sent. glibc would return their
-    pages to the kernel at once, and fault them in again one by one: 34,000 faults and 80 ms of processor time for 256
-    MiB. This affects the whole process, so only a node's own process opens a transport.
+    pages to the kernel at once, and fault them in again one by one: 34,000 faults and 80 ms of CPU time for 256 MiB.
+    This affects the whole process, so only a node's own process opens a transport.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:

@@ -8,12 +8,12 @@ A connection has three stages (RFC 37; 23 is version 3.0):
     traffic     frames of messages, and commands between any two of them: PING is answered by PONG
 
 A frame is one byte of flags, its size in one byte or in eight, and its body. A message here is a *head*, the first
-frame, and further frames, its *parts*. Everything except the bodies of parts is received into a small buffer, the
-stage. Of a part, only the size is returned. The owner of the socket receives the body itself, past the stage. Every
-size is checked before any byte of its frame is waited for.
+frame, and further frames, its *parts*. Everything except the bodies of parts is received into a small *staging buffer*.
+For a part, only the size is returned: the owner of the socket receives the body itself, bypassing the staging buffer.
+Every size is checked before any byte of its frame is waited for.
 
-A mechanism is active only during the handshake. If it encrypts (secure.py), it leaves one of two ciphers. With a
-`FrameCipher`, this module encrypts and decrypts each frame. With a `RecordCipher`, the owner of the socket receives
+A security mechanism is active only during the handshake. If it encrypts (secure.py), it leaves one of two ciphers. With
+a `FrameCipher`, this module encrypts and decrypts each frame. With a `RecordCipher`, the owner of the socket receives
 through the cipher, and sends what the cipher makes of `outgoing`.
 
 Does no I/O: bytes, times and sizes go in and out. Knows nothing of the content of messages. Used by one thread at a
@@ -45,11 +45,11 @@ from kvmesh.transport.limits import (
 )
 
 STAGE_BYTES: Final = 8 * KIB
-"""The buffer of one bulk connection for headers and commands. It is larger than `HEADER_BYTES_MAX`."""
+"""The staging buffer of one bulk connection, for headers and commands. It is larger than `HEADER_BYTES_MAX`."""
 PARTS_PER_MESSAGE_MAX: Final = 64
-"""Frames of one bulk message beside its header."""
+"""The most frames of one bulk message, not counting its header."""
 UNSENT_BYTES_MAX: Final = 8 * MIB
-"""Bytes that wait to be sent on one connection: some lists of wanted chunks. Further reads are refused."""
+"""The limit of one connection's send queue, enough for several lists of wanted chunks. Further reads are refused."""
 
 
 Buffer = bytes | bytearray | memoryview
@@ -60,27 +60,29 @@ COMMAND: Final = 4
 SIGNATURE: Final = b"\xff" + bytes(8) + b"\x7f"
 GREETING_BYTES: Final = 64
 NODE: Final = b"X-Kvmesh-Node"
-"""Not `Identity`: a ROUTER of libzmq refuses a second connection with the same one."""
+"""The metadata property with the node's name. `Identity` cannot serve: a libzmq ROUTER refuses a second connection with
+the same one."""
 CONTEXT_BYTES_MAX: Final = 16
-"""The bytes of a PING that its PONG returns."""
+"""The most context bytes of a PING, which its PONG echoes."""
 JOINED_BYTES_MAX: Final = 4 * KIB
 """A payload up to this size is copied behind its header: a separate buffer costs as much."""
 CIPHER_BYTES_MAX: Final = 64
 """What encryption may add to a frame. CURVE adds 33."""
 _PING: Final = b"\x04PING" + round(10 * HEARTBEAT_TIMEOUT_S).to_bytes(2, "big")
 _QUIET_PING: Final = b"\x04PING" + round(10 * QUIET_HEARTBEAT_TIMEOUT_S).to_bytes(2, "big")
-"""Its TTL tells the peer that it need not send heartbeats itself."""
+"""The PING of a quiet connection. Its TTL tells the peer that it need not send heartbeats itself."""
 
 
 class ZmtpError(Exception):
-    """The peer does not speak ZMTP as we do, or was silent for too long. The connection must be closed."""
+    """The peer violated ZMTP, or was silent for too long. The connection must be closed."""
 
 
 class RefusedError(ZmtpError):
-    """The peer did not prove its identity, or may not do what it wants."""
+    """The peer failed authentication, or is not authorized for what it requests."""
 
     def __init__(self, text: str, counter: str, reason: bytes = b"400") -> None:
-        """`counter`: the field of `Counters`. `reason`: the text for the peer; libzmq knows 400 for a wrong key."""
+        """`counter`: the field of `Counters` to increment. `reason`: the text for the peer; libzmq uses 400 for a wrong
+        key."""
         super().__init__(text)
         self.counter = counter
         self.reason = reason
@@ -106,7 +108,7 @@ class RecordCipher(Protocol):
 
     @property
     def has_buffered(self) -> bool:
-        """Whether there are bytes that have left the socket. They cause no event."""
+        """Whether the cipher holds received bytes, which epoll does not report."""
 
     def feed(self, data: memoryview) -> None:
         """Take the bytes that came with the end of the handshake."""
@@ -140,13 +142,13 @@ class Mechanism(Protocol):
     frame_cipher: FrameCipher | None
     """The cipher for each frame instead."""
     peer_node: bytes
-    """The name that all connections of the peer's node have. Empty: it has told none."""
+    """The name that all connections of the peer's node have. Empty if the peer sent none."""
 
     def begin(self) -> Iterable[bytes]:
         """The first commands to send."""
 
     def receive(self, name: bytes, data: bytes) -> Iterable[bytes]:
-        """The answers to one command of the peer. Raises `ZmtpError`."""
+        """Handle one command of the peer, and return the commands to send in response. Raises `ZmtpError`."""
 
 
 class _Stage(enum.Enum):
@@ -156,8 +158,8 @@ class _Stage(enum.Enum):
 
 
 class ZmtpConnection:
-    """One connection. A part has at most `part_bytes_max` bytes, and a message at most `parts_max` parts. With `whole`,
-    parts are received into the stage as well, which grows for them."""
+    """The protocol state of one connection. A part has at most `part_bytes_max` bytes, and a message at most
+    `parts_max` parts. With `whole`, parts are received into the staging buffer as well, which grows for them."""
 
     def __init__(
         self,
@@ -171,14 +173,16 @@ class ZmtpConnection:
         self._whole = whole
         self._part_bytes_max = part_bytes_max
         self._parts_max = parts_max
+
         self._stage = _Stage.GREETING
         self._began_s = self._pinged_s = self.received_s = 0.0
-        """When the last bytes came. The owner of the socket sets it."""
+        """`received_s` is when bytes last arrived. The owner of the socket sets it."""
         self.is_quiet = False
-        """Set by a caller before `open`: it asks for few heartbeats. It ends if the peer sends PINGs all the same."""
+        """Set before `open` to ask for infrequent heartbeats. It is cleared if the peer sends PINGs anyway."""
         self._peer_is_quiet = False
         self._probed_s = -math.inf
-        """When a quiet connection last asked for a sign of life."""
+        """When a quiet connection last sent a PING to check that the peer is alive."""
+
         self._staged = memoryview(bytearray(STAGE_BYTES))
         self._low = self._high = 0
         self._parts = 0
@@ -188,24 +192,26 @@ class ZmtpConnection:
         """The number of received frames, of every kind."""
         self.left = 0
         """Bytes of the part that are not taken yet."""
+
         self.outgoing = bytearray(
             SIGNATURE + b"\x03\x01" + mechanism.name.ljust(20, b"\0") + bytes((mechanism.as_server,)) + bytes(31)
         )
         """What is to be sent now. The owner of the socket takes it with `take_outgoing`."""
         self._plain_bytes = 0
-        """The part of it that belongs to the handshake, and is not encrypted."""
+        """The length of the prefix of `outgoing` that belongs to the handshake, and is not encrypted."""
         self._waiting: list[tuple[Buffer, ...]] = []
         """Messages that wait for the end of the handshake."""
+
         self.record_cipher: RecordCipher | None = None
         """The cipher for the whole stream after the handshake."""
         self.frame_cipher: FrameCipher | None = None
         """The cipher for each frame after the handshake."""
 
     def open(self, now: float) -> None:
-        """TCP has connected. The time for the handshake begins."""
+        """Start the handshake timeout, once TCP has connected."""
         self._began_s = self._pinged_s = self.received_s = now
 
-    # --- what comes ------------------------------------------------------------------------------------------------
+    # --- receiving -------------------------------------------------------------------------------------------------
     @property
     def ready(self) -> bool:
         """Whether the handshake is complete."""
@@ -213,7 +219,7 @@ class ZmtpConnection:
 
     @property
     def between(self) -> bool:
-        """Whether everything that came is taken, and ended with a message."""
+        """Whether the connection is between two messages, with no received bytes left to take."""
         return not (self._high or self.left or self._more)
 
     def room(self) -> memoryview:
@@ -221,11 +227,11 @@ class ZmtpConnection:
         return self._staged[self._high :]
 
     def received(self, count: int) -> None:
-        """`count` bytes were received into `room()`."""
+        """Record that `count` bytes were received into `room()`."""
         self._high += count
 
     def take(self, most: int) -> memoryview:
-        """Up to `most` bytes of the part from the stage, if there are any. Copy them before any other call."""
+        """Up to `most` bytes of the part from the staging buffer, if there are any. Copy them before any other call."""
         low = self._low
         self._low = min(low + most, low + self.left, self._high)
         self.left -= self._low - low
@@ -235,7 +241,7 @@ class ZmtpConnection:
         return taken
 
     def passed(self, count: int) -> None:
-        """`count` bytes of the part were received past the stage, which is empty."""
+        """Record that `count` bytes of the part were received directly, bypassing the empty staging buffer."""
         self.left -= count
 
     def next(self) -> FirstFrame | NextFrame | None:
@@ -247,30 +253,38 @@ class ZmtpConnection:
             event = self._greeting() if self._stage is _Stage.GREETING else self._frame()
             if event is None:
                 if self._low:
-                    self._restage(self._staged if len(self._staged) == STAGE_BYTES else bytearray(STAGE_BYTES))
+                    # A staging buffer that grew for a large frame shrinks back.
+                    into = self._staged if len(self._staged) == STAGE_BYTES else bytearray(STAGE_BYTES)
+                    self._restage(into)
                 return None
             if event is not True:
                 return event
 
     def _restage(self, into: Buffer) -> None:
-        """Move what is not taken to the front of the next stage."""
+        """Make `into` the staging buffer, and move the bytes that are not taken yet to its start."""
         rest = self._high - self._low
         staged = memoryview(into)
         staged[:rest] = self._staged[self._low : self._high]
-        self._staged, self._low, self._high = staged, 0, rest
+        self._staged = staged
+        self._low = 0
+        self._high = rest
 
     def _greeting(self) -> Literal[True] | None:
+        """Parse the peer's greeting. True if it is complete, None if more bytes are needed."""
         if not SIGNATURE.startswith(bytes(self._staged[: min(self._high, 1)])):
             raise ZmtpError("the peer speaks another protocol")
         if self._high < GREETING_BYTES:
             return None
+
         greeting = bytes(self._staged[:GREETING_BYTES])
         if greeting[9] != SIGNATURE[9] or greeting[10] < 3:  # the bytes between have no meaning
             raise ZmtpError("the peer speaks another protocol, or ZMTP before version 3")
         name = greeting[12:32].rstrip(b"\0")
         if name != self._mechanism.name:
-            here, there = ("no", "one") if name == b"CURVE" else ("a", "none")
-            raise RefusedError(f"this node has {here} cluster key, and the peer has {there}", "no_key")
+            if name == b"CURVE":
+                raise RefusedError("this node has no cluster key, and the peer has one", "no_key")
+            raise RefusedError("this node has a cluster key, and the peer has none", "no_key")
+
         self._low = GREETING_BYTES
         self._stage = _Stage.HANDSHAKE
         for command in self._mechanism.begin():
@@ -278,30 +292,43 @@ class ZmtpConnection:
         return True
 
     def _frame(self) -> FirstFrame | NextFrame | Literal[True] | None:
-        low, high, staged = self._low, self._high, self._staged
+        """Parse the next frame. True if it was a command, which is handled here; None if more bytes are needed."""
+        low = self._low
+        high = self._high
+        staged = self._staged
         if high - low < 2:
             return None
+
         flags = staged[low]
         if flags & LONG:
             if high - low < 9:
                 return None
-            size, body = int.from_bytes(staged[low + 1 : low + 9], "big"), low + 9
+            size = int.from_bytes(staged[low + 1 : low + 9], "big")
+            body_at = low + 9
         else:
-            size, body = staged[low + 1], low + 2
+            size = staged[low + 1]
+            body_at = low + 2
+
         is_part = self._more and not flags & COMMAND
-        most = self._part_bytes_max if is_part else HEADER_BYTES_MAX
-        if size > most or flags > MORE | LONG or self._stage is not _Stage.TRAFFIC:
-            self._check(flags, size, most)
-        ends = body + size
-        if ends > high and not (is_part and not self._whole):
-            if ends - low > len(staged):
-                self._restage(np.empty(ends - low, np.uint8).data)  # untouched pages cost nothing
+        size_max = self._part_bytes_max if is_part else HEADER_BYTES_MAX
+        if size > size_max or flags > MORE | LONG or self._stage is not _Stage.TRAFFIC:
+            self._check(flags, size, size_max)
+
+        end = body_at + size
+        bypasses_staging = is_part and not self._whole
+        if end > high and not bypasses_staging:
+            if end - low > len(staged):
+                self._restage(np.empty(end - low, np.uint8).data)  # untouched pages cost nothing
             return None
+
         self.frames += 1
-        if is_part and not self._whole:
-            self._low, self.left = body, size
+        if bypasses_staging:
+            self._low = body_at
+            self.left = size
             return NextFrame(size, self._has_more(flags))
-        data, self._low = bytes(staged[body:ends]), ends
+
+        data = bytes(staged[body_at:end])
+        self._low = end
         if self.frame_cipher is not None:
             flags, data = self.frame_cipher.decrypt(flags, data)
         if flags & COMMAND:
@@ -317,51 +344,69 @@ class ZmtpConnection:
         self._more = bool(flags & MORE)
         return self._more
 
-    def _check(self, flags: int, size: int, most: int) -> None:
+    def _check(self, flags: int, size: int, size_max: int) -> None:
         if flags & ~(MORE | LONG | COMMAND) or flags & (MORE | COMMAND) == MORE | COMMAND:
             raise ZmtpError(f"a frame with the flags {flags:#x}")
         if self._stage is _Stage.HANDSHAKE and not flags & COMMAND:
             raise ZmtpError("a message before the handshake is over")
-        if size > most + (CIPHER_BYTES_MAX if self.frame_cipher is not None else 0):
-            raise ZmtpError(f"a frame of {size} bytes: the limit is {most}")
+
+        overhead = CIPHER_BYTES_MAX if self.frame_cipher is not None else 0
+        if size > size_max + overhead:
+            raise ZmtpError(f"a frame of {size} bytes: the limit is {size_max}")
 
     def _handle_command(self, body: bytes) -> None:
         if not body or not 0 < body[0] < len(body):
             raise ZmtpError("a command without a name")
-        name, data = body[1 : 1 + body[0]], body[1 + body[0] :]
+        name = body[1 : 1 + body[0]]
+        data = body[1 + body[0] :]
+
         if name == b"ERROR":
             reason = data[1:].decode("ascii", "replace")
-            raise ZmtpError(f"the peer refused the connection: {'wrong cluster key' if reason == '400' else reason}")
+            if reason == "400":
+                reason = "wrong cluster key"
+            raise ZmtpError(f"the peer refused the connection: {reason}")
+
         if self._stage is _Stage.HANDSHAKE:
             for answer in self._mechanism.receive(name, data):
                 self._send_command(answer)
             if self._mechanism.ready:
-                self._stage = _Stage.TRAFFIC
-                self._plain_bytes = len(self.outgoing)
-                self.record_cipher, self.frame_cipher = self._mechanism.record_cipher, self._mechanism.frame_cipher
-                for frames in self._waiting:
-                    self._queue(frames)
-                self._waiting.clear()
-                if self.is_quiet:
-                    self._send_command(_QUIET_PING)
-                if self.record_cipher is not None:  # what follows is encrypted already
-                    self.record_cipher.feed(self._staged[self._low : self._high])
-                    self._low = self._high = 0
+                self._start_traffic()
         elif name == b"PING":
             if not 2 <= len(data) <= 2 + CONTEXT_BYTES_MAX:
                 raise ZmtpError(f"a PING with {len(data)} bytes")
-            self.is_quiet, self._peer_is_quiet = False, body.startswith(_QUIET_PING)
+            self.is_quiet = False
+            self._peer_is_quiet = body.startswith(_QUIET_PING)
             self._send_command(b"\x04PONG" + data[2:])
         # PONG needs no answer, and unknown commands of later versions are ignored.
 
-    # --- what goes -------------------------------------------------------------------------------------------------
+    def _start_traffic(self) -> None:
+        """Finish the handshake: adopt the mechanism's ciphers, and queue the messages that waited for it."""
+        self._stage = _Stage.TRAFFIC
+        self._plain_bytes = len(self.outgoing)
+        self.record_cipher = self._mechanism.record_cipher
+        self.frame_cipher = self._mechanism.frame_cipher
+
+        for frames in self._waiting:
+            self._queue(frames)
+        self._waiting.clear()
+        if self.is_quiet:
+            self._send_command(_QUIET_PING)
+
+        if self.record_cipher is not None:  # the bytes after the handshake are encrypted already
+            self.record_cipher.feed(self._staged[self._low : self._high])
+            self._low = self._high = 0
+
+    # --- sending ---------------------------------------------------------------------------------------------------
     def send(self, *frames: Buffer) -> bool:
-        """Queue one message, a header and at most one part. It waits for the end of the handshake. Returns False if too
-        much waits already."""
+        """Queue one message, a header and at most one part. It waits for the end of the handshake. Returns False if the
+        send queue is full."""
         is_held = self._stage is not _Stage.TRAFFIC
-        waiting = sum(len(frame) for held in self._waiting for frame in held) if is_held else len(self.outgoing)
-        if waiting + sum(map(len, frames)) > UNSENT_BYTES_MAX:
+        queued_bytes = len(self.outgoing)
+        if is_held:  # the greeting and the handshake do not count
+            queued_bytes = sum(len(frame) for held in self._waiting for frame in held)
+        if queued_bytes + sum(map(len, frames)) > UNSENT_BYTES_MAX:
             return False
+
         if is_held:
             self._waiting.append(frames)
         else:
@@ -374,9 +419,11 @@ class ZmtpConnection:
 
     def take_outgoing(self) -> tuple[bytearray, bytearray]:
         """Take everything that is to be sent: first the bytes without encryption, then those for the cipher."""
-        plain, encrypted = self.outgoing, bytearray()
+        plain = self.outgoing
+        encrypted = bytearray()
         if self.record_cipher is not None:
-            plain, encrypted = plain[: self._plain_bytes], plain[self._plain_bytes :]
+            encrypted = plain[self._plain_bytes :]
+            plain = plain[: self._plain_bytes]
             self._plain_bytes = 0
         self.outgoing = bytearray()
         return plain, encrypted
@@ -384,8 +431,11 @@ class ZmtpConnection:
     def _send_command(self, body: bytes) -> None:
         if len(self.outgoing) > UNSENT_BYTES_MAX:
             raise ZmtpError("the peer does not read its responses")
-        cipher = self.frame_cipher
-        self.outgoing += frame_header(COMMAND, len(body)) + body if cipher is None else cipher.encrypt(COMMAND, body)
+
+        if self.frame_cipher is None:
+            self.outgoing += frame_header(COMMAND, len(body)) + body
+        else:
+            self.outgoing += self.frame_cipher.encrypt(COMMAND, body)
 
     # --- time ------------------------------------------------------------------------------------------------------
     @property
@@ -399,17 +449,21 @@ class ZmtpConnection:
     def _ping_at_s(self) -> float:
         if self.is_quiet:
             return max(self._pinged_s, self.received_s) + QUIET_HEARTBEAT_INTERVAL_S
-        return math.inf if self._peer_is_quiet else self._pinged_s + HEARTBEAT_INTERVAL_S
+        if self._peer_is_quiet:
+            return math.inf
+        return self._pinged_s + HEARTBEAT_INTERVAL_S
 
     @property
     def _lost_at_s(self) -> float:
         if self._probed_s > self.received_s:
             return self._probed_s + HEARTBEAT_TIMEOUT_S
-        is_quiet = self.is_quiet or self._peer_is_quiet
-        return self.received_s + (QUIET_HEARTBEAT_TIMEOUT_S if is_quiet else HEARTBEAT_TIMEOUT_S)
+        if self.is_quiet or self._peer_is_quiet:
+            return self.received_s + QUIET_HEARTBEAT_TIMEOUT_S
+        return self.received_s + HEARTBEAT_TIMEOUT_S
 
     def probe(self, now: float) -> None:
-        """A quiet connection is used again. After a long silence the peer must answer a PING in the usual time."""
+        """Call this when a quiet connection is used again. After a long silence it sends a PING, which the peer must
+        answer within the usual timeout."""
         if self.is_quiet and self.ready and self._probed_s <= self.received_s <= now - HEARTBEAT_TIMEOUT_S:
             self._pinged_s = self._probed_s = now
             self._send_command(_QUIET_PING)
@@ -434,15 +488,21 @@ class ZmtpConnection:
 
 
 def message(header: Buffer, *payload: Buffer, cipher: FrameCipher | None = None) -> list[Buffer]:
-    """The buffers of one message. All of `payload` is one part. Messages with a `cipher` must be sent in this order."""
+    """The buffers of one message. All of `payload` is one part. With a `cipher`, messages must be sent in the order in
+    which they were built."""
     more = MORE if payload else 0
     if cipher is not None:
-        return [cipher.encrypt(more, header) + (cipher.encrypt(0, b"".join(payload)) if payload else b"")]
+        encrypted = cipher.encrypt(more, header)
+        if payload:
+            encrypted += cipher.encrypt(0, b"".join(payload))
+        return [encrypted]
+
     out = bytearray(frame_header(more, len(header)))
     out += header
     size_bytes = sum(map(len, payload))
     if payload:
         out += frame_header(0, size_bytes)
+
     if size_bytes <= JOINED_BYTES_MAX:
         return [out + b"".join(payload)]
     return [out, *filter(None, payload)]
