@@ -1,14 +1,14 @@
 """The process in which NIXL runs: ``python -m kvmesh.transport.nixl.child ROLE SOCKET ARENA BYTES LOOPBACK PLUGIN``.
 
-    serve   registers the arena. NIXL's own thread answers peers' reads. Waits for the end of the socket.
-    read    copies runs from peers' arenas into ours, as the agent asks (process_supervisor.py has the messages).
+    serve   registers the arena. NIXL's own thread answers peers' reads. Waits until the socket closes.
+    read    copies runs from peers' arenas into ours, on the agent's request (process_supervisor.py has the messages).
 
-transfers.py decides what is copied when. Here are the calls of NIXL, and the main loop. The process has one thread, and
-NIXL's own if it serves. It ends with the socket, so a killed agent leaves no child.
+transfers.py decides what is copied when. This module has the calls into NIXL, and the main loop. The process has one
+thread, and NIXL's own if it serves. It exits when the socket closes, so a killed agent leaves no child.
 
 This module uses NIXL's bindings without NIXL's Python API. That API sets the delay of NIXL's thread to zero, which
 keeps a core busy for nothing (measured: 50 to 100 % of one, against 0.3 %), and (de)serialises descriptors with pickle.
-Here the descriptors are built from numbers, and of a peer only its agent's own metadata goes to NIXL.
+Here the descriptors are built from numbers, and the only data of a peer that reaches NIXL is its agent's metadata.
 """
 
 from __future__ import annotations
@@ -54,16 +54,17 @@ READ_BYTES: Final = 1 << 16
 
 
 class Nixl(NixlCalls):
-    """NIXL's agent with the backend of one plug-in. As `NixlCalls`."""
+    """Implements `NixlCalls` with a NIXL agent and the backend of one plug-in."""
 
     def __init__(self, own_thread: bool, plugin: str) -> None:
-        found = installed()
-        if found is None:
+        installation = installed()
+        if installation is None:
             raise ModuleNotFoundError("no package with NIXL's bindings is installed")
-        module, self.package = found
+        module, self.package = installation
         self._bindings = import_module(f"{module}._bindings")
         self.name = secrets.token_hex(16)
-        """Unique to this start of the process: a peer that restarts is another agent."""
+        """The NIXL agent's name. It is unique to this process, so a peer that restarts is another agent."""
+
         config = self._bindings.nixlAgentConfig()
         config.useProgThread = own_thread
         config.pthrDelay = NIXL_SERVE_POLL_MS * 1000
@@ -76,7 +77,7 @@ class Nixl(NixlCalls):
         self._agent.registerMem(memory, [self._backend])
 
     def metadata(self) -> bytes:
-        """What a peer needs to read the registered memory."""
+        """The metadata that a peer needs to read the registered memory."""
         data: bytes = self._agent.getLocalMD()
         return data
 
@@ -84,10 +85,13 @@ class Nixl(NixlCalls):
         self._agent.loadRemoteMD(metadata)
 
     def read(self, agent: str, remote: Sequence[tuple[int, int]], local: Sequence[int]) -> int:
-        there = np.array([(address, length, 0) for address, length in remote], np.uint64)
-        here = np.array([(address, length, 0) for address, (_, length) in zip(local, remote, strict=True)], np.uint64)
+        remote_rows = np.array([(address, length, 0) for address, length in remote], np.uint64)
+        local_rows = np.array(
+            [(address, length, 0) for address, (_, length) in zip(local, remote, strict=True)], np.uint64
+        )
+
         bindings = self._bindings
-        lists = [bindings.nixlXferDList(bindings.DRAM_SEG, rows) for rows in (here, there)]
+        lists = [bindings.nixlXferDList(bindings.DRAM_SEG, rows) for rows in (local_rows, remote_rows)]
         request: int = self._agent.createXferReq(bindings.NIXL_READ, *lists, agent, b"", [self._backend])
         self._agent.postXferReq(request, b"")  # the next check shows whether it is done
         return request
@@ -104,12 +108,16 @@ class Nixl(NixlCalls):
 
 
 def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
-    """Handle the agent's messages until the socket ends."""
+    """Handle the agent's messages until the socket closes."""
     transfers = TransferScheduler(nixl, arena, scratch, lambda message: control.sendall(frame(message)))
-    decoder, received = msgspec.msgpack.Decoder(ToChild), bytearray()
+    decoder = msgspec.msgpack.Decoder(ToChild)
+    received = bytearray()
     pause_s = NIXL_POLL_MIN_S
+
     while True:
-        if select.select([control], [], [], pause_s if transfers.busy else None)[0]:
+        timeout_s = pause_s if transfers.busy else None
+        readable, _, _ = select.select([control], [], [], timeout_s)
+        if readable:
             data = control.recv(READ_BYTES)
             if not data:
                 return
@@ -121,24 +129,29 @@ def read(control: socket.socket, nixl: Nixl, arena: int, scratch: int) -> None:
                 transfers.handle(decoder.decode(memoryview(received)[LENGTH.size : end].tobytes()))
                 del received[:end]
             pause_s = NIXL_POLL_MIN_S
+
         pause_s = NIXL_POLL_MIN_S if transfers.turn() else min(2 * pause_s, NIXL_POLL_MAX_S)
 
 
 def main(role: str, control_fd: str, arena_fd: str, size: str, loopback: str, plugin: str) -> None:
     """Run this process."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # it is for the agent, which ends us
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # UCX aborts when a peer ends at the wrong moment
-    control, size_bytes = socket.socket(fileno=int(control_fd)), int(size)
-    # Over TCP, others only read from a serving process. A peer that writes nevertheless ends it. Network cards register
-    # memory for both, and refuse a read-only mapping.
-    only_read = role == SERVE and loopback == "1"
-    arena = syscalls.map_arena(int(arena_fd), size_bytes, writable=not only_read)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which then stops this process
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # UCX aborts when a peer exits at the wrong moment
+    control = socket.socket(fileno=int(control_fd))
+    size_bytes = int(size)
+
+    # Over TCP, peers only read from a serving process, and one that writes anyway crashes it. NICs register memory for
+    # both reading and writing, and refuse a read-only mapping.
+    is_read_only = role == SERVE and loopback == "1"
+    arena = syscalls.map_arena(int(arena_fd), size_bytes, writable=not is_read_only)
     base = np.frombuffer(arena, np.uint8).ctypes.data
     scratch = np.zeros(NIXL_PROBE_BYTES, np.uint8)
+
     nixl = Nixl(own_thread=role == SERVE, plugin=plugin)
     nixl.register(base, size_bytes)
     if role == READ:
         nixl.register(scratch.ctypes.data, scratch.nbytes)
+
     control.sendall(frame(ChildReady(nixl.name, nixl.metadata(), base, nixl.package)))
     if role == READ:
         read(control, nixl, base, scratch.ctypes.data)
@@ -150,8 +163,8 @@ if __name__ == "__main__":
     try:
         main(*sys.argv[1:])
     except (UncertainError, ConnectionError):
-        pass  # the agent knows
-    except BaseException:  # noqa: BLE001  # told, and then the same
+        pass  # the agent already knows
+    except BaseException:  # noqa: BLE001  # print it, then exit as in every other case
         traceback.print_exc()
     finally:
-        os._exit(0)  # without destructors: UCX may have peers that have ended, and the kernel closes everything
+        os._exit(0)  # without destructors: UCX may have peers that have exited, and the kernel closes everything

@@ -5,23 +5,23 @@ machines.
                       reading process, which registers it as well and copies from all peers
     NixlPeer          one peer, as one offer describes it; each reading process connects to it once
     NixlRemoteArena   one peer's arena, to copy from
-    NixlTransfer      a list of runs under way; it exists until nothing of it can be written any more
+    NixlTransfer      a list of runs in flight; it exists until nothing of it can be written any more
 
 Runs on the loop. NIXL itself runs in the two processes; process_supervisor.py says why. All of this relies on one fact:
-a process that has exited and was reaped writes nothing. Two kinds of transfer end only with the reading process. One
-was stopped, but did not end within NIXL_STOP_GRACE_S because its peer hangs. The other failed, and NIXL does not say
-which bytes may still arrive. The next process may take minutes to register the arena, so transfers of other peers fail
-meanwhile, and go over zmq. A process connects to a peer once and does not forget it, because UCX keeps the connection.
-After NIXL_CONNECTIONS_MAX peers, a new process without connections replaces it.
+a process that has exited and was reaped writes nothing. Two kinds of transfer end only when the reading process exits:
+one that was stopped but did not end within NIXL_STOP_GRACE_S, because its peer hangs; and one that failed, because NIXL
+does not say which bytes may still arrive. The next process may take minutes to register the arena. Meanwhile, transfers
+from other peers fail and fall back to zmq. A process connects to a peer once and does not forget it, because UCX keeps
+the connection. After NIXL_CONNECTIONS_MAX peers, a new process without connections replaces it.
 
-An offer is a claim of the peer. Its size is checked before it is parsed, then its fields, and reads stay within the
-size that it states. The metadata in it is NIXL's own binary format, which we cannot check. So it goes to the reading
-process alone, and a peer whose metadata ends that process is lost. Descriptors are not sent, so the pickle of NIXL's
-Python API never runs.
+An offer is untrusted input. Its size is checked before it is parsed, then its fields, and reads stay within the size
+that it states. The metadata in it is NIXL's own binary format, which we cannot check. So it goes to the reading process
+alone, and a peer whose metadata crashes that process is lost. Descriptors are not sent, so the pickle of NIXL's Python
+API never runs.
 
-UCX asks no peer for a name or a key. On a host that others reach (not loopback), the ports of both processes must be
-closed to all but the nodes of the mesh. Those can read and write this arena as they like (`--transports` without nixl
-opens no ports). Checksums find a wrong byte, as for any other backend.
+UCX does not authenticate peers. On a host that others reach (not loopback), the ports of both processes must be closed
+to all but the nodes of the mesh. Those can read and write this arena as they like (`--transports` without nixl opens no
+ports). Checksums detect corruption, as for any other backend.
 
 The arena is host memory, and is registered as such. A node with an arena on a GPU would pass the processes a CUDA IPC
 handle instead of a memfd, register its address as VRAM_SEG with the number of the device, and put that number into its
@@ -70,8 +70,8 @@ NIXL_CONNECTIONS_MAX: Final = 256
 """Peers that one reading process connects to, since UCX keeps each connection. The next process begins with none."""
 NIXL_CONNECT_S: Final = 2.0
 NIXL_STOP_GRACE_S: Final = 1.0
-"""How long a stopped transfer may take to end. After that, the reading process is ended, and its other transfers begin
-again in the next one."""
+"""How long a stopped transfer may take to end. After that, the reading process is killed, and its other transfers fail
+too."""
 NIXL_OPEN_S: Final = 3.0
 """How long the start of an agent waits for NIXL."""
 
@@ -93,17 +93,19 @@ async def open_nixl(region: Region, host: str, settings: NixlSettings = NIXL_DEF
     if reason is not None:
         log.warning("NIXL is unavailable: %s", reason)
         return None
+
     backend = NixlBackend(region, host, settings)
     if not await backend.open():
         await backend.close()
         log.warning("NIXL is installed but failed to start: falling back to other transports")
         return None
-    backend.reading.start()  # it takes minutes to register a large arena, which no read waits for
+
+    backend.reading.start()  # early: registering a large arena takes minutes, and no read waits for it
     return backend
 
 
 class NixlBackend(OneSidedBackend):
-    """As `OneSidedBackend`. Make it with `open_nixl`."""
+    """The `OneSidedBackend` that reads through NIXL. Create it with `open_nixl`."""
 
     def __init__(self, region: Region, host: str, settings: NixlSettings = NIXL_DEFAULTS) -> None:
         self.region = region
@@ -114,6 +116,7 @@ class NixlBackend(OneSidedBackend):
         self._up = asyncio.Event()
         """Set while a reading process takes messages. It stays set until all transfers of the process have ended."""
         self._connections = 0
+
         self.serving = ProcessSupervisor(SERVE, region, host, self._serve, _ignore, self._stop_serving, settings)
         self.reading = ProcessSupervisor(
             READ, region, host, self._reading_starts, self._handle, self._reading_died, settings
@@ -136,16 +139,18 @@ class NixlBackend(OneSidedBackend):
     async def open_arena(self, peer_offer: bytes, peer_address: str, reader: bytes) -> NixlRemoteArena:
         """As `OneSidedBackend.open_arena`. When it returns, some bytes of the peer have been read."""
         offer = parse_offer(peer_offer)
-        found = installed()
-        if offer.version != OFFER_VERSION or found is None or offer.package != found[1]:
+        installation = installed()
+        if offer.version != OFFER_VERSION or installation is None or offer.package != installation[1]:
             raise UnreachableError(f"{peer_address} has NIXL {offer.package} and offers version {offer.version}")
-        await self._reading_is_up(known=offer in self._peers)
+
+        await self._wait_for_reading_process(known=offer in self._peers)
         peer = self._peer(offer)
         try:
             async with asyncio.timeout(NIXL_CONNECT_S):
                 await peer.known.wait()
         except TimeoutError:
             self._lose(peer, f"no response within {NIXL_CONNECT_S} s")
+
         if peer.lost is not None:
             raise UnreachableError(f"cannot read from {peer_address} over NIXL: {peer.lost}")
         return NixlRemoteArena(self, peer, peer_address)
@@ -161,6 +166,7 @@ class NixlBackend(OneSidedBackend):
         """Start to copy. Raises `UnreachableError` while no reading process is ready."""
         if not self._up.is_set() or self.reading.killed == self.reading.pid:
             raise UnreachableError("the NIXL reader process is restarting")
+
         transfer = NixlTransfer(self, next(self._numbers), arena, runs)
         self._transfers[transfer.number] = transfer
         if runs:
@@ -170,7 +176,7 @@ class NixlBackend(OneSidedBackend):
         return transfer
 
     def call_off(self, transfer: NixlTransfer) -> None:
-        """Stop a transfer. If it does not end soon, the process is ended."""
+        """Stop a transfer. If it does not end soon, the reading process is killed."""
         self.reading.send(StopTransfer(transfer.number))
         asyncio.get_running_loop().call_later(NIXL_STOP_GRACE_S, self._check_stopped, transfer)
 
@@ -178,13 +184,14 @@ class NixlBackend(OneSidedBackend):
         """The transfers from this arena that may still write."""
         return [transfer for transfer in self._transfers.values() if transfer.arena is arena]
 
-    async def _reading_is_up(self, known: bool) -> None:
-        """Wait for a reading process. If it may have to connect to a new peer and has too many, it is replaced, unless
-        it is busy."""
+    async def _wait_for_reading_process(self, known: bool) -> None:
+        """Wait for a reading process. If the peer is not `known` and the process has too many connections, replace the
+        process first, unless it has transfers."""
         self.reading.start()
         if not known and self._connections >= NIXL_CONNECTIONS_MAX and not self._transfers and self._up.is_set():
             self._up.clear()
             self.reading.kill()
+
         try:
             async with asyncio.timeout(NIXL_START_S):
                 await self._up.wait()
@@ -193,7 +200,8 @@ class NixlBackend(OneSidedBackend):
 
     def _peer(self, offer: NixlOffer) -> NixlPeer:
         """The peer of this offer. A new one is connected."""
-        if (peer := self._peers.get(offer)) is None:
+        peer = self._peers.get(offer)
+        if peer is None:
             if any(other.offer.agent == offer.agent for other in self._peers.values()):
                 raise UnreachableError("another connected peer has the same NIXL agent name")
             if self._connections >= NIXL_CONNECTIONS_MAX:
@@ -203,7 +211,7 @@ class NixlBackend(OneSidedBackend):
         return peer
 
     def _connect(self, peer: NixlPeer) -> None:
-        """Have the reading process connect to the peer, if one runs and has not."""
+        """Tell the reading process to connect to the peer, if the process is running and has not connected yet."""
         if self._up.is_set() and not peer.connected:
             peer.connected = True
             self._connections += 1
@@ -218,12 +226,12 @@ class NixlBackend(OneSidedBackend):
             self.reading.send(QueueRuns(transfer.number, transfer.arena.peer.number, part, last))
 
     def _drop(self, transfer: NixlTransfer) -> None:
-        """Nothing of this transfer can write any more."""
+        """Forget a transfer that cannot write any more, and wake its waiters."""
         self._transfers.pop(transfer.number, None)
         transfer.end()
 
     def _lose(self, peer: NixlPeer, reason: str) -> None:
-        """The peer is lost. Its transfers have failed, but may write until they are dropped."""
+        """Forget a lost peer. Its transfers fail, but may still write until they are dropped."""
         if self._peers.pop(peer.offer, None) is None:
             return
         peer.lost = reason
@@ -258,17 +266,22 @@ class NixlBackend(OneSidedBackend):
         match message:
             case PeerConnected(number) | PeerUnreachable(number):
                 peer = next((peer for peer in self._peers.values() if peer.number == number), None)
-                if peer is not None and isinstance(message, PeerUnreachable):
+                if peer is None:
+                    return
+                if isinstance(message, PeerUnreachable):
                     self._lose(peer, message.reason)
-                elif peer is not None:
+                else:
                     peer.known.set()
-            case TransferEnded(number, complete) if (transfer := self._transfers.get(number)) is not None:
+            case TransferEnded(number, complete):
+                transfer = self._transfers.get(number)
+                if transfer is None:
+                    return
                 if not complete:
                     transfer.fail("it was cancelled")
                 self._drop(transfer)
 
     def _reading_died(self) -> None:
-        """Everything that was under way has ended."""
+        """Handle the exit of the reading process: all of its connections and transfers have ended."""
         self._up.clear()
         for peer in list(self._peers.values()):
             if peer.connected and not peer.known.is_set():
@@ -276,6 +289,7 @@ class NixlBackend(OneSidedBackend):
             elif peer.known.is_set() and not peer.arenas:
                 del self._peers[peer.offer]
             peer.connected = False
+
         for transfer in list(self._transfers.values()):
             transfer.fail("the NIXL reader process has exited")
             self._drop(transfer)
@@ -289,27 +303,29 @@ class NixlPeer:
     """A peer, as one offer describes it."""
 
     def __init__(self, number: int, offer: NixlOffer) -> None:
-        self.number, self.offer = number, offer
+        self.number = number
+        self.offer = offer
         self.connected = False
         """Whether the current reading process has connected to it, or tries to."""
         self.lost: str | None = None
-        """Why it is lost."""
+        """Why the peer is lost; None while it is usable."""
         self.known = asyncio.Event()
-        """Set when some bytes of it have been read, or it is lost."""
+        """Set when the probe read from the peer has succeeded, or the peer is lost."""
         self.arenas = 0
-        """Its open arenas. Without one, the peer is forgotten with the reading process."""
+        """The number of its open arenas. A peer without any is forgotten when the reading process exits."""
 
 
 class NixlRemoteArena(RemoteArena):
-    """As `RemoteArena`. The peer stays connected after `close`, since UCX keeps the connection."""
+    """A peer's arena, read through NIXL. The peer stays connected after `close`, since UCX keeps the connection."""
 
     hashes: Final = False
-    """Another process receives the bytes."""
+    """Another process receives the bytes, so they are hashed afterwards."""
 
     def __init__(self, backend: NixlBackend, peer: NixlPeer, address: str) -> None:
         self._backend = backend
         self._closed = False
-        self.peer, self.address = peer, address
+        self.peer = peer
+        self.address = address
         peer.arenas += 1
 
     def start_transfer(self, runs: Sequence[CopyRun]) -> NixlTransfer:
@@ -320,27 +336,34 @@ class NixlRemoteArena(RemoteArena):
         return self._backend.begin(self, [self._run(run) for run in runs if run.into.nbytes])
 
     async def close(self) -> None:
-        self.peer.arenas -= not self._closed
+        if not self._closed:
+            self.peer.arenas -= 1
         self._closed = True
         for transfer in self._backend.transfers_of(self):
             await transfer.stop()
 
     def _run(self, run: CopyRun) -> tuple[int, int, int]:
-        region, length = self._backend.region, run.into.nbytes
-        here = np.frombuffer(run.into, np.uint8).ctypes.data - region.address
-        if here < 0 or here + length > region.size_bytes:
+        """Check a run, and return it as (offset in the peer's arena, offset in ours, bytes)."""
+        region = self._backend.region
+        length = run.into.nbytes
+        local_offset = np.frombuffer(run.into, np.uint8).ctypes.data - region.address
+        if local_offset < 0 or local_offset + length > region.size_bytes:
             raise UnreachableError("NIXL can only read into the host memory cache")
         if run.remote_offset < 0 or run.remote_offset + length > self.peer.offer.size_bytes:
             raise UnreachableError(f"{self.address} offers {self.peer.offer.size_bytes} bytes: read out of range")
-        return run.remote_offset, here, length
+        return run.remote_offset, local_offset, length
 
 
 class NixlTransfer(Transfer):
+    """A list of runs that the reading process copies."""
+
     def __init__(
         self, backend: NixlBackend, number: int, arena: NixlRemoteArena, runs: list[tuple[int, int, int]]
     ) -> None:
         self._backend = backend
-        self.number, self.arena, self.runs = number, arena, runs
+        self.number = number
+        self.arena = arena
+        self.runs = runs
         self.stopped = False
         self._error: str | None = None
         self._outcome = asyncio.Event()
@@ -358,13 +381,13 @@ class NixlTransfer(Transfer):
         await self._quiet.wait()
 
     def fail(self, reason: str) -> None:
-        """It has failed, but may still write."""
+        """Mark the transfer as failed. It may still write."""
         if not self._outcome.is_set():
             self._error = reason
             self._outcome.set()
 
     def end(self) -> None:
-        """Nothing of it can write any more."""
+        """Mark the transfer as ended: it cannot write any more."""
         if self.stopped:
             self.fail("it was cancelled")
         self._outcome.set()

@@ -23,13 +23,13 @@ OFFER_VERSION: Final = 1
 
 
 class NixlOffer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a peer needs to read this node's arena."""
+    """The data that a peer needs to read this node's arena."""
 
     version: int
     package: Annotated[str, msgspec.Meta(max_length=NIXL_NAME_CHARS_MAX)]
     """The version of NIXL. Two versions may not be compatible."""
     agent: Annotated[str, msgspec.Meta(min_length=1, max_length=NIXL_NAME_CHARS_MAX, pattern="^[0-9a-f]+$")]
-    """A new one after each start of the serving process."""
+    """The NIXL agent's name, which changes with each start of the serving process."""
     metadata: Annotated[bytes, msgspec.Meta(min_length=1, max_length=NIXL_METADATA_BYTES_MAX)]
     base: Annotated[int, msgspec.Meta(ge=0)]
     size_bytes: Annotated[int, msgspec.Meta(ge=1)]
@@ -39,20 +39,21 @@ _offers = msgspec.msgpack.Decoder(NixlOffer)
 
 
 def parse_offer(data: bytes) -> NixlOffer:
-    """Decode a peer's offer. Raises `ProtocolError` if it is none."""
+    """Decode a peer's offer. Raises `ProtocolError` if it is invalid."""
     if len(data) > NIXL_OFFER_BYTES_MAX:
         raise ProtocolError(f"a NIXL offer of {len(data)} bytes; the limit is {NIXL_OFFER_BYTES_MAX}")
     try:
         offer = _offers.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ProtocolError(f"malformed NIXL offer: {error}") from None
-    if not offer.metadata.startswith(_beginning(offer.agent)):
+
+    if not offer.metadata.startswith(_metadata_prefix(offer.agent)):
         raise ProtocolError("a NIXL offer with another NIXL agent's metadata")  # it could disturb that agent
     if offer.base + offer.size_bytes > 1 << 64:
         raise ProtocolError("a NIXL offer with an invalid address range")
     return offer
 
 
-def _beginning(agent: str) -> bytes:
+def _metadata_prefix(agent: str) -> bytes:
     """The first bytes of this agent's metadata (NIXL 1.5, src/utils/serdes)."""
     return b"nixlSerDes|Agent" + len(agent).to_bytes(8, "little") + agent.encode() + b"|Conns"

@@ -1,15 +1,18 @@
 """Starts the processes in which NIXL runs, talks to them, and restarts them.
 
-Why processes? UCX ends its process (``ucs_fatal``) if a reader ends at the wrong moment of a reply in software. So a
-peer's death would be ours. UCX over TCP checks no key: whoever reaches its port reads and writes what the process has
-mapped. And NIXL cannot cancel a transfer: if one under way is released, UCX continues to write (measured: 3 of 256 MiB
-were there at the release, all of it later). The same holds if the peer is forgotten. A process that has exited writes
-nothing, whatever it was doing: its sockets and queue pairs are closed before its parent can reap it. So each process is
-expendable, maps the arena and nothing else of value, and every uncertain transfer ends with it.
+NIXL runs in separate processes for three reasons. UCX aborts its process (``ucs_fatal``) if a reader exits at the wrong
+moment of a reply that is sent in software, so a peer's crash would crash the agent. UCX over TCP checks no key: anyone
+who reaches its port can read and write what the process has mapped. And NIXL cannot cancel a transfer: if one is
+released in flight, UCX keeps writing (measured: 3 of 256 MiB had arrived at the release, and all of it later). The same
+holds if the peer is forgotten.
+
+A process that has exited writes nothing, whatever it was doing: its sockets and queue pairs are closed before its
+parent can reap it. So each process is expendable and maps nothing of value but the arena, and killing it ends every
+transfer whose state is uncertain.
 
     ProcessSupervisor (loop of the agent)  ── socket pair, messages below ──  child.py (a process; one thread)
 
-The messages are msgpack behind a length. Both ends are of one installation, so there is no version. The child's
+The messages are length-prefixed msgpack. Both ends are of one installation, so there is no version. The child's
 messages are checked all the same, because its memory cannot be trusted. The supervisor knows nothing of peers and
 transfers.
 """
@@ -41,11 +44,12 @@ from kvmesh.transport.supervisor import supervised_task
 NIXL_MESSAGE_BYTES_MAX: Final = 1 * MIB
 """One message between an agent and its NIXL process."""
 NIXL_REGISTER_S_PER_GIB: Final = 2.0
-"""What a process may take to register the arena. Each of up to 8 cards pins every page, in 0.1 to 0.2 s for a GB."""
+"""The time that a process may take to register the arena, per GiB. Each of up to 8 cards pins every page, in 0.1 to 0.2
+s for a GB."""
 NIXL_STEADY_S: Final = 10.0
 """If a process lived this long, the next one may start at once."""
 NIXL_RESTART_INTERVAL_MIN_S: Final = 0.05
-"""The wait before the next process. It doubles each time that one did not live long."""
+"""The wait before the next process. It doubles after each process that exits early."""
 NIXL_RESTART_INTERVAL_MAX_S: Final = 30.0
 
 
@@ -135,7 +139,7 @@ def installed() -> tuple[str, str] | None:
 
 
 def frame(message: ToChild | FromChild) -> bytes:
-    """The message as it is sent."""
+    """Encode `message` with its length prefix."""
     body = msgspec.msgpack.encode(message)
     return LENGTH.pack(len(body)) + body
 
@@ -146,22 +150,25 @@ def environment(host: str, settings: NixlSettings = NIXL_DEFAULTS) -> dict[str, 
 
     UCX reads its variables when it is loaded. So they belong to the process and not to a call.
     """
-    ours = {
+    defaults = {
         "UCX_ERROR_SIGNALS": "",  # no signal handler of UCX's: a child that crashes must end at once,
         "UCX_HANDLE_ERRORS": "none",  # without UCX's debugger or its endless wait
-        "UCX_LOG_LEVEL": "warn",  # only they know why a card is not used, or memory is not registered
+        "UCX_LOG_LEVEL": "warn",  # only their warnings say why a NIC is not used, or memory is not registered
         "NIXL_LOG_LEVEL": "WARN",
         "UCX_LOG_FILE": "stderr",  # the agent's log, to which NIXL writes anyway
         "UCX_WARN_UNUSED_ENV_VARS": "n",
         "UCX_TCP_CONN_NB": "y",  # otherwise a host that does not answer blocks all peers
         "UCX_TCP_TX_SEG_SIZE": "64k",  # UCX sends 8 KiB at once by default; 64 KiB reach 2.2 times the throughput
     }
+
     if is_loopback(host):
-        ours |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}  # otherwise UCX listens on every device
+        defaults |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}  # otherwise UCX listens on every device
     elif has_rdma():
-        ours["UCX_TLS"] = "^tcp"  # if the cards do not reach a peer, zmq is faster than UCX's TCP
-    chosen = {"UCX_NET_DEVICES": "" if is_loopback(host) else settings.devices, "UCX_MAX_RMA_RAILS": settings.rails}
-    return {**ours, **os.environ, **{name: str(value) for name, value in chosen.items() if value}}
+        defaults["UCX_TLS"] = "^tcp"  # if the cards do not reach a peer, zmq is faster than UCX's TCP
+
+    devices = "" if is_loopback(host) else settings.devices
+    chosen = {"UCX_NET_DEVICES": devices, "UCX_MAX_RMA_RAILS": settings.rails}
+    return {**defaults, **os.environ, **{name: str(value) for name, value in chosen.items() if value}}
 
 
 class ProcessSupervisor:
@@ -178,15 +185,21 @@ class ProcessSupervisor:
         on_death: Callable[[], None],
         settings: NixlSettings = NIXL_DEFAULTS,
     ) -> None:
-        self._role, self._region, self._host, self._settings = role, region, host, settings
-        self._on_start, self._on_message, self._on_death = on_start, on_message, on_death
+        self._role = role
+        self._region = region
+        self._host = host
+        self._settings = settings
+        self._on_start = on_start
+        self._on_message = on_message
+        self._on_death = on_death
+
         self._child: subprocess.Popen[bytes] | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._decoder = msgspec.msgpack.Decoder(FromChild)
         self._task: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self.killed = 0
-        """The last child that was killed. It may take long to unpin a large arena and exit."""
+        """The process id of the last child that was killed. It may take long to unpin a large arena and exit."""
         self.first = asyncio.Event()
         """Set when the first child is ready, or could not start."""
 
@@ -196,9 +209,9 @@ class ProcessSupervisor:
         return self._child.pid if self._child is not None else None
 
     def start(self) -> None:
-        """Start, unless it has started already."""
+        """Start the supervising task, unless it is running already."""
         if self._task is None:
-            self._task = supervised_task(f"nixl-{self._role}", self._keep)
+            self._task = supervised_task(f"nixl-{self._role}", self._keep_running)
 
     def send(self, message: ToChild) -> None:
         """Send a message to the child that is ready now; without one it is dropped."""
@@ -206,26 +219,28 @@ class ProcessSupervisor:
             self._writer.write(frame(message))
 
     def kill(self) -> None:
-        """End the child now. `on_death` is called, and another child starts."""
+        """Kill the child. `on_death` is called, and another child starts."""
         if self._child is not None:
             self.killed = self._child.pid
             os.kill(self._child.pid, signal.SIGKILL)  # it is not reaped yet, so the process id is still its own
 
     async def close(self) -> None:
-        """End the child and start no other. `on_death` has been called when this returns."""
+        """Kill the child and start no other. `on_death` has been called when this returns."""
         self._closing.set()
         self.kill()
         if self._task is not None:
             await asyncio.wait([self._task])
 
-    async def _keep(self) -> None:
-        loop, interval_s = asyncio.get_running_loop(), NIXL_RESTART_INTERVAL_MIN_S
+    async def _keep_running(self) -> None:
+        loop = asyncio.get_running_loop()
+        interval_s = NIXL_RESTART_INTERVAL_MIN_S
         while not self._closing.is_set():
             began_s = loop.time()
             try:
-                await self._one()
+                await self._run_child()
             finally:
                 self.first.set()
+
             if loop.time() - began_s > NIXL_STEADY_S:
                 interval_s = NIXL_RESTART_INTERVAL_MIN_S
             with contextlib.suppress(TimeoutError):
@@ -233,7 +248,7 @@ class ProcessSupervisor:
                     await self._closing.wait()
             interval_s = min(2 * interval_s, NIXL_RESTART_INTERVAL_MAX_S)
 
-    async def _one(self) -> None:
+    async def _run_child(self) -> None:
         """Run one child until it ends."""
         try:
             ours, theirs = socket.socketpair()
@@ -244,6 +259,7 @@ class ProcessSupervisor:
         except OSError as error:
             log.warning("the NIXL process (%s) failed to start: %s", self._role, error)
             return
+
         reader, writer = await asyncio.open_unix_connection(sock=ours)
         start_s = NIXL_START_S + NIXL_REGISTER_S_PER_GIB * self._region.size_bytes / GIB
         try:
@@ -277,18 +293,13 @@ class ProcessSupervisor:
         return message
 
     def _spawn(self, theirs: socket.socket) -> subprocess.Popen[bytes]:
-        arguments = [
-            self._role,
-            theirs.fileno(),
-            self._region.fd,
-            self._region.size_bytes,
-            int(is_loopback(self._host)),
-            "ucx" if is_loopback(self._host) else self._settings.plugin,  # no other can be kept on loopback
-        ]
+        on_loopback = is_loopback(self._host)
+        plugin = "ucx" if on_loopback else self._settings.plugin  # no other plug-in can be confined to loopback
+        arguments = [self._role, theirs.fileno(), self._region.fd, self._region.size_bytes, int(on_loopback), plugin]
         return subprocess.Popen(
             [sys.executable, "-P", "-m", "kvmesh.transport.nixl.child", *map(str, arguments)],
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,  # the agent's may be a JSON document
+            stdout=subprocess.DEVNULL,  # the agent's stdout may be a JSON document
             pass_fds=(theirs.fileno(), self._region.fd),
             env=environment(self._host, self._settings),
         )
@@ -296,13 +307,16 @@ class ProcessSupervisor:
     async def _reaped(self) -> None:
         """Wait until the killed child has ended, without a thread."""
         assert self._child is not None
-        loop, gone = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        gone = asyncio.Event()
+
         with contextlib.ExitStack() as stack:
             stack.callback(self._forget_child)
             try:
                 descriptor = syscalls.pidfd_open(self._child.pid)
             except OSError:
-                return  # no descriptor is free: the loop blocks for the milliseconds that the end of a process takes
+                return  # no descriptor is free: the loop blocks for the milliseconds that the child takes to exit
+
             stack.callback(os.close, descriptor)
             stack.callback(loop.remove_reader, descriptor)
             loop.add_reader(descriptor, gone.set)

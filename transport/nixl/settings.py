@@ -1,4 +1,4 @@
-"""What the operator chooses of NIXL, and which RDMA cards this process can use.
+"""The operator's settings for NIXL, and the RDMA NICs that this process can use.
 
 Reads /sys and /dev at each call, and opens no device. Imports neither NIXL nor numpy: ``kvmesh --help`` imports this.
 """
@@ -21,7 +21,7 @@ VERBS_DEVICES = Path("/dev/infiniband")
 
 @dataclass(frozen=True, slots=True)
 class NixlSettings:
-    """How NIXL moves bytes between hosts. Raises `SettingsError` with the name of the flag."""
+    """How NIXL moves bytes between hosts. An invalid value raises `SettingsError`, which names the flag."""
 
     plugin: str = NIXL_PLUGINS[0]
     devices: str = ""

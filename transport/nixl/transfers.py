@@ -1,9 +1,9 @@
 """Decides what the reading process of NIXL copies when, and when it must end. It does no I/O: NIXL is behind
 `NixlCalls`.
 
-NIXL gets at most NIXL_WINDOW_BYTES of a peer's runs, in small transfers, because it cannot cancel one. To connect to a
-peer, a few of its bytes are read into scratch memory. If a read fails, the peer is lost. If a transfer from it was
-under way, nobody knows what may still be written, so the process ends: `UncertainError`.
+NIXL cannot cancel a transfer, so it gets small ones, and at most NIXL_WINDOW_BYTES per peer at a time. To connect to a
+peer, a few of its bytes are read into scratch memory. If a read fails, the peer is lost. If a transfer from it was in
+flight, it is unknown what may still be written, so the process exits with `UncertainError`.
 
 child.py passes the agent's messages to it, and calls `turn`.
 """
@@ -32,17 +32,17 @@ NIXL_TRANSFER_BYTES_MAX: Final = 4 * MIB
 """The largest transfer that NIXL gets. It cannot be cancelled, so a stop waits for it."""
 NIXL_TRANSFER_RUNS_MAX: Final = 256
 NIXL_WINDOW_BYTES: Final = 16 * MIB
-"""Bytes that are under way from one peer."""
+"""The most bytes in flight from one peer."""
 
 
 class NixlCalls(Protocol):
-    """The calls of NIXL that are needed. Each raises what NIXL raises."""
+    """The NIXL calls that the scheduler needs. Each raises what NIXL raises."""
 
     def connect(self, agent: str, metadata: bytes) -> None:
         """Connect to a peer's agent."""
 
     def read(self, agent: str, remote: Sequence[tuple[int, int]], local: Sequence[int]) -> int:
-        """Start to copy (address, bytes) of the peer to addresses here. Returns the transfer."""
+        """Start copying the peer's (address, bytes) ranges to the `local` addresses. Returns the request's handle."""
 
     def done(self, request: int) -> bool:
         """Whether the transfer is complete. This call also makes progress, and frees a complete transfer."""
@@ -56,7 +56,7 @@ class _Transfer:
     peer: int
     runs: deque[tuple[int, int, int]] = field(default_factory=deque)
     whole: bool = False
-    """All runs are here."""
+    """Whether all runs of the transfer have been queued."""
     stopped: bool = False
     under_way: int = 0
 
@@ -68,12 +68,12 @@ class _Peer:
     transfers: deque[int] = field(default_factory=deque)
     """Transfers that have runs to start, in order."""
     requests: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """What is under way: the transfer and the size of each request. Transfer -1 is the probe."""
+    """The requests in flight, each with its transfer and size. Transfer -1 is the probe."""
     under_way_bytes: int = 0
 
 
 class UncertainError(Exception):
-    """A read into the arena failed. Nobody knows what may still be written, so this process must end."""
+    """A read into the arena failed. It is unknown what may still be written, so this process must exit."""
 
 
 class TransferScheduler:
@@ -82,13 +82,16 @@ class TransferScheduler:
     PROBE: Final = -1
 
     def __init__(self, nixl: NixlCalls, arena: int, scratch: int, send: Callable[[FromChild], None]) -> None:
-        self._nixl, self._arena, self._scratch, self._send = nixl, arena, scratch, send
+        self._nixl = nixl
+        self._arena = arena
+        self._scratch = scratch
+        self._send = send
         self._peers: dict[int, _Peer] = {}
         self._transfers: dict[int, _Transfer] = {}
 
     @property
     def busy(self) -> bool:
-        """Whether anything is under way."""
+        """Whether any request is in flight."""
         return any(peer.requests for peer in self._peers.values())
 
     def handle(self, message: ToChild) -> None:
@@ -96,50 +99,61 @@ class TransferScheduler:
         match message:
             case ConnectPeer():
                 self._connect(message)
-            case QueueRuns(number, peer_number, runs, last):
-                if (peer := self._peers.get(peer_number)) is None:
-                    self._send(TransferEnded(number, False))  # lost, and the agent knows
-                    return
-                if number not in self._transfers:
-                    self._transfers[number] = _Transfer(peer_number)
-                    peer.transfers.append(number)
-                transfer = self._transfers[number]
-                transfer.runs.extend(runs)
-                transfer.whole = last
-                self._start(peer_number)
+            case QueueRuns():
+                self._queue(message)
             case StopTransfer(number):
                 self._stop(number)
             case ForgetPeer(number):
-                if (peer := self._peers.pop(number, None)) is not None:
+                peer = self._peers.pop(number, None)
+                if peer is not None:
                     self._nixl.forget(peer.agent)
 
     def turn(self) -> bool:
-        """Check everything that is under way, and start what fits. Returns whether anything was complete."""
-        found = False
+        """Poll every request in flight, and start the runs that fit the window. Returns whether any request
+        completed."""
+        any_completed = False
         for number, peer in list(self._peers.items()):
             for request, (transfer, length) in list(peer.requests.items()):
                 if self._call(number, self._nixl.done, request):
-                    found = True
+                    any_completed = True
                     del peer.requests[request]
                     peer.under_way_bytes -= length
                     if transfer == self.PROBE:
                         self._send(PeerConnected(number))
                     else:
                         self._transfers[transfer].under_way -= 1
-                        self._end(transfer)
+                        self._end_if_done(transfer)
                 if number not in self._peers:
                     break  # its probe failed
             else:
                 self._start(number)
-        return found
+        return any_completed
+
+    def _queue(self, message: QueueRuns) -> None:
+        number = message.transfer
+        peer = self._peers.get(message.peer)
+        if peer is None:
+            self._send(TransferEnded(number, False))  # the peer is lost, which the agent already knows
+            return
+
+        if number not in self._transfers:
+            self._transfers[number] = _Transfer(message.peer)
+            peer.transfers.append(number)
+        transfer = self._transfers[number]
+        transfer.runs.extend(message.runs)
+        transfer.whole = message.last
+        self._start(message.peer)
 
     def _stop(self, number: int) -> None:
-        if (transfer := self._transfers.get(number)) is None:
+        transfer = self._transfers.get(number)
+        if transfer is None:
             self._send(TransferEnded(number, False))  # it has just ended, or never began
             return
-        transfer.stopped, transfer.whole = True, True
+
+        transfer.stopped = True
+        transfer.whole = True
         transfer.runs.clear()
-        self._end(number)
+        self._end_if_done(number)
 
     def _connect(self, message: ConnectPeer) -> None:
         try:
@@ -147,13 +161,14 @@ class TransferScheduler:
         except Exception as error:  # noqa: BLE001  # whatever happens, the peer's metadata caused it
             self._send(PeerUnreachable(message.peer, f"NIXL rejected its metadata: {error}"))
             return
+
         peer = self._peers[message.peer] = _Peer(message.agent, message.base)
-        probe = min(NIXL_PROBE_BYTES, message.size_bytes)
-        remote = [(peer.base, probe)]
+        probe_bytes = min(NIXL_PROBE_BYTES, message.size_bytes)
+        remote = [(peer.base, probe_bytes)]
         request = self._call(message.peer, self._nixl.read, peer.agent, remote, [self._scratch])
         if request is not None:
-            peer.requests[request] = (self.PROBE, probe)
-            peer.under_way_bytes = probe
+            peer.requests[request] = (self.PROBE, probe_bytes)
+            peer.under_way_bytes = probe_bytes
 
     def _start(self, number: int) -> None:
         """Start as many runs as fit into the peer's window."""
@@ -165,18 +180,20 @@ class TransferScheduler:
                     peer.transfers.popleft()
                     continue
                 return
+
             runs = _take(transfer.runs)
-            remote = [(peer.base + there, length) for there, _, length in runs]
-            local = [self._arena + here for _, here, _ in runs]
+            remote = [(peer.base + remote_offset, length) for remote_offset, _, length in runs]
+            local = [self._arena + local_offset for _, local_offset, _ in runs]
             request = self._call(number, self._nixl.read, peer.agent, remote, local)
             if request is None:
                 return
+
             length = sum(length for _, _, length in runs)
             peer.requests[request] = (peer.transfers[0], length)
             peer.under_way_bytes += length
             transfer.under_way += 1
 
-    def _end(self, number: int) -> None:
+    def _end_if_done(self, number: int) -> None:
         transfer = self._transfers[number]
         if transfer.whole and not transfer.runs and not transfer.under_way:
             del self._transfers[number]
@@ -196,14 +213,14 @@ class TransferScheduler:
 
 
 def _take(runs: deque[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
-    """The first runs, as many as make one request. A long run is cut."""
+    """Remove and return the first runs, as many as fit in one request. A long run is split."""
     taken: list[tuple[int, int, int]] = []
     left = NIXL_TRANSFER_BYTES_MAX
     while runs and left and len(taken) < NIXL_TRANSFER_RUNS_MAX:
-        there, here, length = runs.popleft()
+        remote_offset, local_offset, length = runs.popleft()
         if length > left:
-            runs.appendleft((there + left, here + left, length - left))
+            runs.appendleft((remote_offset + left, local_offset + left, length - left))
             length = left
-        taken.append((there, here, length))
+        taken.append((remote_offset, local_offset, length))
         left -= length
     return taken

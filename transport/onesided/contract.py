@@ -3,7 +3,7 @@
 This is the contract between reader.py, which leases and verifies chunks, and a backend that copies bytes (shared
 memory, NIXL). A `OneSidedBackend` has an offer for peers, and opens a `RemoteArena` from a peer's offer. A
 `RemoteArena` starts a `Transfer` of runs from that peer's arena. Every checksum is verified afterwards. So a transfer
-may be wrong, late or incomplete: that costs a chunk, but never brings a wrong byte.
+may be wrong, late or incomplete: that costs a chunk, but never delivers a wrong byte.
 
 Knows nothing of leases and of chunks. Everything here is used on the loop. The backend decides where the bytes are
 copied.
@@ -27,8 +27,8 @@ class CopyRun:
     into: memoryview
     """Writable, contiguous, and exactly as long as the run."""
     hashed_buffer: HashedBuffer | None = None
-    """The buffer for everything that is wanted of this chunk. The chunk's runs fill it in the order of the list. A
-    remote arena that `hashes` writes through it."""
+    """The buffer for everything that is wanted of this chunk. The chunk's runs fill it in list order. A remote arena
+    whose `hashes` is true writes through it."""
 
 
 class Transfer(Protocol):
@@ -62,12 +62,12 @@ class OneSidedBackend(Protocol):
     """This process's side of one backend."""
 
     def offer(self) -> bytes:
-        """What a peer needs to read from here; empty if nothing can be read."""
+        """The data that a peer needs to read from this node; empty if nothing can be read."""
 
     async def open_arena(self, peer_offer: bytes, peer_address: str, reader: bytes) -> RemoteArena:
-        """The arena of the peer that made this offer. `reader` is the random name of our leases there. Raises
-        `UnreachableError` if this backend cannot reach the peer, `ProtocolError` if the offer is malformed. Bounded in
-        time."""
+        """Open the arena of the peer that made this offer. `reader` is the random name under which we hold leases
+        there. Raises `UnreachableError` if this backend cannot reach the peer, `ProtocolError` if the offer is
+        malformed. The wait is bounded."""
 
     async def close(self) -> None:
         """Stop serving. The remote arenas are closed already."""

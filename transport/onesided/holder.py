@@ -1,8 +1,8 @@
 """The holder's end of one-sided reads: it answers the calls about offers and leases, and ends leases in time.
 
-The table of leases (leases.py) decides. This module decodes messages, keeps the time, and computes the checksums of
-parts. Before that, it verifies the whole chunk against the checksum of its put. Otherwise a part could have a valid
-checksum of bytes that were corrupted in the arena. This is done in threads; the rest runs on the loop.
+The lease table (leases.py) makes the decisions. This module decodes messages, runs the expiry timer, and computes the
+checksums of parts. It first verifies the whole chunk against the checksum from its put: otherwise bytes that were
+corrupted in the arena could get a valid checksum. Hashing runs in threads; the rest runs on the loop.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from kvmesh.transport.slices import run_count, runs
 
 
 class LeaseServer:
-    """The leases that this node gives to its peers."""
+    """Grants, renews and ends the leases of this node's chunks to peers."""
 
     def __init__(self, source: ChunkSource | None, instance: bytes, threads: Executor, counters: Counters) -> None:
         self._loop = asyncio.get_running_loop()
@@ -54,7 +54,7 @@ class LeaseServer:
         self.table = LeaseTable(source)
 
     def offer(self, backends: Mapping[str, OneSidedBackend]) -> None:
-        """Peers may read by these backends. Later changes of the mapping count as well."""
+        """Offer these backends to peers. Later changes to the mapping take effect as well."""
         self._backends = backends
 
     async def handle(self, request: bytes) -> bytes:
@@ -66,34 +66,36 @@ class LeaseServer:
             raise
         if self._closed:
             raise ProtocolError("this node is closing")
+
         self._counters.expired += self.table.expire(self._loop.time())
         match message:
             case OfferRequest():
-                return encode(self._introduce())
+                return encode(self._offers())
             case LeaseRequest():
                 return encode(await self._lend(message))
             case RenewRequest():
                 known = self.table.renew(message.reader, message.lease, message.lease_s, self._loop.time())
                 return encode(Acknowledgement(known))
             case ReleaseRequest():
-                return encode(self._take_back(message))
+                return encode(self._release(message))
 
     def reader_gone(self, reader: bytes) -> None:
-        """The reader of this name has ended."""
+        """End all leases of `reader`, which has disconnected."""
         self.table.drop(reader)
 
     def close(self) -> None:
-        """Give no more leases, and release every loan."""
+        """Stop granting leases, and release every loan."""
         self._closed = True
         self.table.clear()
         if self._timer is not None:
             self._timer.cancel()
 
     # --- inside ----------------------------------------------------------------------------------------------------
-    def _introduce(self) -> Offers:
+    def _offers(self) -> Offers:
         region = self._source.region if self._source is not None else None
-        offers = {name: offer for name, backend in self._backends.items() if (offer := backend.offer())}
-        return Offers(self._instance, 0 if region is None else region.size_bytes, offers)
+        arena_bytes = 0 if region is None else region.size_bytes
+        offers = {name: backend.offer() for name, backend in self._backends.items()}
+        return Offers(self._instance, arena_bytes, {name: offer for name, offer in offers.items() if offer})
 
     async def _lend(self, message: LeaseRequest) -> LeaseReply:
         try:
@@ -102,23 +104,20 @@ class LeaseServer:
             self._counters.malformed += 1
             raise
         if message.instance != self._instance:
-            raise ProtocolError("this is another process than the one that was asked for its offers")
+            raise ProtocolError("the request is for another process: this node has restarted since it sent its offers")
+
         wanted = [listed[index] for index in range(listed.count)]
         if sum(run_count(part) for _, _, part in wanted) > LEASE_RUNS_MAX:
             self._counters.malformed += 1
-            raise ProtocolError(f"parts of more than {LEASE_RUNS_MAX} runs are not lent")
-        keys = [key for key, _, _ in wanted]
-        if (bringing := bring(self._source, keys)) is not None:
-            await asyncio.shield(bringing)
-            if self._closed:
-                raise ProtocolError("this node is closing")
-            if bring(self._source, keys) is not None:  # the reader falls back to a stream, which needs little room
-                raise ProtocolError("this node has no room to lend all these chunks at once")
+            raise ProtocolError(f"cannot lease parts of more than {LEASE_RUNS_MAX} runs in total")
+
+        await self._load([key for key, _, _ in wanted])
         lease = self.table.lease(message.reader, number, wanted, lease_s, self._loop.time())
         if isinstance(lease, str):
             self._counters.refused += 1
             raise ProtocolError(lease)
         self._arm(lease.ends_s)
+
         items = list(lease.items)
         if any(part is not None for _, _, part in wanted):
             try:
@@ -126,19 +125,32 @@ class LeaseServer:
             except asyncio.CancelledError:
                 self.table.release(message.reader, number)
                 raise
-            if not lease.live:  # what was hashed may not have been the chunks any more
+            if not lease.live:  # the chunks may have been overwritten while they were hashed
                 raise ProtocolError("the lease ended before the parts were verified")
             self._suspect(lease, [index for index, item in enumerate(items) if item.state == CORRUPT_AT_HOLDER])
-        self._count(items, wanted)
-        return LeaseReply(pack_items(_bound(items, wanted)))
 
-    def _take_back(self, message: ReleaseRequest) -> Acknowledgement:
+        self._count(items, wanted)
+        return LeaseReply(pack_items(_with_masked_checksums(items, wanted)))
+
+    async def _load(self, keys: list[bytes]) -> None:
+        """Wait until the source has these chunks in the arena. Raises `ProtocolError` if they do not fit together."""
+        loading = bring(self._source, keys)
+        if loading is None:
+            return
+
+        await asyncio.shield(loading)
+        if self._closed:
+            raise ProtocolError("this node is closing")
+        if bring(self._source, keys) is not None:  # the reader falls back to streaming, which needs little space
+            raise ProtocolError("this node has no room to lend all these chunks at once")
+
+    def _release(self, message: ReleaseRequest) -> Acknowledgement:
         known = True
-        for returned in message.leases:
-            lease = self.table.find(message.reader, returned.lease)
+        for released in message.leases:
+            lease = self.table.find(message.reader, released.lease)
             if lease is not None:
-                self._suspect(lease, [index for index in returned.corrupt if index < len(lease.keys)])
-            known &= self.table.release(message.reader, returned.lease)
+                self._suspect(lease, [index for index in released.corrupt if index < len(lease.keys)])
+            known &= self.table.release(message.reader, released.lease)
         return Acknowledgement(known)
 
     def _suspect(self, lease: Lease, indices: list[int]) -> None:
@@ -146,14 +158,15 @@ class LeaseServer:
             suspect(self._source, key)
 
     def _count(self, items: list[LeasedChunk], wanted: list[WantedEntry]) -> None:
-        self._counters.corrupt += len(
-            {key for item, (key, _, _) in zip(items, wanted, strict=True) if item.state == CORRUPT_AT_HOLDER}
-        )
+        corrupt_keys = {key for item, (key, _, _) in zip(items, wanted, strict=True) if item.state == CORRUPT_AT_HOLDER}
+        self._counters.corrupt += len(corrupt_keys)
+
         for item, (_, whole_bytes, part) in zip(items, wanted, strict=True):
             if item.state == HELD:
                 self._counters.chunks_served += 1
                 self._counters.bytes_served += whole_bytes if part is None else part.bytes
-            self._counters.not_held += item.state == NOT_HELD
+            elif item.state == NOT_HELD:
+                self._counters.not_held += 1
 
     # --- time ------------------------------------------------------------------------------------------------------
     def _arm(self, ends_s: float) -> None:
@@ -171,29 +184,33 @@ class LeaseServer:
             self._arm(ends_s)
 
 
-def _bound(items: list[LeasedChunk], wanted: list[WantedEntry]) -> list[LeasedChunk]:
-    """The items as they are sent."""
-    return [
-        item._replace(checksum=mask_checksum(item.checksum, key, part)) if item.state == HELD else item
-        for item, (key, _, part) in zip(items, wanted, strict=True)
-    ]
+def _with_masked_checksums(items: list[LeasedChunk], wanted: list[WantedEntry]) -> list[LeasedChunk]:
+    """The items with their checksums in wire form."""
+    masked = list(items)
+    for index, (item, (key, _, part)) in enumerate(zip(items, wanted, strict=True)):
+        if item.state == HELD:
+            masked[index] = item._replace(checksum=mask_checksum(item.checksum, key, part))
+    return masked
 
 
 def _with_parts(loans: list[Loan | None], items: list[LeasedChunk], wanted: list[WantedEntry]) -> list[LeasedChunk]:
     """The items, with the checksums of the wanted parts. Runs in a thread."""
-    verified: tuple[Loan, bool] | None = None
-    done = []
+    verified_loan: Loan | None = None
+    is_intact = False
+    results = []
     for loan, item, (_, _, part) in zip(loans, items, wanted, strict=True):
         if loan is None or part is None:
-            done.append(item)
+            results.append(item)
             continue
-        if verified is None or verified[0] is not loan:
-            verified = loan, checksum(loan.buffer) == loan.checksum
-        if verified[1]:
-            done.append(item._replace(checksum=_checksum_of(loan.buffer, part)))
+
+        if loan is not verified_loan:  # adjacent parts of one chunk share a loan
+            verified_loan = loan
+            is_intact = checksum(loan.buffer) == loan.checksum
+        if is_intact:
+            results.append(item._replace(checksum=_checksum_of(loan.buffer, part)))
         else:
-            done.append(LeasedChunk(CORRUPT_AT_HOLDER, 0, 0))
-    return done
+            results.append(LeasedChunk(CORRUPT_AT_HOLDER, 0, 0))
+    return results
 
 
 def _checksum_of(chunk: memoryview, part: Slice) -> int:

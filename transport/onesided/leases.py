@@ -1,15 +1,15 @@
-"""Leases of chunks to readers that copy the bytes themselves: the holder's table of leases, and the reader's way to
-release them.
+"""Leases of chunks to readers that copy the bytes themselves: the holder's `LeaseTable`, and the reader's
+`LeaseReleaser`.
 
-A *lease* is one batch of chunks. The reader numbers it. It ends when the reader releases it, when the reader has ended,
-or when its time is over by this node's monotonic clock. Then all of its loans are released at once. The holder cannot
-see whether a reader still copies. If a reader copies too late, the checksums show it.
+A *lease* is one batch of chunks. The reader numbers it. It ends when the reader releases it or exits, or when it
+expires by this node's monotonic clock. Then all of its loans are released at once. The holder cannot see whether a
+reader is still copying; if a reader copies too late, the checksums reveal it.
 
-A batch is refused if it would exceed a limit of one reader or of all. Then nothing of it is leased, and the caller
+A batch is refused if it would exceed a per-reader or a global limit. Then nothing of it is leased, and the caller
 counts it. The table does no I/O: it knows no clock and no message, and hashes nothing.
 
-A reader releases the leases of some milliseconds in one call. Nobody waits for the call, and a cancelled read does not
-end it. If it fails, the leases end when their time is over. All of this runs on the loop.
+A reader collects its releases for a few milliseconds, and sends them in one call. Nobody waits for the call, and
+cancelling a read does not cancel it. If it fails, the leases expire. All of this runs on the loop.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from kvmesh.transport.interface import ChunkSource, Loan, Slice
 from kvmesh.transport.limits import GIB, LEASES_PER_READER_MAX
 from kvmesh.transport.loans import lend
 from kvmesh.transport.onesided.messages import LeasedChunk, ReleasedLease, ReleaseRequest, encode_request
+from kvmesh.transport.tasks import spawn
 
 LEASES_MAX: Final = 4096
 LEASED_BYTES_PER_READER_MAX: Final = 8 * GIB
@@ -34,7 +35,7 @@ LEASED_CHUNKS_MAX: Final = 1 << 18
 RELEASE_GATHER_S: Final = 0.02
 """How long released leases wait for others, to share one call."""
 RELEASE_TIMEOUT_S: Final = 1.0
-"""For the call that releases leases. If it fails, they end when their time is over."""
+"""The timeout of the call that releases leases. If it fails, they expire."""
 
 
 WantedEntry = tuple[bytes, int, Slice | None]
@@ -55,11 +56,11 @@ class Lease:
     loans: list[Loan | None] = field(default_factory=list)
     """The loan of each want; None if there is none. Adjacent parts of one chunk share a loan."""
     items: list[LeasedChunk] = field(default_factory=list)
-    """The answer to each want. It has the checksum of the whole chunk even if a part is wanted."""
+    """The response item for each want. It has the checksum of the whole chunk even if a part is wanted."""
     bytes: int = 0
     """The size of all chunks on loan."""
     live: bool = True
-    """Its loans are not released yet."""
+    """Whether the lease still holds its loans."""
 
 
 class LeaseTable:
@@ -68,12 +69,12 @@ class LeaseTable:
     def __init__(self, source: ChunkSource | None) -> None:
         self._source = source
         self._leases: dict[bytes, dict[int, Lease]] = {}
-        """By reader and number."""
+        """The leases by reader and number."""
         self._chunks = 0
 
     @property
     def next_end_s(self) -> float | None:
-        """The end of the first lease, if nobody renews it."""
+        """When the next lease expires, unless it is renewed."""
         return min((lease.ends_s for lease in self._all()), default=None)
 
     def lease(
@@ -81,31 +82,39 @@ class LeaseTable:
     ) -> Lease | str:
         """Lease what this node has of `wanted`. If that is refused, lease nothing and return the reason."""
         self.expire(now)
-        refused = self._refused(reader, number, len(wanted))
-        if refused is not None:
-            return refused
+        refusal = self._refusal(reader, number, len(wanted))
+        if refusal is not None:
+            return refusal
+
         left_bytes = LEASED_BYTES_PER_READER_MAX - sum(lease.bytes for lease in self._leases.get(reader, {}).values())
         lease = Lease(reader, number, now + lease_s)
         loan: Loan | None
-        last: Loan | None = None
+        previous: Loan | None = None
+
         for key, whole_bytes, part in wanted:
-            if part is not None and last is not None and (key, whole_bytes) == (lease.keys[-1], last.buffer.nbytes):
-                loan = last
+            if (
+                part is not None
+                and previous is not None
+                and (key, whole_bytes) == (lease.keys[-1], previous.buffer.nbytes)
+            ):
+                loan = previous
             else:
                 loan = lend(self._source, key)
                 if loan is not None and loan.buffer.nbytes == whole_bytes:
                     lease.bytes += whole_bytes
+
             lease.keys.append(key)
-            last = self._add(lease, loan, whole_bytes)
+            previous = self._add(lease, loan, whole_bytes)
             if lease.bytes > left_bytes:
                 self._release_loans(lease)
                 return "too many bytes are lent to this reader"
+
         self._leases.setdefault(reader, {})[number] = lease
         self._chunks += len(lease.keys)
         return lease
 
     def renew(self, reader: bytes, number: int, lease_s: float, now: float) -> bool:
-        """The lease ends `lease_s` from now. Returns False if it has ended already."""
+        """Extend a lease until `lease_s` from now. Returns False if it has ended already."""
         self.expire(now)
         lease = self.find(reader, number)
         if lease is None:
@@ -122,6 +131,7 @@ class LeaseTable:
         lease = self.find(reader, number)
         if lease is None:
             return False
+
         del self._leases[reader][number]
         if not self._leases[reader]:
             del self._leases[reader]
@@ -130,11 +140,11 @@ class LeaseTable:
         return True
 
     def expire(self, now: float) -> int:
-        """End the leases whose time is over. Returns their number."""
+        """End the leases that have expired. Returns their number."""
         return self._end([lease for lease in self._all() if lease.ends_s <= now])
 
     def drop(self, reader: bytes) -> None:
-        """The reader has ended: end all of its leases."""
+        """End all leases of a reader that has exited."""
         self._end(list(self._leases.get(reader, {}).values()))
 
     def clear(self) -> None:
@@ -145,7 +155,7 @@ class LeaseTable:
     def _all(self) -> list[Lease]:
         return [lease for leases in self._leases.values() for lease in leases.values()]
 
-    def _refused(self, reader: bytes, number: int, count: int) -> str | None:
+    def _refusal(self, reader: bytes, number: int, count: int) -> str | None:
         leases = self._leases.get(reader, {})
         if number in leases:
             return "this reader has a lease of that number already"
@@ -156,7 +166,7 @@ class LeaseTable:
         return None
 
     def _add(self, lease: Lease, loan: Loan | None, whole_bytes: int) -> Loan | None:
-        """Record the answer to one want. Returns the loan if it is kept."""
+        """Record the response item for one want. Returns the loan if it is kept."""
         if loan is None:
             lease.items.append(LeasedChunk(NOT_HELD, 0, 0))
         elif loan.buffer.nbytes != whole_bytes:
@@ -190,17 +200,17 @@ class LeaseReleaser:
         self._timer: asyncio.TimerHandle | None = None
         self._calls: set[asyncio.Task[None]] = set()
 
-    def add(self, call: HolderCall, reader: bytes, returned: ReleasedLease) -> None:
+    def add(self, call: HolderCall, reader: bytes, released: ReleasedLease) -> None:
         """Release a lease soon. `call` reaches the holder, and `reader` is our name there."""
         _, leases = self._waiting.setdefault(reader, (call, []))
-        leases.append(returned)
+        leases.append(released)
         if len(leases) == LEASES_PER_READER_MAX:
             self._release_all()
         elif self._timer is None:
             self._timer = self._loop.call_later(RELEASE_GATHER_S, self._release_all)
 
     async def close(self) -> None:
-        """Release all at once, and wait a moment for the calls."""
+        """Send all pending releases immediately, and wait briefly for the calls."""
         self._release_all()
         if self._calls:
             _, late = await asyncio.wait(self._calls, timeout=RELEASE_TIMEOUT_S)
@@ -212,11 +222,11 @@ class LeaseReleaser:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        gathered, self._waiting = self._waiting, {}
+
+        gathered = self._waiting
+        self._waiting = {}
         for reader, (call, leases) in gathered.items():
-            task = self._loop.create_task(_send_releases(call, ReleaseRequest(reader, leases)))
-            self._calls.add(task)
-            task.add_done_callback(self._calls.discard)
+            spawn(_send_releases(call, ReleaseRequest(reader, leases)), self._calls)
 
 
 async def _send_releases(call: HolderCall, message: ReleaseRequest) -> None:

@@ -1,17 +1,18 @@
 """The calls by which a reader asks for offers and leases chunks, to copy them itself.
 
-A call is ``T`` and one of the types below (codec.py). An answer is the same without the ``T``. They are ordinary calls
-between two transports, which handle them themselves.
+A call is ``T`` and one of the types below (codec.py). A response is encoded in the same way, without the ``T``. They
+are ordinary calls between two transports, which handle them themselves.
 
-| call | answer | meaning |
+| call | response | meaning |
 |---|---|---|
-| `OfferRequest` | `Offers` | who are you, and by which backends can your arena be read? |
+| `OfferRequest` | `Offers` | report the holder's instance id, and the backends that can read its arena |
 | `LeaseRequest` | `LeaseReply` | lease these chunks, listed as in `frames.ReadRequest`, and say where they are |
-| `RenewRequest` | `Acknowledgement` | the lease lasts so much longer from now |
+| `RenewRequest` | `Acknowledgement` | extend the lease until `lease_s` from now |
 | `ReleaseRequest` | `Acknowledgement` | end these leases; some of their chunks arrived with a wrong checksum |
 
-The reader chooses its own name and the numbers of its leases. So it can release a lease even if the answer never came.
-Its name is random, and only the holder knows it. The decoder checks lengths and counts. Pure functions, any thread.
+The reader chooses its own name and the numbers of its leases. So it can release a lease even if the response never
+arrived. Its name is random, and only the holder knows it. The decoder checks lengths and counts. Pure functions, any
+thread.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class LeaseRequest(WireMessage, frozen=True, tag=2):
     number."""
 
     instance: Instance
-    """The holder that the reader means."""
+    """The instance id of the holder that the request is for."""
     reader: Instance
     header: Annotated[bytes, msgspec.Meta(max_length=HEADER_BYTES_MAX)]
     wanted: bytes
@@ -98,7 +99,7 @@ class ReleaseRequest(WireMessage, frozen=True, tag=4):
 
 
 class Offers(WireMessage, frozen=True, tag=5):
-    """The answer to `OfferRequest`."""
+    """The response to `OfferRequest`."""
 
     instance: Instance
     arena_bytes: Number
@@ -106,23 +107,23 @@ class Offers(WireMessage, frozen=True, tag=5):
 
 
 class LeaseReply(WireMessage, frozen=True, tag=6):
-    """The answer to `LeaseRequest`, with an item for each want."""
+    """The response to `LeaseRequest`, with an item for each want."""
 
     items: Annotated[bytes, msgspec.Meta(max_length=ITEM.size * LEASE_CHUNKS_MAX)]
 
 
 class Acknowledgement(WireMessage, frozen=True, tag=7):
-    """The answer to the other calls. `known` is false if a lease had ended already."""
+    """The response to the other calls. `known` is false if a lease had ended already."""
 
     known: bool
 
 
 class LeasedChunk(NamedTuple):
-    """The place of one wanted chunk, or the reason why it is not leased."""
+    """The location of one wanted chunk, or the reason why it is not leased."""
 
     state: int
     checksum: int
-    """Of the chunk, or of the wanted part."""
+    """The checksum of the chunk, or of the wanted part."""
     offset: int
     """The offset of the whole chunk in the arena."""
 
@@ -153,7 +154,7 @@ def decode_request(data: bytes) -> Request:
 
 
 def decode_answer(kind: type[A], data: bytes) -> A:
-    """The answer, which must be of type `kind`. Raises `ProtocolError`."""
+    """Decode a response, which must be of type `kind`. Raises `ProtocolError`."""
     answer = _answers.decode(data)
     if not isinstance(answer, kind):
         raise ProtocolError(f"{type(answer).__name__} is not a valid response to a lease request")
@@ -173,6 +174,7 @@ def batch_of(message: LeaseRequest) -> Batch:
         raise ProtocolError(f"a list of chunks to lend is malformed: {error}") from None
     if not isinstance(read, ReadRequest) or read.id >= 1 << 63 or read.lease_s > LEASE_S_MAX:
         raise ProtocolError("a list of chunks to lend is malformed")
+
     wanted = WantedList(read, payload)
     if wanted.count > LEASE_CHUNKS_MAX:
         raise ProtocolError(f"{wanted.count} chunks to lend at once: at most {LEASE_CHUNKS_MAX}")
@@ -188,6 +190,7 @@ def unpack_items(packed: bytes, wants: Sequence[Want], arena_bytes: int) -> list
     """The items of a `LeaseReply`, one for each of `wants`, all inside the arena. Raises `ProtocolError`."""
     if len(packed) != ITEM.size * len(wants):
         raise ProtocolError(f"{len(packed)} bytes for {len(wants)} leased chunks")
+
     items = [LeasedChunk(*fields) for fields in ITEM.iter_unpack(packed)]
     for item, want in zip(items, wants, strict=True):
         if item.state >= len(OUTCOMES):

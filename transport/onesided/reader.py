@@ -1,12 +1,12 @@
 """Copies chunks from a holder's arena: lease, copy, verify, release, batch by batch.
 
-    wants ──▶ batches of 2, 8, 32, 64, 64… MiB, front first, a few under way:
+    wants ──▶ batches of 2, 8, 32, 64, 64… MiB, in order, a few in flight:
               LeaseRequest (call) ──▶ RemoteArena.start_transfer ──▶ checksums ──▶ landings
                                                 └──▶ ReleaseRequest (call), in any case
 
-A chunk lands only if its bytes have the checksum that came with the lease. If they have not and the lease is still
-valid, the outcome is CORRUPT and the holder is told. If the lease may have ended, other bytes may be there, and the
-chunk has no landing. A lease is renewed while its batch is being copied.
+A chunk lands only if its bytes have the checksum that came with the lease. If they do not, and the lease is still
+valid, the outcome is CORRUPT and the holder is notified. If the lease may have expired, the bytes may belong to another
+chunk, and the chunk gets no landing. A lease is renewed while its batch is being copied.
 
 `read_one_sided` returns when no buffer can be written any more, however it ends: by success, failure or cancellation.
 It does not choose the backend (backends.py). Runs on the loop. The copy threads or the remote arena compute the hashes.
@@ -54,9 +54,9 @@ from kvmesh.transport.slices import run_count, runs
 from kvmesh.transport.zmq.lanes import lane_count
 
 LEASE_RENEW_S: Final = LEASE_S_MAX / 2
-"""The reader asks for more time this long after it asked for the lease, if it still copies."""
+"""A reader that is still copying renews its lease this long after it requested it."""
 LEASE_MARGIN_S: Final = 0.25
-"""The reader stops to rely on a lease this long before it ends by the reader's clock."""
+"""The reader stops relying on a lease this long before it ends by the reader's clock."""
 BATCH_BYTES_MIN: Final = 2 * MIB
 """The size of a read's first batch. Chunks of a batch are leased, copied and released together, so they land together,
 and an engine waits for the first ones."""
@@ -64,9 +64,10 @@ BATCH_BYTES_MAX: Final = 64 * MIB
 """The size of the later batches: some milliseconds of copying, so that their calls cost little. A single chunk may be
 larger."""
 BATCHES_AT_ONCE: Final = 4
-"""Batches of one read that are under way: while some are copied, the next are leased."""
+"""Batches of one read that are in flight: while some are copied, the next are leased."""
 BATCHES_PER_LINK: Final = 32
-"""The same for all reads from one holder. The shards of a few loads would else exceed what it lends to one reader."""
+"""Batches in flight for all reads from one holder. Without this limit, the shards of a few loads would exceed the
+holder's leases per reader."""
 BATCH_GROWTH: Final = 4
 """Each batch has this many times the bytes of the one before. While small batches are copied, the calls that lease the
 next ones do not return in time. With a factor of 2, 256 MiB took 3 to 17 % longer."""
@@ -93,17 +94,17 @@ class ArenaLink:
     backend: str
     remote_arena: RemoteArena
     instance: bytes
-    """The peer's transport."""
+    """The instance id of the peer's transport."""
     reader: bytes
     """Our name in the leases at the holder."""
     arena_bytes: int
     call: HolderCall
     context: ReadContext
     numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
-    """The numbers of leases."""
+    """Yields the number of each new lease."""
     turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(BATCHES_PER_LINK))
     users: int = 0
-    """Reads under way."""
+    """The number of reads in progress."""
     broken: bool = False
     """The remote arena has failed, or the holder does not follow the protocol."""
 
@@ -116,9 +117,10 @@ class _Batch:
     wants: list[Indexed]
     items: list[LeasedChunk] = field(default_factory=list)
     hashed_buffers: list[HashedBuffer] = field(default_factory=list)
-    """One for each want. Those of chunks that are not leased stay unused."""
+    """A buffer for each want. Those of chunks that are not leased stay unused."""
     asked_s: float = 0.0
-    """When the lease or its renewal was asked for, by our clock. So it ends here before it ends at the holder."""
+    """When the lease or its renewal was requested, by our clock. Counted from then, it expires here before it does at
+    the holder."""
     valid_until_s: float = 0.0
 
 
@@ -126,14 +128,15 @@ def one_sided_wants(wants: Iterable[Indexed]) -> list[Indexed]:
     """The wants that the reader copies itself. If a part has many small runs, the holder gathers it. Then the holder
     also sends everything else that is wanted of that chunk, because it verifies the chunk for its parts anyway."""
     wanted = list(wants)
-    gathered = {
-        want.key
-        for _, want in wanted
-        if want.part is not None
-        and (count := run_count(want.part)) > 1
-        and (count > LEASE_RUNS_MAX or want.part.run_bytes < RUN_BYTES_MIN)
-    }
-    return [(index, want) for index, want in wanted if want.key not in gathered]
+    gathered_keys = set()
+    for _, want in wanted:
+        if want.part is None:
+            continue
+        count = run_count(want.part)
+        if count > 1 and (count > LEASE_RUNS_MAX or want.part.run_bytes < RUN_BYTES_MIN):
+            gathered_keys.add(want.key)
+
+    return [(index, want) for index, want in wanted if want.key not in gathered_keys]
 
 
 async def read_one_sided(
@@ -157,6 +160,7 @@ async def _read_batches(
     if len(batches) == 1:
         await _read_each(link, remaining, ends_s, on_landed)
         return
+
     tasks = [asyncio.ensure_future(_read_each(link, remaining, ends_s, on_landed)) for _ in batches[:BATCHES_AT_ONCE]]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
@@ -164,13 +168,14 @@ async def _read_batches(
         for task in tasks:
             task.cancel()
         await await_to_completion(asyncio.gather(*tasks, return_exceptions=True))
+
     for task in tasks:
         if not task.cancelled():
             task.result()
 
 
 async def await_to_completion(waiting: Awaitable[Any]) -> None:
-    """Await what must not be abandoned. A cancellation is raised only after that."""
+    """Await `waiting` to its end even if this task is cancelled. The cancellation is raised afterwards."""
     task = asyncio.ensure_future(waiting)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
@@ -178,26 +183,33 @@ async def await_to_completion(waiting: Awaitable[Any]) -> None:
             await asyncio.wait([task])
         except asyncio.CancelledError as error:
             cancelled = error
+
     task.result()
     if cancelled is not None:
         raise cancelled
 
 
 def _batches(wants: Iterable[Indexed]) -> Iterator[list[Indexed]]:
-    """Parts of one chunk are in one batch, so it is leased and verified once."""
+    """Split `wants` into batches of growing size. Parts of one chunk share a batch, so it is leased and verified
+    once."""
     batch: list[Indexed] = []
-    size_bytes = counted = 0
-    full_bytes = BATCH_BYTES_MIN
+    batch_bytes = batch_runs = 0
+    batch_bytes_max = BATCH_BYTES_MIN
     for index, want in wants:
         count = run_count(want.part)
-        large = size_bytes + want.into.nbytes > full_bytes and want.key != batch[-1][1].key if batch else False
-        if large or (batch and counted + count > LEASE_RUNS_MAX) or len(batch) == LEASE_CHUNKS_MAX:
+        if batch and (
+            (batch_bytes + want.into.nbytes > batch_bytes_max and want.key != batch[-1][1].key)
+            or batch_runs + count > LEASE_RUNS_MAX
+            or len(batch) == LEASE_CHUNKS_MAX
+        ):
             yield batch
-            batch, size_bytes, counted = [], 0, 0
-            full_bytes = min(BATCH_GROWTH * full_bytes, BATCH_BYTES_MAX)
+            batch = []
+            batch_bytes = batch_runs = 0
+            batch_bytes_max = min(BATCH_GROWTH * batch_bytes_max, BATCH_BYTES_MAX)
+
         batch.append((index, want))
-        size_bytes += want.into.nbytes
-        counted += count
+        batch_bytes += want.into.nbytes
+        batch_runs += count
     if batch:
         yield batch
 
@@ -221,7 +233,7 @@ async def _read_batch(
     finally:
         for buffer in batch.hashed_buffers:
             buffer.close()  # otherwise an exception that refers to this frame keeps their buffers
-        # Also if no answer came: the chunks may be leased all the same.
+        # Release even if no response came: the holder may have granted the lease anyway.
         link.context.releaser.add(link.call, link.reader, ReleasedLease(batch.number, corrupt))
 
 
@@ -232,6 +244,7 @@ async def _lease(link: ArenaLink, batch: _Batch, ends_s: float) -> None:
     lease_s = min(left_s + 2 * LEASE_MARGIN_S, LEASE_S_MAX)
     batch.asked_s = loop.time()
     batch.valid_until_s = batch.asked_s + lease_s - LEASE_MARGIN_S
+
     request = lease_request(link.instance, link.reader, batch.number, lease_s, wants)
     reply = await _ask(link, LeaseReply, request, min(left_s, CALL_TIMEOUT_S))
     try:
@@ -252,16 +265,19 @@ async def _copy(link: ArenaLink, batch: _Batch) -> None:
             copy_runs += _runs_of(want, item.offset, buffer)
     if not copy_runs:
         return
+
     try:
         transfer = link.remote_arena.start_transfer(copy_runs)
     except UnreachableError:
         link.broken = True
         raise
+
     try:
         await _wait_for_transfer(link, batch, transfer)
     except BaseException:
         await await_to_completion(transfer.stop())
         raise
+
     if not link.remote_arena.hashes:
         await _hash(link.context.threads, copy_runs)
 
@@ -270,6 +286,7 @@ def _runs_of(want: Want, offset: int, whole: HashedBuffer) -> Iterator[CopyRun]:
     if want.part is None:
         yield CopyRun(offset, want.into, whole)
         return
+
     buffer = want.into.cast("B")
     at = 0
     for run_offset, run_bytes in runs(want.part):
@@ -290,28 +307,35 @@ async def _wait_for_transfer(link: ArenaLink, batch: _Batch, transfer: Transfer)
             raise
         except TimeoutError:
             batch.asked_s = loop.time()
-            answer = await _ask(
-                link, Acknowledgement, RenewRequest(link.reader, batch.number, LEASE_S_MAX), CALL_TIMEOUT_S
-            )
+            request = RenewRequest(link.reader, batch.number, LEASE_S_MAX)
+            answer = await _ask(link, Acknowledgement, request, CALL_TIMEOUT_S)
             if not answer.known:
                 raise UnreachableError("the lease expired during the transfer") from None
             batch.valid_until_s = batch.asked_s + LEASE_S_MAX - LEASE_MARGIN_S
 
 
 async def _hash(threads: Executor, copy_runs: Sequence[CopyRun]) -> None:
+    """Hash runs that are already copied. Unless they are small, their chunks are spread over the copy threads."""
     if sum(run.into.nbytes for run in copy_runs) <= COPY_ON_LOOP_BYTES_MAX:
         _hash_runs(copy_runs)
-    else:
-        by_chunk: dict[int, list[CopyRun]] = {}
-        for run in copy_runs:
-            by_chunk.setdefault(id(run.hashed_buffer), []).append(run)
-        chunks, lanes, start = [*by_chunk.values()], lane_count(), asyncio.get_running_loop().run_in_executor
-        shares = ([run for runs in chunks[lane::lanes] for run in runs] for lane in range(min(lanes, len(chunks))))
-        await await_to_completion(asyncio.gather(*(start(threads, _hash_runs, share) for share in shares)))
+        return
+
+    by_chunk: dict[int, list[CopyRun]] = {}
+    for run in copy_runs:
+        by_chunk.setdefault(id(run.hashed_buffer), []).append(run)
+    chunks = list(by_chunk.values())
+
+    loop = asyncio.get_running_loop()
+    lanes = lane_count()
+    hashing = []
+    for lane in range(min(lanes, len(chunks))):
+        share = [run for chunk_runs in chunks[lane::lanes] for run in chunk_runs]
+        hashing.append(loop.run_in_executor(threads, _hash_runs, share))
+    await await_to_completion(asyncio.gather(*hashing))
 
 
 def _hash_runs(copy_runs: Sequence[CopyRun]) -> None:
-    """Runs in a copy thread."""
+    """Feed copied runs to their hashed buffers. Any thread may run this."""
     for run in copy_runs:
         assert run.hashed_buffer is not None
         run.hashed_buffer.written(run.into.nbytes)
@@ -319,17 +343,19 @@ def _hash_runs(copy_runs: Sequence[CopyRun]) -> None:
 
 def _landings(link: ArenaLink, batch: _Batch, corrupt: list[int]) -> list[Landing]:
     """The landings of the batch. Adds to `corrupt` the chunks that the holder must verify."""
-    is_valid = asyncio.get_running_loop().time() < batch.valid_until_s
+    is_lease_valid = asyncio.get_running_loop().time() < batch.valid_until_s
     landings: list[Landing] = []
     counters = link.context.counters
-    for at, ((index, want), item) in enumerate(zip(batch.wants, batch.items, strict=True)):
-        outcome, checksum = OUTCOMES[item.state], item.checksum
+
+    for position, ((index, want), item) in enumerate(zip(batch.wants, batch.items, strict=True)):
+        outcome = OUTCOMES[item.state]
+        checksum = item.checksum
         if outcome is Outcome.LANDED:
             checksum = mask_checksum(checksum, want.key, want.part)
-            if batch.hashed_buffers[at].digest() != checksum:
-                if not is_valid:
+            if batch.hashed_buffers[position].digest() != checksum:
+                if not is_lease_valid:
                     continue
-                corrupt.append(at)
+                corrupt.append(position)
                 outcome = Outcome.CORRUPT
             else:
                 counters.chunks_read += 1
@@ -338,8 +364,11 @@ def _landings(link: ArenaLink, batch: _Batch, corrupt: list[int]) -> list[Landin
                     counters.bytes_read_shm += want.into.nbytes
                 else:
                     counters.bytes_read_nixl += want.into.nbytes
-        counters.not_held += outcome is Outcome.NOT_HELD
-        counters.corrupt += outcome is Outcome.CORRUPT
+
+        if outcome is Outcome.NOT_HELD:
+            counters.not_held += 1
+        elif outcome is Outcome.CORRUPT:
+            counters.corrupt += 1
         landings.append(Landing(index, outcome, checksum))
     return landings
 

@@ -1,8 +1,8 @@
 """Copies a list of runs from a mapped arena in the transport's copy threads, and hashes them on the way.
 
-The interpreter's lock is free meanwhile. A thread that takes it back waits for the loop, so the steps are not small. A
-list is cut into one share for each thread. A share has whole chunks, because a chunk has one checksum. A list that is
-so small that waking a thread would take longer is copied at once, on the loop.
+Copying releases the GIL. A thread that takes it back has to wait for the loop, so the steps are large. A list is cut
+into one share for each thread. A share has whole chunks, because a chunk has one checksum. A list that is so small that
+waking a thread would take longer is copied at once, on the loop.
 
 Owns no mapping and no thread. Created and awaited on the loop; `_copy` runs in a copy thread.
 """
@@ -24,11 +24,11 @@ from kvmesh.transport.onesided.contract import CopyRun, Transfer
 COPY_STEP_BYTES: Final = 4 * MIB
 """Bytes that are copied and hashed at a time. Between two steps the copy can be cancelled."""
 COPY_PAST_CACHE_BYTES_MIN: Final = 8 * MIB
-"""From this size on, copies are written past the processor's cache: their beginning would be out of it at the end."""
+"""From this size on, copies bypass the CPU cache: their start would be evicted from it before they end."""
 
 
 class ShmTransfer(Transfer):
-    """The runs of one transfer."""
+    """One list of runs that is being copied from shared memory."""
 
     def __init__(self, arena: memoryview, runs: Sequence[CopyRun], threads: Executor) -> None:
         """`arena`: the mapping of the holder's arena. Every run lies in it."""
@@ -36,13 +36,16 @@ class ShmTransfer(Transfer):
         self._stopping = threading.Event()
         self._complete = True
         self._quiet = asyncio.Event()
+
         size_bytes = sum(run.into.nbytes for run in runs)
         self._past_cache = size_bytes >= COPY_PAST_CACHE_BYTES_MIN
         if size_bytes <= COPY_ON_LOOP_BYTES_MAX:
             _copy(arena, runs, self._stopping, past_cache=False)
             self._quiet.set()
             return
-        all_shares = list(shares(runs, -(-size_bytes // COPY_THREADS)))
+
+        share_bytes = -(-size_bytes // COPY_THREADS)  # rounded up
+        all_shares = list(shares(runs, share_bytes))
         self._lock = threading.Lock()
         self._left = len(all_shares)
         for share in all_shares:
@@ -59,16 +62,16 @@ class ShmTransfer(Transfer):
             raise UnreachableError("the copy was cancelled: the peer is gone")
 
     async def stop(self) -> None:
-        """As `Transfer.stop`. Takes one step of each thread, and what else they are busy with."""
+        """As `Transfer.stop`. It waits for one copy step of each thread, and for the threads' other work."""
         self.give_up()
         await self._quiet.wait()
 
     def give_up(self) -> None:
-        """The peer has ended: stop copying, and do not wait."""
+        """Tell the threads to stop copying, without waiting for them."""
         self._stopping.set()
 
     def _copy_share(self, arena: memoryview, share: Sequence[CopyRun]) -> None:
-        """Runs in a copy thread. The last one wakes the loop, once for each transfer."""
+        """Copy one share, in a copy thread. The thread that finishes last wakes the loop, once per transfer."""
         copied = False
         try:
             copied = _copy(arena, share, self._stopping, past_cache=self._past_cache)
@@ -76,20 +79,22 @@ class ShmTransfer(Transfer):
             with self._lock:
                 self._complete &= copied
                 self._left -= 1
-                last = not self._left
-            if last:
+                is_last = not self._left
+            if is_last:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(self._quiet.set)
 
 
 def shares(runs: Sequence[CopyRun], share_bytes: int) -> Iterator[Sequence[CopyRun]]:
     """Cut `runs` into shares of about this size, but never between two runs of one chunk."""
-    start, taken_bytes = 0, 0
+    start = 0
+    taken_bytes = 0
     for at, run in enumerate(runs):
-        together = at > 0 and run.hashed_buffer is not None and run.hashed_buffer is runs[at - 1].hashed_buffer
-        if taken_bytes >= share_bytes and not together:
+        is_same_chunk = at > 0 and run.hashed_buffer is not None and run.hashed_buffer is runs[at - 1].hashed_buffer
+        if taken_bytes >= share_bytes and not is_same_chunk:
             yield runs[start:at]
-            start, taken_bytes = at, 0
+            start = at
+            taken_bytes = 0
         taken_bytes += run.into.nbytes
     yield runs[start:]
 
@@ -98,9 +103,9 @@ def _copy(arena: memoryview, runs: Sequence[CopyRun], stopping: threading.Event,
     """Copy and hash. Returns False if it was stopped before the end."""
     for run in runs:
         into = run.hashed_buffer or hashed_buffer(run.into)
-        ends = run.remote_offset + run.into.nbytes
-        for at in range(run.remote_offset, ends, COPY_STEP_BYTES):
+        end = run.remote_offset + run.into.nbytes
+        for at in range(run.remote_offset, end, COPY_STEP_BYTES):
             if stopping.is_set():
                 return False
-            into.copy(arena[at : min(at + COPY_STEP_BYTES, ends)], past_cache)
+            into.copy(arena[at : min(at + COPY_STEP_BYTES, end)], past_cache)
     return True

@@ -1,11 +1,11 @@
 """Shared memory between two processes of one host: the reader maps the holder's arena and copies from it, once.
 
     holder                                   reader
-    Listener ◀── Hello: the holder that is meant, the reader's name ──  ShmRemoteArena
+    Listener ◀── Hello: the holder's instance id, the reader's name ──  ShmRemoteArena
              ──  Welcome, with the arena's memfd (SCM_RIGHTS) ──▶       maps it read-only
              ◀─────────── nothing more, until one of the two ends ────▶
 
-The connection stays open and shows that both processes live. When it ends, for any reason, the holder releases the
+The connection stays open and shows that both processes are alive. When it ends, for any reason, the holder releases the
 reader's leases, and the reader stops its copies. Leases are taken by calls (onesided/leases.py).
 
 Two peers are on one host if they have the same boot id *and* the socket can be reached. The socket has a random
@@ -59,7 +59,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class ShmOffer(_Message, frozen=True, tag=1):
-    """What a peer must know to connect."""
+    """The data that a peer needs to connect."""
 
     boot_id: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     socket_name: Annotated[bytes, msgspec.Meta(min_length=1, max_length=100)]
@@ -70,7 +70,7 @@ class Hello(_Message, frozen=True, tag=2):
     """The reader's only message."""
 
     instance: Instance
-    """The holder that is meant."""
+    """The instance id of the holder that the reader expects."""
     reader: Instance
     """The reader's name in its leases."""
 
@@ -123,6 +123,7 @@ class ShmBackend(OneSidedBackend):
         offer = _decode(ShmOffer, peer_offer)
         if offer.boot_id != self._boot_id:
             raise UnreachableError(f"{peer_address} is on another host")
+
         with contextlib.ExitStack() as stack:
             try:
                 connection = stack.enter_context(socket.socket(socket.AF_UNIX, _SOCKET))
@@ -135,13 +136,15 @@ class ShmBackend(OneSidedBackend):
                 data, fds, _, _ = socket.recv_fds(connection, SHM_HELLO_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC)
             except (OSError, TimeoutError) as error:
                 raise UnreachableError(f"{peer_address} does not share its memory: {error}") from None
+
             for fd in fds:
                 stack.callback(os.close, fd)
             if not data or not fds:
                 raise UnreachableError(f"{peer_address} does not share its memory with this process")
+
             mapping = _map(fds[0], _decode(Welcome, data).arena_bytes)
-            kept = socket.socket(fileno=connection.detach())  # a duplicate would need another descriptor
-            return ShmRemoteArena(kept, mapping, self._threads, self._on_holder_gone)
+            kept_connection = socket.socket(fileno=connection.detach())  # a duplicate would need another descriptor
+            return ShmRemoteArena(kept_connection, mapping, self._threads, self._on_holder_gone)
 
     async def close(self) -> None:
         if self._listener is not None:
@@ -176,6 +179,7 @@ class ShmRemoteArena(RemoteArena):
             raise UnreachableError("the peer is gone")
         if any(run.remote_offset > len(self._arena) - run.into.nbytes for run in runs):
             raise UnreachableError("the leased range is outside the peer's shared memory")
+
         self._transfers = {transfer for transfer in self._transfers if not transfer.done}
         transfer = ShmTransfer(self._arena, runs, self._threads)
         self._transfers.add(transfer)
@@ -186,12 +190,13 @@ class ShmRemoteArena(RemoteArena):
         for transfer in self._transfers:
             await transfer.stop()
         self._transfers.clear()
+
         self._arena = memoryview(b"")
         with contextlib.suppress(BufferError):  # a copy that has just ended still refers to it, and frees it
             self._mapping.close()
 
     def _end(self) -> None:
-        """The connection has ended, or the peer sent what it must not."""
+        """Handle a readable connection: the holder has closed it, or has sent data, which the protocol forbids."""
         self._disconnect()
         for transfer in self._transfers:
             transfer.give_up()
@@ -217,6 +222,7 @@ class _Listener:
         self._on_reader_gone = on_reader_gone
         self._connections: dict[socket.socket, asyncio.TimerHandle] = {}
         self._readers: dict[socket.socket, bytes] = {}
+
         self.name = b"kvmesh-" + secrets.token_hex(16).encode()
         with contextlib.ExitStack() as stack:
             self._fd = os.open(f"/proc/self/fd/{region.fd}", os.O_RDONLY | os.O_CLOEXEC)
@@ -243,13 +249,14 @@ class _Listener:
         self._loop.add_reader(connection, self._receive, connection)
 
     def _receive(self, connection: socket.socket) -> None:
-        """Receive the `Hello`. After it, nothing but the end may come."""
+        """Receive the `Hello`. After it, the reader may only close the connection."""
         try:
             data = connection.recv(SHM_HELLO_BYTES_MAX)
             if data and connection not in self._readers:
                 hello = _decode(Hello, data)
                 if hello.instance != self._instance or hello.reader in self._readers.values():
-                    raise ProtocolError("meant for another process, or for a reader that is here already")
+                    raise ProtocolError("the Hello is for another process, or names a reader that is already connected")
+
                 welcome = _encoder.encode(Welcome(MESH_PROTOCOL_VERSION, self._arena_bytes))
                 socket.send_fds(connection, [welcome], [self._fd])
                 self._readers[connection] = hello.reader
@@ -267,13 +274,14 @@ class _Listener:
         self._connections.pop(connection).cancel()
         self._loop.remove_reader(connection)
         connection.close()
+
         reader = self._readers.pop(connection, None)
         if reader is not None:
             self._on_reader_gone(reader)
 
 
 def _map(fd: int, size_bytes: int) -> mmap.mmap:
-    """Map the peer's arena read-only. Raises `ProtocolError` if `fd` is no sealed arena of this size."""
+    """Map the peer's arena read-only. Raises `ProtocolError` if `fd` is not a sealed arena of this size."""
     try:
         status = os.fstat(fd)
         can_shrink = syscalls.can_shrink(fd)
