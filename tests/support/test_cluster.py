@@ -25,7 +25,7 @@ def start(folder: Path, source: str) -> Process:
     )
 
 
-def test_a_process_tells_when_it_is_ready_and_leaves_when_asked(tmp_path: Path) -> None:
+def test_process_reports_readiness_and_exits_on_request(tmp_path: Path) -> None:
     process = start(tmp_path, READY % 0)
     process.wait_ready()
     assert (process.address, process.socket) == ("127.0.0.1:1", Path("/s"))
@@ -61,7 +61,7 @@ def test_a_paused_process_can_be_killed(tmp_path: Path) -> None:
     assert process.wait_ended() == -9
 
 
-def test_a_resumed_process_goes_on(tmp_path: Path) -> None:
+def test_paused_process_continues_after_resume(tmp_path: Path) -> None:
     process = start(tmp_path, READY % 0)
     process.wait_ready()
     process.pause()

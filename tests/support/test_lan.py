@@ -66,7 +66,7 @@ def test_stalled_host_traffic_is_queued_in_order() -> None:
     run(scene)
 
 
-def test_a_stalled_host_holds_no_more_than_a_kernel_would(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_host_buffers_no_more_than_a_kernel_would(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lan_module, "PACKETS_HELD_MAX", 2)
 
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
@@ -82,7 +82,7 @@ def test_a_stalled_host_holds_no_more_than_a_kernel_would(monkeypatch: pytest.Mo
     run(scene)
 
 
-def test_a_cut_loses_packets_and_lets_streams_wait() -> None:
+def test_partition_drops_packets_and_stalls_streams() -> None:
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
         c = await here.open("c")
         b.on_pulled = lambda _: lan.cut("a", "b")  # in the middle of an exchange: then nobody answers
@@ -134,7 +134,7 @@ def test_stopping_stalled_host_refuses_pending_connections() -> None:
     run(scene)
 
 
-def test_a_writer_whose_reader_goes_away_is_told() -> None:
+def test_stream_writer_notices_that_its_reader_closed() -> None:
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
         c = await here.open("c", start=False)
         a.do(SendUserMessage(1, c.endpoint, bytes(1 << 20), WAIT_S))  # more than c's buffer, and it reads nothing
@@ -148,9 +148,7 @@ def test_a_writer_whose_reader_goes_away_is_told() -> None:
 
 
 @pytest.mark.parametrize(("share", "least", "most"), [(0.0, 1000, 1000), (0.3, 600, 800), (1.0, 0, 0)])
-def test_a_share_of_the_packets_gets_lost_the_same_with_the_same_random_source(
-    share: float, least: int, most: int
-) -> None:
+def test_packet_loss_is_reproducible_with_the_same_seed(share: float, least: int, most: int) -> None:
     def arrived() -> list[int]:
         async def play_once() -> list[int]:
             lan = Lan(Random(7))
@@ -172,7 +170,7 @@ def test_a_share_of_the_packets_gets_lost_the_same_with_the_same_random_source(
     assert first == arrived()
 
 
-def test_names_and_ports() -> None:
+def test_lan_resolves_names_and_refuses_a_port_in_use() -> None:
     async def scene(here: Place, lan: Lan, a: Side, b: Side) -> None:
         lan.name_hosts("seed.mesh", ["b", "a", "b", "d"])
         a.do(ResolveSeed("seed.mesh:7951"))

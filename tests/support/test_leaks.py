@@ -187,7 +187,7 @@ def test_a_failed_test_is_not_charged_twice(inner: pytest.Pytester) -> None:
 
 
 @pytest.mark.slow  # starts an interpreter
-def test_the_shared_memory_of_a_living_process_is_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_memory_of_a_running_process_is_no_leak(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leaks, "SETTLE_S", 0.05)
     name = f"kvmesh-test-engine-{os.getpid()}"
     engine = f"""

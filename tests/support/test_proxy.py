@@ -90,7 +90,7 @@ def test_bytes_pass_both_ways_and_are_counted(echo: Echo, proxy: Proxy) -> None:
     assert (proxy.accepted, proxy.connections) == (1, 1)
 
 
-def test_the_end_of_one_direction_passes_and_the_other_goes_on(echo: Echo, proxy: Proxy) -> None:
+def test_half_close_is_forwarded_and_the_other_direction_continues(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     near.sendall(b"request")
     near.shutdown(socket.SHUT_WR)
@@ -101,7 +101,7 @@ def test_the_end_of_one_direction_passes_and_the_other_goes_on(echo: Echo, proxy
     wait_until(lambda: proxy.connections == 0, 5, "the connection has ended")
 
 
-def test_the_end_of_the_one_who_connected_is_told_to_the_target(echo: Echo, proxy: Proxy) -> None:
+def test_client_close_is_forwarded_to_the_target(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     near.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     near.close()
@@ -177,7 +177,7 @@ def ends_of(end: socket.socket, count: int) -> tuple[bytes, bool]:
 
 
 @pytest.mark.parametrize("resets", [True, False])
-def test_open_connections_are_cut_at_once_and_new_ones_may_come(echo: Echo, proxy: Proxy, resets: bool) -> None:
+def test_cut_closes_open_connections_and_allows_new_ones(echo: Echo, proxy: Proxy, resets: bool) -> None:
     near, far = echo.dial(proxy)
     near.sendall(b"a")
     assert receive(far, 1) == b"a"
@@ -206,7 +206,7 @@ def test_a_black_hole_accepts_and_passes_nothing(echo: Echo, proxy: Proxy) -> No
     assert receive(far, 1) == b"a"
 
 
-def test_swallowed_connections_are_dead_and_nobody_is_told(echo: Echo, proxy: Proxy) -> None:
+def test_swallowed_connections_forward_neither_data_nor_close(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     near.sendall(b"a")
     assert receive(far, 1) == b"a"
@@ -237,7 +237,7 @@ def test_a_pause_loses_nothing_and_holds_the_sender_back(echo: Echo, proxy: Prox
         assert receive(near, len(data)) == data
 
 
-def test_a_pause_of_what_is_open_lets_new_connections_pass(echo: Echo, proxy: Proxy) -> None:
+def test_pausing_open_connections_lets_new_ones_pass(echo: Echo, proxy: Proxy) -> None:
     near, far = echo.dial(proxy)
     proxy.pause(new=False)
     far.sendall(b"later")
@@ -275,7 +275,7 @@ def flipped(seed: int, every: float, skip: int, sizes: tuple[int, ...]) -> tuple
         echo.close()
 
 
-def test_flipped_bits_are_counted_and_the_same_for_a_seed_however_the_bytes_come() -> None:
+def test_bit_flips_are_counted_and_reproducible_for_any_segmentation() -> None:
     got, flips = flipped(3, 1000.0, 5000, (100_000,))
     changed = [place for place, byte in enumerate(got) if byte]
     assert flips == len(changed) == sum(byte.bit_count() for byte in got)
@@ -285,7 +285,7 @@ def test_flipped_bits_are_counted_and_the_same_for_a_seed_however_the_bytes_come
     assert flipped(4, 1000.0, 5000, (100_000,)) != (got, flips)
 
 
-def test_connections_from_before_are_left_as_they_are(echo: Echo, proxy: Proxy) -> None:
+def test_connections_before_flip_first_are_not_corrupted(echo: Echo, proxy: Proxy) -> None:
     first, second = echo.dial(proxy), echo.dial(proxy)
     proxy.down.flip_every_bytes, proxy.down.flip_first = 10.0, 1
     for (near, far), clean in ((first, True), (second, False)):
@@ -293,7 +293,7 @@ def test_connections_from_before_are_left_as_they_are(echo: Echo, proxy: Proxy) 
         assert (receive(near, 1000) == bytes(1000)) == clean
 
 
-def test_a_target_that_is_not_there_is_a_connection_that_ends(proxy: Proxy) -> None:
+def test_missing_target_closes_the_connection(proxy: Proxy) -> None:
     proxy.target = ""
     with socket.create_connection(("127.0.0.1", proxy.port), timeout=5) as near:
         assert near.recv(1) == b""

@@ -17,7 +17,7 @@ pytestmark = [
 ]
 
 
-def test_two_agents_see_each_other_one_leaves_and_nobody_complains(tmp_path: Path) -> None:
+def test_two_serf_agents_join_and_one_leaves_without_warnings(tmp_path: Path) -> None:
     key = base64.b64encode(os.urandom(32)).decode()
     with SerfAgent("a", tmp_path, key=key, tags={"role": "test"}) as a:
         with SerfAgent("b", tmp_path, key=key, join=[a.address]) as b:
@@ -51,7 +51,7 @@ def test_serf_agent_that_cannot_start_fails_with_its_log(tmp_path: Path) -> None
         pass
 
 
-def test_the_bound_is_that_of_the_profile() -> None:
+def test_failure_detection_bound_follows_the_serf_profile() -> None:
     assert LOCAL.failed_within_s(2) == 3 + 3
     assert LAN.failed_within_s(3) == 5 + 4
     assert LAN.failed_within_s(100) == 199 + 4 * 2 * 6

@@ -40,7 +40,7 @@ def accept(assembly: Assembly, item: Item, content: bytes) -> list[Landing]:
     return assembly.announce([item]) + fill(assembly, content)
 
 
-def test_pieces_of_two_chunks_in_turn() -> None:
+def test_interleaved_pieces_of_two_chunks_are_reassembled() -> None:
     wanted = wants([0, 1], 100)
     assembly = Assembly(wanted)
     assert accept(assembly, piece(0, 0, 30), CONTENT[:30]) == []
@@ -52,7 +52,7 @@ def test_pieces_of_two_chunks_in_turn() -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 7, 99, 100, 101, 1000])
-def test_several_items_in_one_message(at_once: int) -> None:
+def test_one_message_may_carry_several_items(at_once: int) -> None:
     wanted = wants([0, 1, 2, 3, 4], [100, 4, 100, 5, 6])
     items = [
         piece(2, 0, 100),
@@ -78,7 +78,7 @@ def test_several_items_in_one_message(at_once: int) -> None:
     assert bytes(wanted[4].into) == b"\xa5" * 6
 
 
-def test_a_part_of_a_chunk_counts_from_its_own_start() -> None:
+def test_piece_offsets_are_relative_to_the_slice() -> None:
     part = Slice(5000, 50, 900, 2)
     wanted = Want(key(0), memoryview(bytearray(100)), part, 1 << 20)
     assembly = Assembly([wanted])
@@ -88,7 +88,7 @@ def test_a_part_of_a_chunk_counts_from_its_own_start() -> None:
 
 
 @pytest.mark.parametrize("part", [None, Slice(5000, 100), Slice(5000, 50, 901, 2)])
-def test_sound_bytes_of_another_chunk_or_another_part_are_corrupt(part: Slice | None) -> None:
+def test_valid_bytes_of_another_chunk_or_slice_count_as_corrupt(part: Slice | None) -> None:
     """A bit that flips in an index, or in the number of a slice, must not give one chunk the bytes of another."""
     right = Slice(5000, 50, 900, 2)
     into = [memoryview(bytearray(100)) for _ in range(2)]
@@ -98,7 +98,7 @@ def test_sound_bytes_of_another_chunk_or_another_part_are_corrupt(part: Slice | 
     assert (first.outcome, second.outcome) == (Outcome.CORRUPT, Outcome.CORRUPT)
 
 
-def test_bytes_are_received_as_far_as_they_are_there_and_no_further_than_told() -> None:
+def test_receive_takes_available_bytes_up_to_the_limit() -> None:
     wanted = wants([0, 1], 100)
     assembly = Assembly(wanted)
     assembly.announce([piece(0, 0, 100), piece(1, 0, 100)])
@@ -134,7 +134,7 @@ LIES = [
 
 
 @pytest.mark.parametrize("lie", LIES)
-def test_a_lie_writes_nothing(lie: Item) -> None:
+def test_invalid_item_is_rejected_and_writes_nothing(lie: Item) -> None:
     wanted = wants([0, 1], 100)
     assembly = Assembly(wanted)
     accept(assembly, piece(0, 0, 40), CONTENT[:40])
@@ -145,7 +145,7 @@ def test_a_lie_writes_nothing(lie: Item) -> None:
     assert [bytes(want.into) for want in wanted] == before
 
 
-def test_a_chunk_has_one_piece_in_a_message() -> None:
+def test_two_pieces_of_a_chunk_in_one_message_are_rejected() -> None:
     assembly = Assembly(wants([0], 100))
     with pytest.raises(FrameError, match="two pieces"):
         assembly.announce([piece(0, 0, 60), piece(0, 60, 100)])
@@ -161,7 +161,9 @@ def test_a_chunk_that_has_ended_is_not_written_again() -> None:
 
 
 @given(st.lists(st.tuples(*[st.integers(0, n) for n in (3, 3, 1, 12, 12)]), min_size=1, max_size=30), st.integers(1, 9))
-def test_any_items_are_taken_or_refused(drawn: list[tuple[int, int, int, int, int]], at_once: int) -> None:
+def test_random_items_are_accepted_or_rejected_cleanly(
+    drawn: list[tuple[int, int, int, int, int]], at_once: int
+) -> None:
     assembly = Assembly(wants([0, 1, 2], 10))
     ended: set[int] = set()
     for item in (Item(*fields) for fields in drawn):

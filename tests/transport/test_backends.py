@@ -90,7 +90,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 # --- what is learned -------------------------------------------------------------------------------------------------
-def test_a_small_first_read_does_not_wait_and_the_next_one_is_shared_memory() -> None:
+def test_small_first_read_does_not_wait_and_the_next_uses_shared_memory() -> None:
     async def main() -> None:
         source = Chunks.filled()
         async with nodes() as opened:
@@ -110,7 +110,7 @@ def test_a_small_first_read_does_not_wait_and_the_next_one_is_shared_memory() ->
     asyncio.run(main())
 
 
-def test_a_large_first_read_waits_to_be_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_first_read_waits_for_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backends, "OFFER_WAIT_S", LONG_S)
 
     async def main() -> None:
@@ -125,7 +125,7 @@ def test_a_large_first_read_waits_to_be_taken(monkeypatch: pytest.MonkeyPatch) -
     asyncio.run(main())
 
 
-def test_a_large_first_read_does_not_wait_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_first_read_waits_only_briefly_for_offers(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = Chunks.filled(1, OFFER_WAIT_BYTES_MIN)
         answer = asyncio.Event()
@@ -146,7 +146,7 @@ def test_a_large_first_read_does_not_wait_for_long(monkeypatch: pytest.MonkeyPat
     asyncio.run(main())
 
 
-def test_a_peer_is_asked_once_however_many_reads_there_are(asked: list[bytes]) -> None:
+def test_reads_share_one_query_for_a_peers_offers(asked: list[bytes]) -> None:
     async def main() -> None:
         source = Chunks.filled(8)
         async with nodes() as opened:
@@ -161,7 +161,7 @@ def test_a_peer_is_asked_once_however_many_reads_there_are(asked: list[bytes]) -
 
 
 @pytest.mark.parametrize("why", ["reader", "holder", "host", "container", "arena"])
-def test_without_shared_memory_reads_go_by_the_network(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+def test_reads_use_tcp_without_shared_memory(monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     async def main() -> None:
         source = Chunks.filled(1, OFFER_WAIT_BYTES_MIN)
         async with nodes() as opened:
@@ -184,7 +184,7 @@ def test_without_shared_memory_reads_go_by_the_network(monkeypatch: pytest.Monke
     asyncio.run(main())
 
 
-def test_a_peer_that_has_no_such_thing_as_offers_is_read_by_the_network() -> None:
+def test_peer_without_offer_support_is_read_over_tcp() -> None:
     async def main() -> None:
         source, calls = Chunks.filled(), 0
 
@@ -206,7 +206,7 @@ def test_a_peer_that_has_no_such_thing_as_offers_is_read_by_the_network() -> Non
     asyncio.run(main())
 
 
-def test_without_the_network_only_shared_memory_is_read() -> None:
+def test_shm_only_transport_does_not_fall_back_to_tcp() -> None:
     async def main() -> None:
         source = Chunks.filled()
         async with nodes() as opened:
@@ -223,7 +223,7 @@ def test_without_the_network_only_shared_memory_is_read() -> None:
 
 
 # --- what changes ----------------------------------------------------------------------------------------------------
-def test_a_backend_that_fails_in_mid_read_is_left_out_and_the_read_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_falls_back_when_its_backend_fails_midway(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         count, size, batch_bytes = 24, 256 * KIB, MIB
         monkeypatch.setattr(taking, "BATCH_BYTES_MIN", batch_bytes)
@@ -260,7 +260,7 @@ def test_a_backend_that_fails_in_mid_read_is_left_out_and_the_read_goes_on(monke
     asyncio.run(main())
 
 
-def test_a_holder_that_restarts_at_its_port_is_met_anew() -> None:
+def test_holder_restarted_on_the_same_port_gets_a_new_link() -> None:
     async def main() -> None:
         source, other = Chunks.filled(), Chunks()
         other.add(0, bytes(100))
@@ -280,7 +280,7 @@ def test_a_holder_that_restarts_at_its_port_is_met_anew() -> None:
     asyncio.run(main())
 
 
-def test_a_call_that_fails_makes_what_is_known_stale(asked: list[bytes]) -> None:
+def test_failed_call_marks_the_peers_offers_stale(asked: list[bytes]) -> None:
     async def main() -> None:
         source = Chunks.filled()
         stuck = asyncio.Event()
@@ -304,7 +304,7 @@ def test_a_call_that_fails_makes_what_is_known_stale(asked: list[bytes]) -> None
     asyncio.run(main())
 
 
-def test_a_link_that_nobody_uses_is_closed_and_opened_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_link_is_closed_and_reopened(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = Chunks.filled()
         async with nodes() as opened:
@@ -342,7 +342,7 @@ def test_cached_peer_offers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     asyncio.run(main())
 
 
-def test_a_new_peer_is_never_the_one_that_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_route_table_never_evicts_the_new_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """All others are being asked, or read."""
     monkeypatch.setattr(peers, "OFFERS_KEPT_MAX", 1)
 
@@ -371,7 +371,7 @@ def test_without_its_package_nixl_is_not_offered(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
-def test_nixl_is_the_second_choice_and_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nixl_is_used_when_shared_memory_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = Chunks.filled()
         mapped = MappedChunks(source)
@@ -400,7 +400,7 @@ def test_nixl_is_the_second_choice_and_takes_over(monkeypatch: pytest.MonkeyPatc
 
 
 # --- opening and closing ---------------------------------------------------------------------------------------------
-def test_an_address_or_a_backend_that_cannot_be_is_an_error_of_the_caller() -> None:
+def test_busy_port_or_unknown_backend_raises_settings_error() -> None:
     async def main() -> None:
         async with nodes() as opened:
             transport = await opened.open()
@@ -413,7 +413,7 @@ def test_an_address_or_a_backend_that_cannot_be_is_an_error_of_the_caller() -> N
     asyncio.run(main())
 
 
-def test_calls_about_lending_never_reach_the_handler() -> None:
+def test_lease_calls_never_reach_the_handler() -> None:
     async def main() -> None:
         async def handler(request: bytes) -> bytes:
             raise AssertionError(request)
@@ -429,7 +429,7 @@ def test_calls_about_lending_never_reach_the_handler() -> None:
 
 
 @pytest.mark.parametrize("closing", ["holder", "reader"])
-def test_closing_in_mid_read_leaves_nothing(closing: str) -> None:
+def test_closing_during_a_read_leaks_nothing(closing: str) -> None:
     async def main() -> None:
         source = Chunks.filled(24, MIB)
         async with nodes() as opened:
@@ -453,7 +453,7 @@ def test_closing_in_mid_read_leaves_nothing(closing: str) -> None:
     asyncio.run(main())
 
 
-def test_a_transport_closes_while_a_peer_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transport_closes_while_a_query_for_offers_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         never = asyncio.Event()
 

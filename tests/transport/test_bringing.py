@@ -35,7 +35,7 @@ class Shelved(Chunks):
 
 
 @pytest.mark.parametrize("size_bytes", [1000, 3 * MIB])
-def test_chunks_that_must_be_brought_first_land_as_well(backend: str, size_bytes: int) -> None:
+def test_chunks_outside_the_arena_are_loaded_and_served(backend: str, size_bytes: int) -> None:
     async def main() -> None:
         source = Shelved()
         source.fill(12, size_bytes)

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S
 
 
-def test_the_thread_ends_when_the_loop_is_gone() -> None:
+def test_bulk_thread_exits_after_the_loop_is_closed() -> None:
     async def main() -> BulkThread:
         return BulkThread(Counters(), lambda: ZmtpConnection(Null()))
 
@@ -23,7 +23,7 @@ def test_the_thread_ends_when_the_loop_is_gone() -> None:
     assert not thread._thread.is_alive()
 
 
-def test_a_command_runs_at_once_unless_the_thread_is_at_work() -> None:
+def test_command_runs_inline_unless_the_bulk_thread_is_busy() -> None:
     async def main() -> None:
         bulk = BulkThread(Counters(), lambda: ZmtpConnection(Null()))
         ran_by: list[threading.Thread] = []

@@ -33,7 +33,7 @@ from tests.transport.ends import (
     ("count", "size_bytes"),
     [(1, 1), (300, 1), (150, 1000), (100, 64 * KIB), (9, 200 * KIB), (20, MIB), (3, 9 * MIB + 5)],
 )
-def test_chunks_land_byte_for_byte(backend: str, count: int, size_bytes: int) -> None:
+def test_chunks_arrive_byte_for_byte(backend: str, count: int, size_bytes: int) -> None:
     async def main() -> None:
         source = Chunks.filled(count, size_bytes)
         async with two(backend, source) as (holder, reader):
@@ -49,7 +49,7 @@ def test_chunks_land_byte_for_byte(backend: str, count: int, size_bytes: int) ->
     asyncio.run(main())
 
 
-def test_sizes_mixed_in_one_read(backend: str) -> None:
+def test_one_read_may_mix_chunk_sizes(backend: str) -> None:
     async def main() -> None:
         sizes = [5 * MIB, 1, 100 * KIB, 2 * MIB, 128 * KIB, 128 * KIB + 1, 64, MIB + 1, 4096, 3]
         source = Chunks()
@@ -107,7 +107,7 @@ PARTS = {
 
 
 @pytest.mark.parametrize("scale", [1, 40])
-def test_parts_land_byte_for_byte(backend: str, scale: int) -> None:
+def test_slices_arrive_byte_for_byte(backend: str, scale: int) -> None:
     """Several parts of each chunk, with the whole of it, in one read: of small chunks, and of ones in many frames."""
 
     async def main() -> None:
@@ -135,7 +135,7 @@ def test_parts_land_byte_for_byte(backend: str, scale: int) -> None:
     asyncio.run(main())
 
 
-def test_a_part_of_what_is_not_there_or_not_right(backend: str) -> None:
+def test_slice_read_reports_missing_corrupt_and_wrong_size_chunks(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(4, 1000)
         source.held[key(1)][999] ^= 1  # far from the part
@@ -171,7 +171,7 @@ def test_a_part_of_what_is_not_there_or_not_right(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_the_holder_hears_of_a_chunk_that_came_corrupt(backend: str) -> None:
+def test_holder_is_notified_of_a_corrupt_chunk(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(3, 3 * MIB)
         source.held[key(1)][2 * MIB] ^= 1
@@ -193,7 +193,7 @@ def test_a_node_without_a_source_holds_nothing(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_source_that_fails_holds_nothing(backend: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_chunk_source_error_is_a_miss(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     class Failing(Chunks):
         def lend(self, key: bytes) -> None:
             raise ZeroDivisionError
@@ -254,7 +254,7 @@ def test_empty_read_ends_at_once(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_read_that_cannot_be_is_an_error_of_the_caller(backend: str) -> None:
+def test_invalid_read_raises_caller_error(backend: str) -> None:
     async def main() -> None:
         errors: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
@@ -343,7 +343,7 @@ def test_after_close_no_buffer_changes(backend: str) -> None:
     until_cut_off(attempt)
 
 
-def test_a_deadline_in_the_middle_keeps_what_has_landed(backend: str) -> None:
+def test_deadline_keeps_the_chunks_already_received(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(40, 2 * MIB)
         async with two(backend, source) as (holder, reader):
@@ -358,7 +358,7 @@ def test_a_deadline_in_the_middle_keeps_what_has_landed(backend: str) -> None:
 
 
 @pytest.mark.parametrize("closing", ["holder", "reader"])
-def test_a_peer_that_closes_in_mid_read(backend: str, closing: str) -> None:
+def test_read_ends_when_the_peer_closes_midway(backend: str, closing: str) -> None:
     async def attempt() -> bool:
         source = Chunks.filled(60, 2 * MIB)
         async with two(backend, source) as (holder, reader):
@@ -382,7 +382,7 @@ def test_a_peer_that_closes_in_mid_read(backend: str, closing: str) -> None:
     until_cut_off(attempt)
 
 
-def test_several_readers_at_once(backend: str) -> None:
+def test_holder_serves_concurrent_readers(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(12, MIB)
         async with Ends(backend) as ends:
@@ -401,7 +401,7 @@ def test_several_readers_at_once(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_32_readers_at_once_all_get_everything_and_calls_go_through(backend: str) -> None:
+def test_32_concurrent_readers_get_all_chunks_and_calls_succeed(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(4, MIB)
         size = 64 * KIB
@@ -449,7 +449,7 @@ def test_reading_with_a_closed_transport_ends(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_calls_go_through_beside_bulk(backend: str) -> None:
+def test_calls_succeed_during_bulk_transfers(backend: str) -> None:
     async def main() -> None:
         source = Chunks.filled(32, 2 * MIB)
         async with two(backend, source) as (holder, reader):

@@ -27,7 +27,7 @@ def test_a_call_is_answered(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_many_calls_at_once(backend: str) -> None:
+def test_concurrent_calls_get_their_responses(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             a, b = await ends.open(), await ends.open()
@@ -48,7 +48,7 @@ def test_a_call_without_an_answer_times_out(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_call_to_nobody_fails_at_once(backend: str) -> None:
+def test_call_to_an_unused_address_fails_at_once(backend: str) -> None:
     async def main() -> None:
         async with Ends(backend) as ends:
             a, nobody = await ends.open(), await ends.nobody()
@@ -83,7 +83,7 @@ def test_a_long_poll_blocks_no_other_call(backend: str) -> None:
 @pytest.mark.parametrize(
     ("error", "says"), [(KVMeshError("what to do"), "what to do"), (ZeroDivisionError("secret"), "internal error")]
 )
-def test_an_error_of_the_handler_answers_the_caller(
+def test_handler_error_is_returned_to_the_caller(
     backend: str, error: Exception, says: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -100,7 +100,7 @@ def test_an_error_of_the_handler_answers_the_caller(
     assert ("secret" in caplog.text) == (says == "internal error")
 
 
-def test_messages_beyond_the_bound_are_refused(backend: str) -> None:
+def test_oversized_messages_are_refused(backend: str) -> None:
     async def main() -> None:
         async def handler(_: bytes) -> bytes:
             return bytes(MESSAGE_BYTES_MAX + 1)
@@ -115,7 +115,7 @@ def test_messages_beyond_the_bound_are_refused(backend: str) -> None:
     asyncio.run(main())
 
 
-def test_a_call_given_up_ends_at_the_other_end(backend: str) -> None:
+def test_abandoned_call_cancels_the_peers_handler(backend: str) -> None:
     async def main() -> None:
         handler = Endless()
         async with Ends(backend) as ends:

@@ -42,7 +42,7 @@ def no_descriptor(but: int = 0) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_a_read_without_a_descriptor_is_a_miss_and_the_next_one_is_not(
+def test_read_without_a_free_descriptor_misses_and_the_next_succeeds(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(zmq_links, "numeric", lambda host, port: (socket.AF_INET, (host, port)))  # glibc opens one, too
@@ -60,7 +60,7 @@ def test_a_read_without_a_descriptor_is_a_miss_and_the_next_one_is_not(
     assert not caplog.records
 
 
-def test_shared_memory_without_a_descriptor_is_left_out(
+def test_shared_memory_is_skipped_without_a_free_descriptor(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whichever it is that cannot be had: of the connection, at either end, or of the arena."""
@@ -84,7 +84,7 @@ def test_shared_memory_without_a_descriptor_is_left_out(
     assert not caplog.records
 
 
-def test_a_name_without_a_thread_to_look_it_up_is_a_miss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_misses_if_no_dns_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(self: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -113,7 +113,9 @@ def test_a_call_without_a_descriptor_is_unreachable(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("missing", ["socketpair", "pidfd_open", "sense"])
-def test_the_keeper_of_nixl_goes_on_without_a_descriptor(missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nixl_supervisor_restarts_its_child_without_a_free_descriptor(
+    missing: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What waits for the end of its process hears of it, and there is a next process. So it is when what a process says
     makes no sense."""
 

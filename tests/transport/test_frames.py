@@ -68,7 +68,7 @@ DECODERS = (decode_at_holder, decode_at_caller, lambda parts: decode_at_reader(p
         (Refusal(V, 3, "why"), None),
     ],
 )
-def test_each_message_comes_out_as_it_went_in(message: Message, payload: bytes | None) -> None:
+def test_every_message_round_trips(message: Message, payload: bytes | None) -> None:
     parts = [encode(message)] if payload is None else [encode(message), payload]
     decode = (
         decode_at_holder
@@ -83,7 +83,7 @@ def test_the_largest_bulk_header_fits() -> None:
     assert len(encode(message)) <= HEADER_BYTES_MAX
 
 
-def test_a_bulk_message_is_told_by_its_header_and_costs_its_bytes_and_items() -> None:
+def test_bulk_header_decodes_alone_and_costs_credit_for_bytes_and_items() -> None:
     message = Bulk(V, 1, [Item(0, 0, 7, 0, 3), Item(1, 1, 0, 0, 0), Item(2, 0, 9, 0, 2)])
     assert frames.cost(message.items) == 5 + 3 * ITEM_COST_BYTES
     assert decode_at_reader(encode(message)) == message
@@ -103,7 +103,7 @@ def test_the_list_of_wanted_chunks_costs_40_bytes_each() -> None:
     assert forever.lease_s == SERVED_READ_LEASE_S_MAX
 
 
-def test_a_slice_that_many_chunks_share_is_told_once() -> None:
+def test_slice_shared_by_many_chunks_is_encoded_once() -> None:
     head, other = Slice(8, 4, 16, 5), Slice(0, 3)
     listed = [part_of(number, 100, head) for number in range(1000)]
     listed += [*wants([7], 9), part_of(8, 50, other), part_of(9, 1 << 20, Slice(8, 4, 16, 5))]
@@ -131,7 +131,7 @@ def test_a_slice_that_many_chunks_share_is_told_once() -> None:
         max_size=20,
     )
 )
-def test_lists_of_parts_come_out_as_they_went_in(drawn: list[tuple[int, int, int, int, bool]]) -> None:
+def test_wanted_lists_with_slices_round_trip(drawn: list[tuple[int, int, int, int, bool]]) -> None:
     listed = []
     for number, (offset, run, gap, count, whole) in enumerate(drawn):
         part = Slice(offset, run, run + gap if count > 1 else gap, count)
@@ -161,7 +161,7 @@ def parts_list(*fields: int, chunk_bytes: int = 100, number: int = 1, slices: in
     ]
 
 
-def test_the_largest_slice_is_a_slice() -> None:
+def test_slices_at_the_limits_are_accepted() -> None:
     runs = SLICE_RUNS_MAX
     most = parts_list(0, CHUNK_BYTES_MAX // runs, CHUNK_BYTES_MAX // runs, runs, chunk_bytes=CHUNK_BYTES_MAX)
     for good in (most, parts_list(99, 1, 0, 1), parts_list(0, 1, 99, 2), parts_list(0, 1, 0, 1, slices=1024, number=0)):
@@ -230,7 +230,7 @@ MALFORMED: dict[str, list[bytes]] = {
 
 
 @pytest.mark.parametrize("parts", MALFORMED.values(), ids=MALFORMED)
-def test_malformed_messages_are_told(parts: list[bytes]) -> None:
+def test_malformed_messages_are_rejected(parts: list[bytes]) -> None:
     for decode in DECODERS:
         with pytest.raises(FrameError):
             decode(parts)
@@ -253,7 +253,7 @@ def test_messages_of_the_wrong_direction_are_malformed() -> None:
 
 
 @pytest.mark.parametrize("rest", [[], [1, 2, "more", {"than": b"we"}], [[[[]]]]])
-def test_another_version_is_named(rest: list[Any]) -> None:
+def test_version_mismatch_error_names_the_version(rest: list[Any]) -> None:
     for decode in DECODERS:
         with pytest.raises(
             ForeignVersionError, match=f"protocol {V + 1} and the other {V}: upgrade kvmesh where it is {V}"
@@ -279,7 +279,7 @@ parts_of_msgpack = st.tuples(
 
 
 @given(parts_of_bytes | parts_of_msgpack)
-def test_any_bytes_are_a_message_or_malformed(parts: list[bytes]) -> None:
+def test_random_bytes_decode_or_raise_frame_error(parts: list[bytes]) -> None:
     for decode in DECODERS:
         try:
             decode(parts)
@@ -288,7 +288,7 @@ def test_any_bytes_are_a_message_or_malformed(parts: list[bytes]) -> None:
 
 
 @given(st.data())
-def test_a_good_message_with_flipped_bytes(data: st.DataObject) -> None:
+def test_corrupted_header_decodes_or_raises_frame_error(data: st.DataObject) -> None:
     table = encode(ReadRequest(V, 1, READ_WINDOW_BYTES, 1.5, 1))
     good = data.draw(
         st.sampled_from([READ, table, encode(Call(V, 7)), encode(Bulk(V, 1, [Item(0, 0, 2**63, 0, 40)] * 2))])
@@ -304,7 +304,7 @@ def test_a_good_message_with_flipped_bytes(data: st.DataObject) -> None:
 
 
 @given(st.data())
-def test_a_table_of_slices_with_flipped_bytes_keeps_to_its_chunks(data: st.DataObject) -> None:
+def test_corrupted_slice_table_never_reaches_outside_its_chunks(data: st.DataObject) -> None:
     listed = [part_of(1, 100, Slice(8, 4, 16, 5)), *wants([2], 30), part_of(3, 64, Slice(0, 64))]
     header, payload = encode_read(1, READ_WINDOW_BYTES, 5, listed)
     flipped = bytearray(payload)

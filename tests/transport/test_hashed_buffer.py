@@ -57,7 +57,7 @@ def test_copy_fills_buffer_and_hashes_it(make: Make, size: int, past_cache: bool
 
 @pytest.mark.long  # thousands of draws
 @given(st.data())
-def test_any_mixture_of_ways_gives_one_checksum(data: st.DataObject) -> None:
+def test_any_mix_of_copy_and_written_gives_the_same_checksum(data: st.DataObject) -> None:
     size = data.draw(st.integers(1, 5000))
     content = memoryview(os.urandom(size))
     for make in (PlainHashedBuffer, COMPILED or PlainHashedBuffer):
@@ -93,7 +93,7 @@ def test_receive_fills_buffer_and_hashes_it(make: Make, pair: tuple[socket.socke
     assert one.digest() == xxhash.xxh3_64_intdigest(content)
 
 
-def test_no_byte_beyond_what_is_asked_for_is_taken(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_receive_takes_no_more_than_requested(make: Make, pair: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = pair
     theirs.send(b"abcdef")
     one = make(memoryview(bytearray(5)))
@@ -102,7 +102,7 @@ def test_no_byte_beyond_what_is_asked_for_is_taken(make: Make, pair: tuple[socke
 
 
 @pytest.mark.parametrize("is_woken", [False, True])
-def test_a_command_ends_a_long_frame_whose_bytes_keep_coming(
+def test_wake_fd_interrupts_a_receive_whose_bytes_keep_coming(
     pair: tuple[socket.socket, socket.socket], is_woken: bool
 ) -> None:
     ours, theirs = pair
@@ -119,7 +119,7 @@ def test_a_command_ends_a_long_frame_whose_bytes_keep_coming(
     assert count // MIB == (2 if is_woken else 8)
 
 
-def test_the_end_of_a_connection_is_told_when_nothing_came_before_it(
+def test_receive_returns_remaining_bytes_before_reporting_the_close(
     make: Make, pair: tuple[socket.socket, socket.socket]
 ) -> None:
     ours, theirs = pair
@@ -149,12 +149,12 @@ def test_out_of_bounds_writes_are_rejected(make: Make, pair: tuple[socket.socket
     assert around == bytes(10) + b"x" * 10 + bytes(10)
 
 
-def test_only_memory_that_may_be_written_is_filled(make: Make) -> None:
+def test_hashed_buffer_requires_writable_memory(make: Make) -> None:
     with pytest.raises((BufferError, TypeError, ValueError)):
         make(memoryview(b"read only")).copy(memoryview(b"x"))
 
 
-def test_the_buffer_is_let_go_of_at_the_end_or_before(make: Make) -> None:
+def test_buffer_is_released_when_freed_or_closed(make: Make) -> None:
     into = bytearray(10)
     one = make(memoryview(into))
     one.close()
@@ -166,7 +166,7 @@ def test_the_buffer_is_let_go_of_at_the_end_or_before(make: Make) -> None:
     into.append(1)
 
 
-def test_two_threads_at_once_are_refused() -> None:
+def test_concurrent_use_by_two_threads_is_refused() -> None:
     """The plain one is as safe as the interpreter's lock makes it; the other one is without it."""
     if COMPILED is None:
         pytest.skip("the C one was not compiled here")
@@ -189,7 +189,7 @@ def test_two_threads_at_once_are_refused() -> None:
     assert refused == 3, "also after the first is done: there is no room then"
 
 
-def test_the_compiled_one_is_used_unless_it_is_not_wanted() -> None:
+def test_c_implementation_is_used_unless_disabled() -> None:
     assert hashed_buffer is (COMPILED or PlainHashedBuffer)
     code = "from kvmesh.transport import hashed_buffer as f; print(f.hashed_buffer.__name__)"
     said = subprocess.run([sys.executable, "-c", code], env=os.environ | {"KVMESH_PLAIN": "1"}, capture_output=True)

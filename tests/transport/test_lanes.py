@@ -26,12 +26,12 @@ CONTENT = pattern(1, CHUNK)
 
 
 @pytest.mark.parametrize(("cores", "lanes"), [(1, 1), (7, 1), (8, 2), (16, 4), (32, 8), (200, 8)])
-def test_lanes_go_by_cores(cores: int, lanes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lane_count_follows_the_core_count(cores: int, lanes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module.os, "sched_getaffinity", lambda _: range(cores))
     assert lane_count() == lanes
 
 
-def test_a_read_is_dealt_like_cards_and_chunks_stay_whole() -> None:
+def test_read_is_split_round_robin_and_chunks_stay_whole() -> None:
     large = wants(range(5), LANE_BYTES_MIN)
     assert module._deal(large, 2) == [[0, 2, 4], [1, 3]]
     assert module._deal(large, 8) == [[0], [1], [2], [3], [4]]
@@ -41,7 +41,7 @@ def test_a_read_is_dealt_like_cards_and_chunks_stay_whole() -> None:
     assert module._deal(parts, 2) == [[0, 1, 4, 5], [2, 3]]
 
 
-def test_a_read_goes_on_when_one_lane_is_lost_and_ends_once() -> None:
+def test_read_continues_when_one_lane_is_lost_and_ends_once() -> None:
     async def main() -> None:
         source = Chunks.filled(64, 4 * MIB)
         async with Ends("lanes") as ends:
@@ -80,7 +80,7 @@ def item(index: int) -> Item:
     return Item(index, HELD, mask_checksum(checksum(CONTENT), key(index), None), 0, CHUNK)
 
 
-def test_waits_end_for_a_command_and_for_what_has_landed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_receive_yields_to_commands_and_pending_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """The thread waits for the rest of a chunk, which does not come, without Python's lock."""
     monkeypatch.setattr(zmq_reads, "WAIT_MS", 60_000)
     message = Bulk(MESH_PROTOCOL_VERSION, 1, [item(0), item(1)])
@@ -102,7 +102,7 @@ def test_waits_end_for_a_command_and_for_what_has_landed(monkeypatch: pytest.Mon
     asyncio.run(main())
 
 
-def test_a_node_gets_one_share_over_however_many_connections() -> None:
+def test_node_gets_one_bandwidth_share_across_its_connections() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: object) -> None:
         source.fill(16, MIB)
         lanes = [b"lane %d" % number for number in range(8)]

@@ -111,7 +111,7 @@ def test_adjacent_parts_of_one_chunk_are_one_loan() -> None:
     assert source.out == 0
 
 
-def test_a_lease_ends_at_its_time_unless_it_is_renewed() -> None:
+def test_lease_expires_unless_renewed() -> None:
     source = Chunks.filled()
     table = LeaseTable(source)
     lent(table, A, 1, 0, lease_s=2.0, now=100.0)
@@ -128,7 +128,7 @@ def test_a_lease_ends_at_its_time_unless_it_is_renewed() -> None:
     assert table.next_end_s is None
 
 
-def test_a_reader_that_is_gone_keeps_nothing_and_others_keep_theirs() -> None:
+def test_dropping_a_reader_ends_only_its_leases() -> None:
     source = Chunks.filled()
     table = LeaseTable(source)
     for number in range(3):
@@ -163,7 +163,7 @@ def test_leases_of_one_reader_are_bounded() -> None:
         ("LEASED_BYTES_PER_READER_MAX", 799, "too many bytes are lent to this reader"),
     ],
 )
-def test_bounds_over_all_refuse_and_lend_nothing(
+def test_request_over_a_global_limit_leases_nothing(
     monkeypatch: pytest.MonkeyPatch, bound: str, value: int, says: str
 ) -> None:
     monkeypatch.setattr(lending, bound, value)
@@ -189,13 +189,13 @@ def test_bounds_over_all_refuse_and_lend_nothing(
         ReleaseRequest(A, [ReleasedLease(7, []), ReleasedLease(8, [0, 5])]),
     ],
 )
-def test_requests_survive_the_wire(message: Request) -> None:
+def test_lease_requests_round_trip(message: Request) -> None:
     data = encode_request(message)
     assert data[:1] == b"T"
     assert decode_request(data) == message
 
 
-def test_answers_survive_the_wire() -> None:
+def test_lease_responses_round_trip() -> None:
     for answer in (
         Offers(HOLDER, 10, {"shm": b"x"}),
         LeaseReply(pack_items([LeasedChunk(HELD, 5, 0)])),
@@ -224,7 +224,7 @@ def test_out_of_bounds_lending_request_is_malformed(message: Request) -> None:
         decode_request(encode_request(message))
 
 
-def test_another_version_is_named() -> None:
+def test_version_mismatch_error_names_the_version() -> None:
     data = b"T" + bytes([MESH_PROTOCOL_VERSION + 1]) + encode_request(OfferRequest())[2:]
     with pytest.raises(ProtocolError, match=f"version {MESH_PROTOCOL_VERSION + 1}"):
         decode_request(data)
@@ -234,7 +234,7 @@ def test_another_version_is_named() -> None:
 
 @given(st.binary(max_size=200))
 @settings(deadline=None)
-def test_noise_is_malformed_and_nothing_else(noise: bytes) -> None:
+def test_random_bytes_raise_only_protocol_error(noise: bytes) -> None:
     for prefix in (b"T", b"T" + bytes([MESH_PROTOCOL_VERSION])):
         try:
             decode_request(prefix + noise)
@@ -293,7 +293,7 @@ def part(number: int, of: Slice, whole_bytes: int = 100) -> Want:
     return Want(key(number), memoryview(bytearray(of.bytes)), of, whole_bytes)
 
 
-def test_a_part_is_lent_with_a_checksum_of_its_own() -> None:
+def test_leased_slice_has_its_own_checksum() -> None:
     async def main() -> None:
         source = Chunks.filled()
         strided = Slice(5, 3, 10, 9)
@@ -313,7 +313,7 @@ def test_a_part_is_lent_with_a_checksum_of_its_own() -> None:
     asyncio.run(main())
 
 
-def test_a_part_of_a_chunk_that_went_wrong_is_refused_and_suspected() -> None:
+def test_slice_of_a_corrupt_chunk_is_refused_and_reported() -> None:
     async def main() -> None:
         source = Chunks.filled()
         source.held[key(1)][99] ^= 1  # outside the part that is wanted
@@ -326,7 +326,7 @@ def test_a_part_of_a_chunk_that_went_wrong_is_refused_and_suspected() -> None:
     asyncio.run(main())
 
 
-def test_a_reader_says_which_chunks_came_corrupt() -> None:
+def test_release_reports_corrupt_chunks() -> None:
     async def main() -> None:
         async with Served(Chunks.filled()) as served:
             await served.lend(wants(0, 1, 2))
@@ -338,7 +338,7 @@ def test_a_reader_says_which_chunks_came_corrupt() -> None:
     asyncio.run(main())
 
 
-def test_a_lease_ends_in_time_by_itself() -> None:
+def test_timer_expires_an_unreleased_lease() -> None:
     async def main() -> None:
         async with Served(Chunks.filled()) as served:
             await served.lend(wants(0), 1, lease_s=0.02)
@@ -378,7 +378,7 @@ def test_misaddressed_or_malformed_lease_request_is_refused() -> None:
     asyncio.run(main())
 
 
-def test_a_call_that_is_given_up_while_a_part_is_verified_keeps_nothing() -> None:
+def test_call_cancelled_during_verification_releases_its_lease() -> None:
     async def main() -> None:
         async with Served(Chunks.filled()) as served:
             held = asyncio.Event()
@@ -395,7 +395,7 @@ def test_a_call_that_is_given_up_while_a_part_is_verified_keeps_nothing() -> Non
     asyncio.run(main())
 
 
-def test_a_reader_that_goes_while_its_part_is_verified_gets_no_verdict() -> None:
+def test_lease_that_ends_during_verification_is_refused() -> None:
     async def main() -> None:
         async with Served(Chunks.filled()) as served:
             held = asyncio.Event()
@@ -414,7 +414,7 @@ def test_a_reader_that_goes_while_its_part_is_verified_gets_no_verdict() -> None
     asyncio.run(main())
 
 
-def test_a_copy_does_not_wait_for_what_is_verified_for_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_do_not_wait_for_verification_on_behalf_of_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor does the end of a read, which waits for its copies: peers may have any number of chunks verified."""
     begun, go_on = threading.Semaphore(0), threading.Event()
 

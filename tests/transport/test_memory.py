@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until_async
 from tests.transport.ends import LONG_S, Chunks, CountedLoan, collect, echo, outcomes, wants
 
 
-def test_a_cut_delays_until_it_heals_and_touches_nobody_else() -> None:
+def test_partition_delays_only_its_two_nodes_until_healed() -> None:
     async def main() -> None:
         network, source = MemoryNetwork(), Chunks()
         source.fill(2, 100)
@@ -56,7 +56,7 @@ def test_landed_chunks_are_reported_although_holder_stalls() -> None:
     asyncio.run(main())
 
 
-def test_a_stalled_node_goes_on_where_it_was() -> None:
+def test_stalled_node_continues_after_resume() -> None:
     async def main() -> None:
         network, source = MemoryNetwork(), Chunks()
         source.fill(4, 9 * MIB)
@@ -79,7 +79,7 @@ def test_a_stalled_node_goes_on_where_it_was() -> None:
     asyncio.run(main())
 
 
-def test_a_stopped_node_is_gone_and_may_come_back() -> None:
+def test_stopped_node_is_unreachable_and_can_reopen() -> None:
     async def main() -> None:
         network, source = MemoryNetwork(), Chunks()
         source.fill(40, MIB)
@@ -103,7 +103,7 @@ def test_a_stopped_node_is_gone_and_may_come_back() -> None:
     asyncio.run(main())
 
 
-def test_bounds_are_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_and_reads_over_the_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "CALLS_SERVED_MAX", 1)
     monkeypatch.setattr(memory, "READS_SERVED_MAX", 1)
 

@@ -107,7 +107,7 @@ def state(task: Path) -> str:
 
 
 # --- without NIXL ----------------------------------------------------------------------------------------------------
-def test_an_offer_comes_back_as_it_was() -> None:
+def test_nixl_offer_round_trips() -> None:
     assert parse_offer(msgspec.msgpack.encode(GOOD)) == GOOD
 
 
@@ -146,7 +146,7 @@ def test_a_hostile_offer_is_refused_before_nixl_sees_it(data: bytes) -> None:
         parse_offer(data)
 
 
-def test_an_offer_of_another_version_or_package_is_not_taken() -> None:
+def test_offer_of_another_version_or_package_is_rejected() -> None:
     async def main() -> None:
         async with side() as here:
             for fields in ({"version": OFFER_VERSION + 1}, {"package": "0.0.1"}):
@@ -157,7 +157,7 @@ def test_an_offer_of_another_version_or_package_is_not_taken() -> None:
     asyncio.run(main())
 
 
-def test_without_the_package_there_is_no_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_nixl_returns_none_without_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(util, "find_spec", lambda name: None)
     assert "pip install --no-deps 'nixl-cu12>=1.5.1,<1.6'" in str(nixl.nixl_missing_reason())
 
@@ -200,7 +200,7 @@ def test_the_environment_keeps_ucx_on_loopback_and_from_handling_crashes(monkeyp
 
 # --- with NIXL -------------------------------------------------------------------------------------------------------
 @slow
-def test_bytes_arrive_as_they_are() -> None:
+def test_nixl_transfer_delivers_exact_bytes() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
@@ -221,7 +221,7 @@ def test_bytes_arrive_as_they_are() -> None:
 
 
 @slow
-def test_a_move_that_is_stopped_leaves_the_buffer_alone() -> None:
+def test_stopped_transfer_writes_no_more() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             mover = await here.end.open_arena(there.end.offer(), ADDRESS, b"r")
@@ -244,7 +244,7 @@ def test_a_move_that_is_stopped_leaves_the_buffer_alone() -> None:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_a_move_from_a_peer_that_hangs_ends_with_the_reading_process() -> None:
+def test_stopping_a_transfer_from_a_hung_peer_kills_the_reader_process() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as hangs, side() as here:
             mover = await here.end.open_arena(hangs.end.offer(), ADDRESS, b"r")
@@ -305,7 +305,7 @@ def test_no_transfer_waits_for_the_next_reader_process() -> None:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_the_reading_process_is_changed_when_it_met_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_process_is_replaced_at_the_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nixl, "NIXL_CONNECTIONS_MAX", 2)
 
     async def main() -> None:
@@ -334,7 +334,7 @@ def test_the_reading_process_is_changed_when_it_met_many(monkeypatch: pytest.Mon
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_a_peer_that_dies_in_mid_transfer_and_comes_back() -> None:
+def test_peer_that_dies_during_a_transfer_is_readable_after_restart() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             offer = there.end.offer()
@@ -365,7 +365,7 @@ def test_a_peer_that_dies_in_mid_transfer_and_comes_back() -> None:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_metadata_that_is_made_up_costs_its_peer_alone() -> None:
+def test_forged_metadata_affects_only_its_peer() -> None:
     async def main() -> None:
         async with side(pattern=1, served=True) as there, side() as here:
             good = parse_offer(there.end.offer())
@@ -415,7 +415,7 @@ def held(pids: Sequence[int | None]) -> list[int]:
 
 @pytest.mark.long  # NIXL's processes start several times
 @slow
-def test_a_process_that_serves_nobody_uses_no_time() -> None:
+def test_idle_serving_process_uses_no_cpu() -> None:
     async def main() -> None:
         async with side(served=True) as there:
             before = ticks(there.end.serving.pid)

@@ -47,7 +47,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.usefixtures("host")
-def test_with_a_usable_card_nixl_is_the_default_and_does_without_tcp() -> None:
+def test_usable_rdma_nic_enables_nixl_by_default_without_tcp() -> None:
     assert rdma_cards() == {"mlx5_0": ""}
     assert AgentSettings().transports == ("shm", "nixl", "zmq")
     assert environment(OTHER_HOST)["UCX_TLS"] == "^tcp"
@@ -63,7 +63,7 @@ def test_with_a_usable_card_nixl_is_the_default_and_does_without_tcp() -> None:
         ("infiniband/mlx5_0/ports/1/state", "1: DOWN\n", "no port is active"),
     ],
 )
-def test_a_card_that_is_not_usable_does_not_count(host: Path, name: str, text: str | None, fault: str) -> None:
+def test_unusable_rdma_nic_is_ignored(host: Path, name: str, text: str | None, fault: str) -> None:
     (host / name).unlink()
     if text is not None:
         (host / name).write_text(text)
@@ -72,7 +72,7 @@ def test_a_card_that_is_not_usable_does_not_count(host: Path, name: str, text: s
     assert "UCX_TLS" not in environment(OTHER_HOST)
 
 
-def test_a_host_without_cards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_rdma_nics_defaults_to_shm_and_zmq(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings, "SYS_CLASS", tmp_path / "none")
     assert rdma_cards() == {}
     assert AgentSettings().transports == ("shm", "zmq")
@@ -83,13 +83,13 @@ def test_a_host_without_cards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     [({"plugin": "gds"}, "plugin"), ({"devices": "a, b"}, "devices"), ({"rails": -1}, "rails"),
      ({"plugin": "libfabric", "rails": 4}, "rails")],
 )  # fmt: skip
-def test_a_mistake_names_its_flag(given: dict[str, Any], flag: str) -> None:
+def test_invalid_nixl_setting_names_its_flag(given: dict[str, Any], flag: str) -> None:
     with pytest.raises(SettingsError, match=f"--nixl-{flag}"):
         NixlSettings(**given)
 
 
 @pytest.mark.usefixtures("host")
-def test_cards_and_plugin_are_chosen_between_hosts_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_and_plugin_settings_are_ignored_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     def told(address: str, chosen: NixlSettings) -> tuple[str, str | None]:
         backend = NixlBackend(Region(-1, 0, 1), address, chosen)
         with socket.socket(socket.AF_UNIX) as theirs:
@@ -149,7 +149,7 @@ def test_flags_reach_ucx_and_its_warnings_the_agents_log(tmp_path: Path) -> None
         agent.stop()
 
 
-def test_the_extra_allows_the_release_that_an_engine_pins() -> None:
+def test_nixl_extra_allows_the_version_that_an_engine_pins() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     [extra] = project["optional-dependencies"]["nixl"]
     assert list(Requirement(extra).specifier.filter(["1.5.0", "1.5.1", "1.5.2", "1.6.0"])) == ["1.5.1", "1.5.2"]

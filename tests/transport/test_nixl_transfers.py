@@ -98,7 +98,7 @@ class Bench:
         ]
 
 
-def test_a_peer_is_met_by_reading_a_few_bytes_into_the_scratch_memory() -> None:
+def test_connecting_probes_the_peer_into_scratch_memory() -> None:
     engine, told = FakeEngine(), []
     transfers = TransferScheduler(engine, ARENA, SCRATCH, told.append)
     transfers.handle(ConnectPeer(1, "a", b"good", BASE, 1 << 30))
@@ -119,7 +119,7 @@ def test_a_probe_reads_no_more_than_the_arena_has() -> None:
 
 
 @pytest.mark.parametrize("failing", ["read", "done"])
-def test_a_probe_that_fails_costs_the_peer_and_not_the_process(failing: str) -> None:
+def test_failed_probe_loses_the_peer_but_not_the_process(failing: str) -> None:
     bench = Bench()
     bench.engine.failing = failing
     bench.transfers.handle(ConnectPeer(2, "b", b"good", BASE, 1 << 30))
@@ -128,7 +128,7 @@ def test_a_probe_that_fails_costs_the_peer_and_not_the_process(failing: str) -> 
     assert bench.engine.known == {"a"}
 
 
-def test_metadata_that_nixl_does_not_take_costs_the_peer_alone() -> None:
+def test_metadata_rejected_by_nixl_loses_only_that_peer() -> None:
     bench = Bench()
     bench.transfers.handle(ConnectPeer(2, "b", b"bad", BASE, 1 << 30))
     assert bench.told == [PeerUnreachable(2, "NIXL rejected its metadata: no metadata")]
@@ -136,7 +136,7 @@ def test_metadata_that_nixl_does_not_take_costs_the_peer_alone() -> None:
     assert bench.told[1:] == [TransferEnded(9, False)]
 
 
-def test_a_long_run_is_cut_and_the_window_is_kept() -> None:
+def test_long_run_is_split_and_stays_within_the_window() -> None:
     bench = Bench()
     size = 3 * NIXL_WINDOW_BYTES + 5
     bench.copy(1, (100, 200, size))
@@ -152,7 +152,7 @@ def test_a_long_run_is_cut_and_the_window_is_kept() -> None:
     assert at == size
 
 
-def test_a_move_that_comes_in_parts_ends_with_the_last() -> None:
+def test_transfer_queued_in_several_messages_ends_after_the_last() -> None:
     bench = Bench()
     bench.copy(1, (0, 0, 10), last=False)
     bench.finish()
@@ -162,7 +162,7 @@ def test_a_move_that_comes_in_parts_ends_with_the_last() -> None:
     assert bench.told == [TransferEnded(1, True)]
 
 
-def test_a_stop_ends_when_nothing_is_under_way() -> None:
+def test_stop_completes_when_no_request_is_in_flight() -> None:
     bench = Bench()
     bench.copy(1, (0, 0, 10 * NIXL_WINDOW_BYTES))
     bench.copy(2, (0, 0, MIB))
@@ -179,7 +179,7 @@ def test_a_stop_ends_when_nothing_is_under_way() -> None:
     assert len(bench.engine.log) == started + 1, "of the first move nothing more was started"
 
 
-def test_a_stop_of_what_is_not_there_is_answered() -> None:
+def test_stop_of_an_unknown_transfer_is_acknowledged() -> None:
     bench = Bench()
     bench.transfers.handle(StopTransfer(5))
     assert bench.told == [TransferEnded(5, False)]
@@ -207,7 +207,7 @@ def test_a_peer_that_is_forgotten_is_forgotten_by_nixl() -> None:
 
 @settings(max_examples=25)
 @given(st.lists(st.lists(st.integers(1, 9 * MIB), min_size=1, max_size=6), min_size=1, max_size=4), st.data())
-def test_every_byte_of_every_move_is_copied_once(moves: list[list[int]], data: st.DataObject) -> None:
+def test_every_byte_of_every_transfer_is_copied_once(moves: list[list[int]], data: st.DataObject) -> None:
     bench, at, expected = Bench(), 0, []
     for number, lengths in enumerate(moves):
         runs = []

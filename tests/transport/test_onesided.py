@@ -32,13 +32,13 @@ from tests.transport.movers import ADDRESS, FakeMove, Stage
 TAGS = {kind: kind.__struct_config__.tag for kind in (OfferRequest, LeaseRequest, RenewRequest, ReleaseRequest)}
 
 
-def test_the_runs_of_a_part() -> None:
+def test_slice_is_split_into_contiguous_runs() -> None:
     assert list(runs(Slice(7, 5))) == [(7, 5)]
     assert list(runs(Slice(7, 5, 10, 3))) == [(7, 5), (17, 5), (27, 5)]
     assert list(runs(Slice(7, 5, 5, 3))) == [(7, 15)]
 
 
-def test_chunks_and_parts_land_front_first_in_batches() -> None:
+def test_chunks_and_slices_arrive_in_batches_prefix_first() -> None:
     async def main() -> None:
         size, count = MIB, 20
         source = Chunks.filled(count, size)
@@ -92,7 +92,7 @@ def test_parts_of_one_chunk_are_one_batch_whatever_their_size() -> None:
     assert [len(batch) for batch in taking._batches(enumerate(many))] == [1, 1]
 
 
-def test_only_so_many_batches_are_lent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batches_leased_at_once_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "BATCH_BYTES_MAX", BATCH_BYTES_MIN)
 
     async def main() -> None:
@@ -108,7 +108,7 @@ def test_only_so_many_batches_are_lent_at_once(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(main())
 
 
-def test_the_reads_of_many_shards_together_stay_within_what_a_holder_lends() -> None:
+def test_concurrent_shard_reads_stay_within_the_holders_lease_limit() -> None:
     async def main() -> None:
         count = LEASES_PER_READER_MAX + 1
         async with Stage(Chunks.filled(count, 1000)) as stage:
@@ -150,7 +150,7 @@ def test_read_reports_missing_corrupt_and_wrong_size_chunks() -> None:
 
 
 @pytest.mark.parametrize("ending", ["close", "deadline"])
-def test_a_buffer_is_quarantined_until_the_mover_has_stopped(ending: str) -> None:
+def test_buffer_is_quarantined_until_the_transfer_has_stopped(ending: str) -> None:
     async def main() -> None:
         source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
@@ -203,7 +203,7 @@ def test_a_second_cancellation_does_not_cut_the_quarantine_short(monkeypatch: py
     asyncio.run(main())
 
 
-def test_a_mover_that_fails_is_left_out_and_the_next_backend_goes_on() -> None:
+def test_failed_backend_is_skipped_and_the_next_one_continues() -> None:
     async def main() -> None:
         source = Chunks.filled(20, MIB)
         async with Stage(source, "shm", "nixl") as stage:
@@ -263,7 +263,7 @@ def test_the_last_backend_gets_the_time_that_is_left() -> None:
 
 
 @pytest.mark.parametrize("how", ["fails", "refuses", "unreachable"])
-def test_a_read_that_no_backend_can_do_ends(how: str) -> None:
+def test_read_ends_when_no_backend_can_serve_it(how: str) -> None:
     async def main() -> None:
         async with Stage(Chunks.filled(3, 100)) as stage:
             setattr(stage.fake, how, True)
@@ -287,7 +287,7 @@ def test_a_holder_that_does_not_answer_ends_the_read() -> None:
     asyncio.run(main())
 
 
-def test_a_holder_that_restarted_is_asked_again_and_read_in_the_same_read() -> None:
+def test_read_continues_after_the_holder_restarts() -> None:
     async def main() -> None:
         source = Chunks.filled(3, 100)
         async with Stage(source) as stage:
@@ -301,7 +301,9 @@ def test_a_holder_that_restarted_is_asked_again_and_read_in_the_same_read() -> N
 
 
 @pytest.mark.parametrize("instances", [1, 1000])
-def test_a_holder_that_hangs_up_each_time_costs_a_few_links(instances: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_tries_few_links_to_a_holder_that_keeps_disconnecting(
+    instances: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its connection ends, so it is gone, for all we know; but when it is asked again it is there, with an offer. The
     same process, or another each time."""
 
@@ -323,7 +325,7 @@ def test_a_holder_that_hangs_up_each_time_costs_a_few_links(instances: int, monk
     asyncio.run(main())
 
 
-def test_a_lease_is_renewed_while_its_chunks_still_move(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_is_renewed_during_a_long_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "LEASE_RENEW_S", 0.02)
 
     async def main() -> None:
@@ -339,7 +341,7 @@ def test_a_lease_is_renewed_while_its_chunks_still_move(monkeypatch: pytest.Monk
     asyncio.run(main())
 
 
-def test_a_move_whose_lease_cannot_be_renewed_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_is_aborted_if_its_lease_cannot_be_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "LEASE_RENEW_S", 0.02)
 
     async def main() -> None:
@@ -356,7 +358,7 @@ def test_a_move_whose_lease_cannot_be_renewed_is_given_up(monkeypatch: pytest.Mo
     asyncio.run(main())
 
 
-def test_other_bytes_after_the_end_of_a_lease_are_no_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checksum_mismatch_after_lease_expiry_is_not_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(taking, "LEASE_MARGIN_S", taking.LEASE_S_MAX)  # to the reader each lease has just ended
 
     async def main() -> None:
@@ -370,7 +372,7 @@ def test_other_bytes_after_the_end_of_a_lease_are_no_corruption(monkeypatch: pyt
     asyncio.run(main())
 
 
-def test_a_holder_that_lies_about_the_place_is_not_believed() -> None:
+def test_invalid_chunk_offset_from_the_holder_is_rejected() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 100)
         async with Stage(source) as stage:
@@ -391,7 +393,7 @@ def test_a_holder_that_lies_about_the_place_is_not_believed() -> None:
     asyncio.run(main())
 
 
-def test_a_large_batch_is_hashed_beside_the_loop() -> None:
+def test_large_batch_is_hashed_off_the_loop() -> None:
     async def main() -> None:
         source = Chunks.filled(2, 2 * MIB)
         async with Stage(source) as stage:

@@ -31,7 +31,7 @@ def test_landings_reported_after_cancel_are_returned() -> None:
     assert asyncio.run(read_until_deadline(report)) == [LANDED]
 
 
-def test_a_transport_that_does_not_end_the_read_holds_nobody_up() -> None:
+def test_iteration_stops_even_if_the_transport_never_ends_the_read() -> None:
     def report(landed: OnLandings, _ended: OnReadEnded) -> None:
         landed(LANDED)
 

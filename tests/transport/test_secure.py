@@ -73,7 +73,7 @@ def test_handshake_succeeds_with_any_key_of_the_ring(ring: tuple[bytes, ...]) ->
     assert not server.is_read_only
 
 
-def test_another_key_is_refused_by_name() -> None:
+def test_wrong_cluster_key_is_refused_as_wrong_key() -> None:
     with pytest.raises(RefusedError) as caught:
         shake(CurveClient(keys(TWO)), CurveServer(keys(ONE)))
     assert (caught.value.counter, caught.value.reason) == ("wrong_key", b"400")
@@ -87,7 +87,7 @@ def test_server_public_key_alone_does_not_authenticate() -> None:
         shake(CurveClient(stranger), CurveServer(keys(ONE)))
 
 
-def test_a_reader_opens_no_connection_for_chunks_and_two_kinds_of_bulk_do_not_meet() -> None:
+def test_bulk_handshake_refuses_read_only_key_and_mismatched_bulk_setting() -> None:
     with pytest.raises(RefusedError, match="read-only key") as caught:
         shake(CurveClient(ReadOnlyKey.of(ONE)), CurveServer(keys(ONE)))
     assert caught.value.counter == "reader_refused"
@@ -96,7 +96,7 @@ def test_a_reader_opens_no_connection_for_chunks_and_two_kinds_of_bulk_do_not_me
     assert caught.value.counter == "other_bulk"
 
 
-def test_a_handshake_that_was_recorded_cannot_be_used_again() -> None:
+def test_replayed_handshake_is_refused() -> None:
     client, server = CurveClient(keys(ONE)), CurveServer(keys(ONE))
     (hello,) = client.begin()
     (welcome,) = server.receive(b"HELLO", hello[6:])
@@ -128,7 +128,7 @@ def test_any_changed_or_missing_byte_ends_the_handshake(name: bytes) -> None:
             assert not server.ready
 
 
-def test_a_readers_key_is_a_text_and_nothing_else_is_one() -> None:
+def test_read_only_key_round_trips_and_invalid_text_is_rejected() -> None:
     reader = ReadOnlyKey.of(ONE)
     assert ReadOnlyKey.from_text(f" {reader.to_text()}\n").credentials() == reader.credentials()
     assert derive(ONE).member.secret.hex() not in reader.to_text()
@@ -178,7 +178,7 @@ def wire() -> AsyncIterator[Wire]:
 
 
 @pytest.mark.parametrize("room", [1, 1000, ciphers.RECORD_BYTES_MAX, 1 << 20])
-def test_records_carry_any_bytes_into_any_room(wire: Wire, room: int) -> None:
+def test_records_decrypt_into_buffers_of_any_size(wire: Wire, room: int) -> None:
     size = 3000 if room == 1 else 700_000
     parts = [b"head", pattern(1, size), b"", pattern(2, 5)]
     encrypted = wire.send(*parts)
@@ -187,14 +187,14 @@ def test_records_carry_any_bytes_into_any_room(wire: Wire, room: int) -> None:
     assert not wire.reader.has_buffered
 
 
-def test_a_key_ends_and_the_next_one_follows(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_key_rotates_at_the_record_limit(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ciphers, "RECORDS_PER_KEY", 3)
     encrypted = [wire.send(b"same") for _ in range(10)]
     assert len(set(encrypted)) == 10, "a nonce was used twice with one key"
     assert wire.hear(b"".join(encrypted)) == b"same" * 10
 
 
-def test_a_record_that_is_changed_repeated_left_out_or_moved_is_refused() -> None:
+def test_modified_replayed_dropped_or_reordered_record_is_refused() -> None:
     def records(hear: Callable[[list[bytes]], Sequence[bytes]]) -> None:
         wire = Wire(lambda as_server: AesGcmRecordCipher(b"s" * 32, as_server=as_server))
         try:
@@ -217,7 +217,7 @@ def test_a_record_that_is_changed_repeated_left_out_or_moved_is_refused() -> Non
 
 
 # --- messages --------------------------------------------------------------------------------------------------------
-def test_a_box_that_is_changed_repeated_moved_or_of_the_other_direction_is_refused() -> None:
+def test_modified_replayed_reordered_or_reflected_curve_frame_is_refused() -> None:
     def end_of(as_server: bool) -> CurveFrameCipher:
         return CurveFrameCipher(b"s" * 32, as_server=as_server, peer_nonce=2)
 
@@ -243,7 +243,7 @@ def test_a_box_that_is_changed_repeated_moved_or_of_the_other_direction_is_refus
 
 # --- whole transports ------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("clear", [False, True])
-def test_calls_and_chunks_go_between_members(clear: bool) -> None:
+def test_members_exchange_calls_and_chunks(clear: bool) -> None:
     async def main() -> None:
         source = Chunks.filled(3, 700 * KIB)
         async with end(keys(ONE, clear=clear), source) as holder, end(keys(ONE, clear=clear)) as reader:
@@ -260,7 +260,7 @@ def test_calls_and_chunks_go_between_members(clear: bool) -> None:
     asyncio.run(main())
 
 
-def test_strangers_get_nothing_and_are_counted() -> None:
+def test_unauthenticated_peers_are_refused_and_counted() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 1000)
         async with end(keys(ONE), source) as holder:
@@ -279,7 +279,7 @@ def test_strangers_get_nothing_and_are_counted() -> None:
     asyncio.run(main())
 
 
-def test_a_reader_may_look_and_no_more() -> None:
+def test_read_only_key_can_query_but_not_read_chunks() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 1000)
         async with end(keys(ONE), source) as holder, end(ReadOnlyKey.of(ONE)) as reader:
@@ -290,7 +290,7 @@ def test_a_reader_may_look_and_no_more() -> None:
     asyncio.run(main())
 
 
-def test_a_key_that_is_removed_closes_its_connections_and_a_new_one_opens_others() -> None:
+def test_key_rotation_closes_old_connections_and_allows_new_ones() -> None:
     async def main() -> None:
         ring = [ONE]
         changing = ClusterKeys(lambda: ring)
@@ -333,7 +333,7 @@ def test_plain_pyzmq_with_the_right_keys_can_call() -> None:
     asyncio.run(main())
 
 
-def test_a_call_that_a_reader_may_not_make_says_so() -> None:
+def test_forbidden_call_with_a_read_only_key_names_the_reason() -> None:
     async def main() -> None:
         holder = await open_zmq("127.0.0.1", 0, None, echo, access=keys(ONE))
         try:
@@ -346,7 +346,7 @@ def test_a_call_that_a_reader_may_not_make_says_so() -> None:
     asyncio.run(main())
 
 
-def test_a_host_that_is_refused_often_is_not_listened_to_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_with_many_refusals_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(router_socket, "REFUSALS_PER_S_MAX", 3)
 
     async def run() -> None:
@@ -389,7 +389,7 @@ def test_a_connection_for_calls_carries_no_chunks() -> None:
     asyncio.run(main())
 
 
-def test_larger_records_are_for_peers_that_take_them() -> None:
+def test_larger_records_are_sent_only_to_peers_that_advertise_them() -> None:
     """Earlier releases say nothing, and refuse them."""
     told = {None: RECORD_BYTES, b"": RECORD_BYTES, b"x": RECORD_BYTES, b"9" * 99: RECORD_BYTES, b"262144": 256 * KIB}
     for value, most in told.items():

@@ -117,7 +117,7 @@ def test_pieces_are_copied_and_hashed(size_bytes: int) -> None:
     asyncio.run(main())
 
 
-def test_shares_keep_what_is_one_chunk_together() -> None:
+def test_thread_shares_keep_the_runs_of_a_chunk_together() -> None:
     a, b = (hashed_buffer(memoryview(bytearray(30))) for _ in range(2))
     pieces = [piece(0, 10, whole) for whole in (a, a, a, b, None, None, None)]
     cut = list(shares(pieces, 20))
@@ -149,7 +149,7 @@ def test_a_copy_that_is_stopped_copies_no_further() -> None:
     asyncio.run(main())
 
 
-def test_waiting_may_be_given_up_and_taken_up_again() -> None:
+def test_transfer_wait_can_be_cancelled_and_repeated() -> None:
     async def main() -> None:
         arena = np.ones(2 * COPY_ON_LOOP_BYTES_MAX, np.uint8).data
         threads = ThreadPoolExecutor(1)
@@ -168,7 +168,7 @@ def test_waiting_may_be_given_up_and_taken_up_again() -> None:
 
 
 # --- who is let in ---------------------------------------------------------------------------------------------------
-def test_the_arena_is_mapped_for_reading_alone() -> None:
+def test_peer_arena_is_mapped_read_only() -> None:
     async def main() -> None:
         async with pair() as made:
             mover = await made.mover()
@@ -188,7 +188,7 @@ def test_the_arena_is_mapped_for_reading_alone() -> None:
     asyncio.run(main())
 
 
-def test_an_end_without_an_arena_offers_nothing() -> None:
+def test_backend_without_an_arena_offers_nothing() -> None:
     async def main() -> None:
         async with pair() as made:
             assert made.reader.offer() == b""
@@ -196,7 +196,7 @@ def test_an_end_without_an_arena_offers_nothing() -> None:
     asyncio.run(main())
 
 
-def test_peers_that_cannot_be_met_are_told_apart() -> None:
+def test_each_shm_connection_failure_has_its_own_error() -> None:
     async def main() -> None:
         async with pair() as made:
             with pytest.raises(UnreachableError, match="another host"):
@@ -233,7 +233,7 @@ def test_another_user_is_refused_on_both_sides(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("noise", [b"\xc1", b"x" * 300, msgspec.msgpack.encode(Welcome(MESH_PROTOCOL_VERSION, 5))])
-def test_a_stranger_that_talks_nonsense_is_cut_off(noise: bytes) -> None:
+def test_client_with_a_malformed_hello_is_disconnected(noise: bytes) -> None:
     async def main() -> None:
         async with pair() as made:
             with made.connect() as stranger:
@@ -244,7 +244,7 @@ def test_a_stranger_that_talks_nonsense_is_cut_off(noise: bytes) -> None:
     asyncio.run(main())
 
 
-def test_a_stranger_that_says_nothing_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_client_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shm, "HANDSHAKE_TIMEOUT_S", 0.02)
 
     async def main() -> None:
@@ -274,7 +274,7 @@ def test_more_readers_than_the_bound_are_refused(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("how", ["unsealed", "size", "pipe"])
-def test_memory_that_could_be_taken_away_is_not_mapped(how: str) -> None:
+def test_unsealed_memfd_is_rejected(how: str) -> None:
     if how == "pipe":
         fd, other = os.pipe()
         os.close(other)
@@ -290,7 +290,7 @@ def test_memory_that_could_be_taken_away_is_not_mapped(how: str) -> None:
 
 
 # --- the end of either ------------------------------------------------------------------------------------------------
-def test_a_holder_that_closes_stops_copies_and_is_told_of() -> None:
+def test_holder_disconnect_stops_copies_and_is_reported() -> None:
     async def main() -> None:
         async with pair() as made:
             gate = threading.Event()

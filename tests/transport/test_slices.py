@@ -14,7 +14,7 @@ from tests.transport.ends import pattern
 
 
 @given(st.data())
-def test_ranges_of_layers_and_heads_are_what_numpy_takes(data: st.DataObject) -> None:
+def test_layer_and_head_slices_match_numpy_indexing(data: st.DataObject) -> None:
     shape = tuple(data.draw(st.integers(1, most)) for most in (5, 2, 6, 4, 3))
     chunk = np.frombuffer(pattern(1, int(np.prod(shape))), np.uint8).reshape(shape)
     layer, head = data.draw(st.integers(0, shape[0] - 1)), data.draw(st.integers(0, shape[2] - 1))

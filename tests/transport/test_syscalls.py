@@ -44,7 +44,7 @@ def by_number(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("by_number")
-def test_a_memfd_and_its_seals() -> None:
+def test_memfd_can_be_created_and_sealed() -> None:
     fd = syscalls.memfd_create("mine", syscalls.MFD_CLOEXEC | syscalls.MFD_ALLOW_SEALING)
     assert os.readlink(f"/proc/self/fd/{fd}").startswith("/memfd:mine")
     assert not os.get_inheritable(fd)
@@ -66,14 +66,14 @@ def test_a_pidfd_is_readable_when_its_process_has_ended() -> None:
 
 
 @pytest.mark.usefixtures("by_number")
-def test_no_number_is_guessed_on_another_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_syscall_numbers_are_not_guessed_on_an_unknown_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "", "", "", "riscv64")))
     with pytest.raises(OSError, match="no memfd_create on riscv64"):
         syscalls.memfd_create("mine")
 
 
 @pytest.mark.parametrize(("machine", "header"), [("x86_64", "*/asm/unistd_64.h"), ("aarch64", "asm-generic/unistd.h")])
-def test_the_numbers_are_those_of_the_kernels_headers(machine: str, header: str) -> None:
+def test_syscall_numbers_match_the_kernel_headers(machine: str, header: str) -> None:
     path = next(Path("/usr/include").glob(header), None)
     if path is None:
         pytest.skip(f"there is no {header}")
@@ -89,14 +89,14 @@ def test_an_arena_is_interleaved_in_every_mapping() -> None:
 
 
 @needs_numa
-def test_a_thread_interleaves_for_itself_alone() -> None:
+def test_interleave_thread_affects_only_the_calling_thread() -> None:
     with ThreadPoolExecutor(1, initializer=syscalls.interleave_thread) as thread:
         assert thread.submit(thread_mode).result() == syscalls.MPOL_INTERLEAVE
     assert thread_mode() == syscalls.MPOL_DEFAULT
 
 
 @needs_numa
-def test_the_operators_policy_stays() -> None:
+def test_operators_numa_policy_is_kept() -> None:
     def create() -> str:
         syscalls._call("set_mempolicy", MPOL_LOCAL, 0, 0)
         with closing(Arena.create(MIB)) as arena:
@@ -108,7 +108,9 @@ def test_the_operators_policy_stays() -> None:
 
 @needs_numa
 @pytest.mark.parametrize(("nodes", "mask"), [("0\n", 1), ("0-1,4\n", 0b10011), ("2-3,64\n", 0b1100 | 1 << 64)])
-def test_only_nodes_with_cpus_are_used(nodes: str, mask: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_numa_nodes_with_cpus_are_used(
+    nodes: str, mask: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "has_cpu").write_text(nodes)
     monkeypatch.setattr(syscalls, "NODES_WITH_CPUS", tmp_path / "has_cpu")
     _, data, bits = syscalls._interleave_policy()

@@ -27,12 +27,12 @@ from tests.transport.strangers import bulk_links, transport
 
 # --- the port ----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "example.org", ""])
-def test_only_loopback_is_listened_on(host: str) -> None:
+def test_listening_beyond_loopback_without_a_key_is_refused(host: str) -> None:
     with pytest.raises(SettingsError, match="cannot listen on"):
         asyncio.run(open_zmq(host, 0, None, echo))
 
 
-def test_a_port_in_use_is_named() -> None:
+def test_error_names_the_port_in_use() -> None:
     async def main() -> None:
         first = await open_zmq("127.0.0.1", port := free_port(), None, echo)
         with pytest.raises(SettingsError, match=f"port {port} on 127.0.0.1 is in use"):
@@ -45,7 +45,7 @@ def test_a_port_in_use_is_named() -> None:
     asyncio.run(main())
 
 
-def test_a_port_that_is_none_is_named() -> None:
+def test_error_names_an_invalid_port() -> None:
     with pytest.raises(SettingsError, match="port 70000"):
         asyncio.run(open_zmq("127.0.0.1", 70000, None, echo))
 
@@ -108,7 +108,7 @@ def test_a_peer_is_lost_if_connect_or_handshake_times_out(monkeypatch, peer, mod
     asyncio.run(main())
 
 
-def test_a_call_after_a_pause_takes_no_connection_that_the_peer_gives_up() -> None:
+def test_call_after_a_pause_replaces_a_connection_about_to_time_out() -> None:
     """Whoever asks now and then has a loop that stands still between two questions, and answers no heartbeat."""
 
     async def main() -> None:
@@ -124,7 +124,7 @@ def test_a_call_after_a_pause_takes_no_connection_that_the_peer_gives_up() -> No
     asyncio.run(main())
 
 
-def test_an_answer_that_came_in_time_counts_though_the_loop_was_late() -> None:
+def test_timely_response_counts_although_the_loop_was_blocked() -> None:
     def serve(peer: zmq.Socket[bytes], rest_s: float = 0.0) -> None:
         identity, header, request = peer.recv_multipart()
         message, _ = decode_at_holder([header, request])
@@ -166,7 +166,7 @@ def test_idle_connections_are_closed_and_opened_again(monkeypatch: pytest.Monkey
     asyncio.run(main())
 
 
-def test_reads_at_once_spread_over_a_bounded_number_of_connections() -> None:
+def test_concurrent_reads_spread_over_a_bounded_number_of_connections() -> None:
     async def main() -> None:
         source = Chunks.filled(8, MIB)
         async with transport(source) as holder, transport() as reader:
@@ -177,7 +177,7 @@ def test_reads_at_once_spread_over_a_bounded_number_of_connections() -> None:
     asyncio.run(main())
 
 
-def test_a_failure_of_our_own_ends_the_reads(
+def test_internal_error_ends_reads_but_not_calls(
     receiver: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
@@ -198,7 +198,7 @@ def test_a_failure_of_our_own_ends_the_reads(
     caplog.clear()  # its tracebacks refer to buffers
 
 
-def test_opening_and_closing_leaves_nothing() -> None:
+def test_opening_and_closing_leaks_nothing() -> None:
     """What is left of threads, descriptors and contexts is for the leak detector to find; here: no object is either."""
 
     def transports() -> list[ZmqTransport]:
@@ -220,7 +220,7 @@ def test_opening_and_closing_leaves_nothing() -> None:
     assert all(one in before for one in transports())
 
 
-def test_the_loop_is_never_held_up_by_a_close() -> None:
+def test_close_never_blocks_the_loop() -> None:
     async def main() -> None:
         source = Chunks.filled(60, MIB)
         async with transport(source) as holder:

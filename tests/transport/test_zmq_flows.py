@@ -38,7 +38,7 @@ def test_flows_of_one_connection_take_turns_and_keep_their_order(monkeypatch: py
     asyncio.run(main())
 
 
-def test_a_flow_that_begins_late_catches_up_and_stops_no_other() -> None:
+def test_late_flow_catches_up_without_starving_others() -> None:
     flows, sending = FairQueue(), deque[Buffer]()
     window = OLDEST_FLOW_EVERY + 10  # in messages
     for place in range(40):

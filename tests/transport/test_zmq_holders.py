@@ -38,7 +38,7 @@ def lies() -> Iterator[tuple[str, list[bytes | Message]]]:
 
 
 @pytest.mark.parametrize("lie", [pytest.param(lie, id=name) for name, lie in lies()])
-def test_a_holder_that_lies_ends_the_read(lie: list[bytes | Message]) -> None:
+def test_invalid_item_from_the_holder_ends_the_read(lie: list[bytes | Message]) -> None:
     heard: list[Message] = []
 
     def reply(parts: list[bytes]) -> list[list[bytes]]:
@@ -87,7 +87,7 @@ def test_a_holder_that_refuses_ends_the_read(caplog: pytest.LogCaptureFixture) -
     assert "too busy" in caplog.text
 
 
-def test_a_holder_of_another_version() -> None:
+def test_holder_with_another_protocol_version_is_rejected() -> None:
     def reply(parts: list[bytes]) -> list[list[bytes]]:
         _, _, request_id, *_ = msgspec.msgpack.decode(parts[0])
         return [[msgspec.msgpack.encode([6, V + 1, request_id, "we", "speak", "otherwise"])]]
@@ -102,7 +102,7 @@ def test_a_holder_of_another_version() -> None:
     asyncio.run(main())
 
 
-def test_answers_that_nobody_waits_for_and_garbage_on_a_call() -> None:
+def test_caller_ignores_unsolicited_responses_and_garbage() -> None:
     def reply(parts: list[bytes]) -> list[list[bytes]]:
         message, _ = decode_at_holder(parts)
         return [

@@ -53,7 +53,7 @@ def test_messages_to_a_slow_reader_keep_their_order() -> None:
 
 
 @ends
-def test_a_peer_that_reads_nothing_costs_references_until_it_ends(resets: bool) -> None:
+def test_queue_for_a_stalled_peer_is_bounded_and_freed_on_disconnect(resets: bool) -> None:
     async def main() -> None:
         async with Node(echoes=False) as node:
             with Plain(node.address, receive_bytes=4 * KIB) as plain, Plain(node.address) as good:
@@ -97,7 +97,7 @@ async def stuck_reader() -> AsyncIterator[tuple[Chunks, Plain]]:
 
 
 @ends
-def test_loans_to_a_reader_that_reads_nothing_come_back_when_it_ends(resets: bool) -> None:
+def test_loans_to_a_stalled_reader_are_released_on_disconnect(resets: bool) -> None:
     async def main() -> None:
         async with stuck_reader() as (source, plain):
             plain.end(resets=resets)
@@ -122,7 +122,7 @@ def test_cancel_drops_queued_chunks_of_read() -> None:
 
 
 @ends
-def test_a_peer_that_ends_while_it_is_sent_to_leaves_nothing(resets: bool) -> None:
+def test_peer_that_disconnects_during_a_send_leaks_nothing(resets: bool) -> None:
     """With luck, at a moment that no other test thinks of; test_zmq_sending.py has those that are known."""
 
     async def main() -> None:
@@ -152,7 +152,7 @@ def test_a_peer_that_ends_while_it_is_sent_to_leaves_nothing(resets: bool) -> No
     asyncio.run(main())
 
 
-def test_closing_with_much_unsent_waits_for_nobody() -> None:
+def test_close_does_not_wait_for_unsent_data() -> None:
     async def main() -> None:
         with contextlib.ExitStack() as stack:
             async with Node(echoes=False) as node:
@@ -176,7 +176,7 @@ def test_closing_with_much_unsent_waits_for_nobody() -> None:
 
 
 # --- a failure of our own ----------------------------------------------------------------------------------------
-def test_an_error_of_our_own_in_sending_ends_connections_and_not_the_node(
+def test_internal_send_error_closes_connections_but_not_the_node(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     really_send = zmq_sending._send

@@ -132,7 +132,7 @@ def sent_bytes(wire: Wire, reader: bytes) -> int:
 
 @pytest.mark.parametrize("size", [1, 300, 3 * KIB, 64 * KIB, 200 * KIB, 5 * MIB])
 @pytest.mark.parametrize("window", [READ_WINDOW_BYTES_MIN, MIB])
-def test_no_more_is_sent_than_credit_allows_and_all_with_enough(size: int, window: int) -> None:
+def test_holder_sends_as_much_as_the_credit_allows(size: int, window: int) -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         count = max(3, min(1000, 2 * MIB // size))
         source.fill(count, size)
@@ -156,7 +156,7 @@ def test_no_more_is_sent_than_credit_allows_and_all_with_enough(size: int, windo
     run(test)
 
 
-def test_readers_share_by_bytes_whatever_they_ask_for() -> None:
+def test_readers_get_equal_bytes_whatever_they_request() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(16, MIB)
         source.add(100, pattern(100, 3000))
@@ -179,7 +179,7 @@ def test_readers_share_by_bytes_whatever_they_ask_for() -> None:
     run(test)
 
 
-def test_32_readers_get_the_same_and_none_waits_for_another() -> None:
+def test_32_readers_get_equal_shares_and_none_starves() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(16, MIB)
         readers = [b"%d" % number for number in range(32)]
@@ -201,7 +201,7 @@ def test_32_readers_get_the_same_and_none_waits_for_another() -> None:
     run(test)
 
 
-def test_the_loop_goes_on_while_chunks_are_verified() -> None:
+def test_chunk_verification_does_not_block_the_loop() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(1, MIB)
         may_verify = threading.Event()
@@ -219,7 +219,7 @@ def test_the_loop_goes_on_while_chunks_are_verified() -> None:
     run(test)
 
 
-def test_a_part_is_verified_once_for_neighbours_and_again_for_strangers() -> None:
+def test_only_adjacent_slices_of_a_chunk_share_its_verification() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         source.fill(2, 300 * KIB)
         one, two = Slice(0, 1000), Slice(10, 7, 100, 500)
@@ -280,7 +280,7 @@ def test_parts_arrive_in_pieces(part: Slice, window: int) -> None:
     run(test)
 
 
-def test_several_chunks_go_with_one_message_and_none_is_copied() -> None:
+def test_several_chunks_share_one_message_without_copies() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         source.fill(40, 64 * KIB)
         assert read(scheduler, b"r", 1, range(40), 64 * KIB, 32 * MIB) is None
@@ -292,7 +292,7 @@ def test_several_chunks_go_with_one_message_and_none_is_copied() -> None:
     run(test)
 
 
-def test_the_first_message_goes_at_once_and_a_chunk_alone_in_few() -> None:
+def test_first_message_is_sent_at_once_and_a_single_chunk_uses_large_frames() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(2, 5 * MIB)
         assert read(scheduler, b"alone", 1, [0], 5 * MIB, 16 * MIB) is None
@@ -306,7 +306,7 @@ def test_the_first_message_goes_at_once_and_a_chunk_alone_in_few() -> None:
     run(test)
 
 
-def test_the_lease_of_a_read_ends() -> None:
+def test_served_read_expires_with_its_lease() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, counters: Counters) -> None:
         source.fill(4, MIB)
         assert read(scheduler, b"r", 1, range(4), MIB, MIB, lease_s=1e-6) is None
@@ -338,7 +338,7 @@ def test_a_chunk_is_leased_only_when_its_turn_comes() -> None:
     run(test)
 
 
-def test_loans_wait_for_libzmq() -> None:
+def test_loan_is_held_until_all_its_buffers_are_freed() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(1, 200 * KIB)
         assert read(scheduler, b"r", 1, [0], 200 * KIB) is None
@@ -368,7 +368,7 @@ def test_a_reader_without_credit_is_dropped_in_time() -> None:
     run(test)
 
 
-def test_a_full_socket_is_tried_again_and_a_gone_reader_is_not() -> None:
+def test_send_is_retried_for_a_full_socket_but_not_a_lost_reader() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(2, MIB)
         wire.fails = FullError
@@ -389,7 +389,7 @@ def test_a_full_socket_is_tried_again_and_a_gone_reader_is_not() -> None:
     run(test)
 
 
-def test_more_credit_than_any_reader_gets_ends_the_read() -> None:
+def test_credit_over_the_limit_ends_the_read() -> None:
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:
         source.fill(10, MIB)
         assert read(scheduler, b"r", 1, range(10), MIB) is None
@@ -414,7 +414,7 @@ def test_a_reader_may_grant_more_than_it_began_with() -> None:
     run(test)
 
 
-def test_bounds_on_what_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_over_the_serving_limits_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq_lend, "WANTS_SERVED_MAX", READS_PER_CONNECTION_MAX + 10)
 
     async def test(scheduler: ReadScheduler, wire: Wire, source: Chunks, _: Counters) -> None:

@@ -54,7 +54,9 @@ def whole(index: int, sum_: int = SUM) -> Item:
 # --- bodies ------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("turn_bytes", [1, 999, 1 << 20])
 @pytest.mark.parametrize("at_once", [1, 7, 1000, 100_000])
-def test_parts_need_not_match_items(turn_bytes: int, at_once: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_payload_frames_need_not_line_up_with_items(
+    turn_bytes: int, at_once: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Three chunks in five parts, in packets of any size."""
     monkeypatch.setattr(zmq_reads, "TURN_BYTES", max(turn_bytes, at_once // 10))
     stream = CONTENT * 3
@@ -171,7 +173,7 @@ def test_a_peer_silent_in_mid_frame_is_lost(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.slow  # longer than a time-out that is long enough for a busy machine
-def test_a_connection_that_has_become_slow_is_not_taken_for_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_connection_is_not_mistaken_for_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many bytes are waited for together; what comes in drops must be seen all the same."""
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(zmtp, "HEARTBEAT_INTERVAL_S", 0.02)
@@ -194,7 +196,7 @@ def test_a_connection_that_has_become_slow_is_not_taken_for_a_silent_one(monkeyp
     asyncio.run(main())
 
 
-def test_after_close_the_rest_of_a_frame_goes_nowhere() -> None:
+def test_rest_of_a_frame_is_discarded_after_the_read_closes() -> None:
     """A peer stalls in mid frame; the read is given up; what comes then is dropped, and the connection goes on."""
     first = frames(bulk(whole(0)), CONTENT)
     closed = asyncio.Event()
@@ -231,7 +233,7 @@ MISFITS: dict[str, tuple[bytes | Message, ...]] = {
 
 
 @pytest.mark.parametrize("message", [pytest.param(message, id=name) for name, message in MISFITS.items()])
-def test_a_message_that_does_not_fit_ends_its_read_alone(message: tuple[bytes | Message, ...]) -> None:
+def test_mismatched_message_ends_only_its_read(message: tuple[bytes | Message, ...]) -> None:
     second = asyncio.Event()
 
     async def say(writer: asyncio.StreamWriter) -> None:
@@ -278,7 +280,7 @@ def test_protocol_violation_closes_connection(said: bytes) -> None:
     asyncio.run(main())
 
 
-def test_a_payload_for_what_has_none_is_counted_and_dropped() -> None:
+def test_unexpected_payload_is_counted_and_dropped() -> None:
     async def say(writer: asyncio.StreamWriter) -> None:
         writer.write(frames(Refusal(V, 1, "no"), b"payload") + frames(bulk(whole(0)), CONTENT))
 
@@ -291,7 +293,7 @@ def test_a_payload_for_what_has_none_is_counted_and_dropped() -> None:
 
 
 # --- both ways: heartbeats, and peers that do not read -------------------------------------------------------------
-def test_more_reads_than_a_peer_serves_on_two_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_beyond_the_limit_of_two_connections_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (zmq_links, read_scheduler):
         monkeypatch.setattr(module, "READS_PER_CONNECTION_MAX", 4)
     size = 300 * KIB
@@ -308,7 +310,7 @@ def test_more_reads_than_a_peer_serves_on_two_connections(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow  # two time-outs must pass that are long enough for a busy machine
-def test_a_quiet_connection_lives_by_heartbeats_of_both_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_keep_an_idle_connection_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """A real ROUTER that insists on signs of life, and a reader that does."""
     monkeypatch.setattr(zmtp, "HEARTBEAT_TIMEOUT_S", 1.0)
     monkeypatch.setattr(zmtp, "HEARTBEAT_INTERVAL_S", 0.02)
@@ -357,7 +359,7 @@ def test_large_requests_survive_partial_sends(monkeypatch: pytest.MonkeyPatch) -
     asyncio.run(main())
 
 
-def test_a_read_whose_list_has_no_room_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_request_that_overflows_the_send_queue_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmtp, "UNSENT_BYTES_MAX", 4 * KIB)
 
     async def main() -> None:
@@ -416,7 +418,7 @@ def test_a_connection_gets_no_more_than_its_share_of_a_turn(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("said", [frames(b"") * 40_000, b"\x04\x02\x01x" * 40_000], ids=["messages", "commands"])
-def test_frames_of_next_to_no_bytes_use_a_turn_up_as_well(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tiny_frames_count_against_a_connections_turn(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     turns: list[int] = []
     receive = zmq_reads.ReadReceiver.receive
 
@@ -442,7 +444,7 @@ def test_frames_of_next_to_no_bytes_use_a_turn_up_as_well(said: bytes, monkeypat
 
 
 # --- names -------------------------------------------------------------------------------------------------------
-def test_a_host_may_be_a_name() -> None:
+def test_peer_address_may_be_a_host_name() -> None:
     async def main() -> None:
         source = Chunks.filled(1, 10)
         async with transport(source) as holder, transport() as reader:
@@ -452,7 +454,7 @@ def test_a_host_may_be_a_name() -> None:
     asyncio.run(main())
 
 
-def test_a_name_that_takes_long_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_dns_lookup_blocks_no_other_read(monkeypatch: pytest.MonkeyPatch) -> None:
     go_on = threading.Event()
 
     def slow(host: str, port: int) -> None:
@@ -476,7 +478,7 @@ def test_a_name_that_takes_long_holds_nobody_up(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
-def test_a_name_that_comes_after_the_end_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_dns_result_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     go_on, asked = threading.Event(), threading.Event()
 
     def slow(host: str, port: int) -> None:

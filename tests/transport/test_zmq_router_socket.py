@@ -47,7 +47,7 @@ def messages_of(rng: random.Random, count: int, payload_bytes: int) -> list[list
 
 
 @pytest.mark.parametrize("at_once", [1, 2, 3, 63, 64, 65])
-def test_bytes_that_come_one_by_one_are_the_same_messages(at_once: int, rng: random.Random) -> None:
+def test_messages_sent_byte_by_byte_are_reassembled(at_once: int, rng: random.Random) -> None:
     said = [[b"no payload"], [b"", b""], [b"head", bytes(300)], [rng.randbytes(260), rng.randbytes(700)], [b"", b"x"]]
 
     async def main() -> None:
@@ -119,7 +119,7 @@ def test_port_sends_greeting_first() -> None:
     asyncio.run(main())
 
 
-def test_garbage_behind_much_in_one_segment_costs_the_connection() -> None:
+def test_garbage_after_a_burst_of_messages_closes_the_connection() -> None:
     async def main() -> None:
         async with Node() as node:
             with Plain(node.address) as plain:
@@ -209,7 +209,7 @@ class Scarce(socket.socket):
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_without_a_descriptor_nobody_is_accepted_until_later(closes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accept_is_retried_when_no_descriptor_is_free(closes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "ACCEPT_RETRY_S", LONG_S)
     ports: list[Scarce] = []
 
@@ -287,7 +287,7 @@ def test_peer_that_pings_without_reading_is_closed(bound: str, monkeypatch: pyte
 
 # --- time --------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("said", [b"", GREETING[:1], GREETING[:40], GREETING, HELLO[:-1], GREETING + b"\x04"])
-def test_a_handshake_that_is_not_over_in_time_ends_the_connection(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handshake_timeout_closes_the_connection(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
 
     async def main() -> None:
@@ -317,7 +317,7 @@ def test_a_handshake_that_is_not_over_in_time_ends_the_connection(said: bytes, m
         pytest.param(frames(b"head", bytes(100 * KIB))[:-1], 9 + 100 * KIB - 1, id="in a payload"),
     ],
 )
-def test_a_peer_that_falls_silent_is_asked_and_then_lost(
+def test_port_pings_a_silent_peer_and_then_drops_it(
     unfinished: bytes, taken_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock(monkeypatch)
@@ -352,7 +352,7 @@ def test_a_peer_that_falls_silent_is_asked_and_then_lost(
 
 
 # --- libzmq ------------------------------------------------------------------------------------------------------
-def test_dealers_of_libzmq_beside_plain_sockets(rng: random.Random) -> None:
+def test_port_serves_libzmq_dealers_and_plain_sockets(rng: random.Random) -> None:
     async def zmq_dealer(address: str, said: list[list[bytes]]) -> None:
         with Stranger(zmq.DEALER, address) as dealer:
             for parts in said:

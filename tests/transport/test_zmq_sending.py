@@ -73,7 +73,7 @@ def test_bytes_keep_their_order_whatever_their_sizes(rng: random.Random) -> None
     asyncio.run(main())
 
 
-def test_little_is_sent_by_the_loop_and_more_by_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_sends_small_messages_and_the_thread_large_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     senders: list[bool] = []
     takes: list[int] = []
 
@@ -181,7 +181,7 @@ def test_sender_thread_never_pushes_outbox_owned_by_loop(monkeypatch: pytest.Mon
 
 # --- fairness ----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("buffer_bytes", [64 * KIB, 1, 3 * MIB])
-def test_connections_are_sent_to_in_turn(buffer_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sender_serves_connections_round_robin(buffer_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     turns: list[tuple[Outbox, list[Buffer]]] = []
 
     async def main() -> None:
@@ -220,7 +220,7 @@ def test_connections_are_sent_to_in_turn(buffer_bytes: int, monkeypatch: pytest.
     asyncio.run(main())
 
 
-def test_a_connection_that_takes_nothing_holds_no_other_up() -> None:
+def test_stalled_connection_blocks_no_other() -> None:
     async def main() -> None:
         async with Ways() as made:
             stuck, _ = made.connect()
@@ -260,7 +260,7 @@ def test_queued_buffers_are_held_by_reference_until_close() -> None:
 
 
 @pytest.mark.parametrize("how", ["all goes out", "some goes out", "nothing goes out", "the connection has failed"])
-def test_a_connection_is_closed_that_ends_while_the_thread_sends(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_that_ends_during_a_threaded_send_is_closed(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with Ways() as made:
             outbox, _ = made.connect()
@@ -290,7 +290,7 @@ def test_a_connection_is_closed_that_ends_while_the_thread_sends(how: str, monke
 
 
 @pytest.mark.parametrize("resets", [False, True], ids=["FIN", "RST"])
-def test_a_peer_that_goes_leaves_nothing(resets: bool) -> None:
+def test_disconnected_peer_leaks_nothing(resets: bool) -> None:
     async def main() -> None:
         async with Ways() as made:
             for size_bytes in (100, 100 * KIB, 8 * MIB):
@@ -313,7 +313,7 @@ def test_a_peer_that_goes_leaves_nothing(resets: bool) -> None:
 
 
 @pytest.mark.parametrize("who", ["loop", "thread"])
-def test_after_an_error_in_mid_frame_nothing_more_is_said(who: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_sent_after_an_error_in_mid_frame(who: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """An error that is not the connection's end (no memory; a page that cannot be read) leaves a hole in the bytes."""
     failed = threading.Event()
 
@@ -337,7 +337,7 @@ def test_after_an_error_in_mid_frame_nothing_more_is_said(who: str, monkeypatch:
     asyncio.run(main())
 
 
-def test_a_descriptor_that_is_used_again_is_the_new_connections() -> None:
+def test_reused_descriptor_belongs_to_the_new_connection() -> None:
     async def main() -> None:
         async with Ways() as made:
             for round_ in range(4):
@@ -355,7 +355,7 @@ def test_a_descriptor_that_is_used_again_is_the_new_connections() -> None:
     asyncio.run(main())
 
 
-def test_stopping_with_much_unsent_waits_for_nobody() -> None:
+def test_stop_does_not_wait_for_unsent_data() -> None:
     async def main() -> None:
         async with Ways() as made:
             made.connect()  # to which nothing was said
@@ -373,7 +373,7 @@ def test_stopping_with_much_unsent_waits_for_nobody() -> None:
 
 
 # --- a failure of our own ----------------------------------------------------------------------------------------
-def test_an_error_of_our_own_costs_one_connection(
+def test_internal_error_closes_only_one_connection(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -457,7 +457,9 @@ def parts_of(wire: bytes) -> list[bytes]:
 
 
 @given(st.lists(SIZES, min_size=1, max_size=8), st.sampled_from([bytes, bytearray, memoryview]))
-def test_a_message_is_its_parts_again(sizes: list[int], kind: Callable[[bytes], Buffer]) -> None:
+def test_message_framing_round_trips_without_copying_large_payloads(
+    sizes: list[int], kind: Callable[[bytes], Buffer]
+) -> None:
     parts = [kind(pattern(number, size)) for number, size in enumerate(sizes)]
     header, *payload = parts
     buffers = message(header, *payload)

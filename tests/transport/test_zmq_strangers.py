@@ -123,7 +123,7 @@ def test_peer_cannot_cancel_another_peers_read() -> None:
     asyncio.run(main())
 
 
-def test_random_messages_at_the_port(rng: random.Random) -> None:
+def test_node_survives_random_messages(rng: random.Random) -> None:
     heads: list[Message] = [
         Call(V, 1),
         ReadRequest(V, 2, READ_WINDOW_BYTES, 1.0, 0),
@@ -158,7 +158,7 @@ def test_random_messages_at_the_port(rng: random.Random) -> None:
     asyncio.run(main())
 
 
-def test_a_caller_of_another_version_is_told() -> None:
+def test_caller_with_another_protocol_version_gets_a_refusal() -> None:
     async def main() -> None:
         async with transport() as node:
             with Stranger(zmq.DEALER, node.address) as stranger:
@@ -255,7 +255,7 @@ def test_corruption_reports_reach_source_and_are_bounded(monkeypatch: pytest.Mon
     asyncio.run(main())
 
 
-def test_a_source_that_fails_ends_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_chunk_source_error_is_logged_and_the_connection_survives(caplog: pytest.LogCaptureFixture) -> None:
     class Broken(Chunks):
         def suspect(self, key: bytes) -> None:
             raise ZeroDivisionError

@@ -100,7 +100,7 @@ def opened(welcome: bytes = WELCOME) -> ZmtpConnection:
 
 
 # --- golden bytes ------------------------------------------------------------------------------------------------
-def test_the_greeting_and_the_handshake() -> None:
+def test_greeting_and_handshake_follow_zmtp() -> None:
     connection = ZmtpConnection(Null())
     connection.open(0.0)
     assert bytes(connection.outgoing) == GREETING
@@ -126,7 +126,7 @@ def test_messages_wait_for_the_handshake() -> None:
     assert bytes(connection.outgoing) == b"\x01\0\0\xff" + b"x" * 255
 
 
-def test_a_later_version_with_other_padding_and_metadata_is_welcome() -> None:
+def test_later_zmtp_version_with_other_padding_and_metadata_is_accepted() -> None:
     greeting = b"\xff" + b"\x5a" * 8 + b"\x7f\x03\x07NULL" + bytes(48)
     ready = b"\x05READY\x06X-More\0\0\0\x02ab\x0bSOCKET-type\0\0\0\x06ROUTER"
     assert opened(greeting + frame(4, ready)).ready
@@ -167,14 +167,14 @@ SEEN = [
 
 
 @pytest.mark.parametrize("at_once", [1, 2, 3, 7, 64, 1000, 100_000])
-def test_fragments_of_any_size(at_once: int) -> None:
+def test_stream_parses_in_fragments_of_any_size(at_once: int) -> None:
     connection = ZmtpConnection(Null())
     connection.open(0.0)
     assert drain(connection, STREAM, at_once) == SEEN
     assert bytes(connection.outgoing) == GREETING + OUR_READY + b"\x04\x06\x04PONGc"
 
 
-def test_a_cut_at_each_byte() -> None:
+def test_stream_parses_when_split_at_any_byte() -> None:
     for cut in range(len(STREAM) - 20_000):
         receiver = Receiver(ZmtpConnection(Null()))
         receiver.feed(STREAM[:cut])
@@ -185,7 +185,9 @@ def test_a_cut_at_each_byte() -> None:
 @given(
     st.lists(st.tuples(st.binary(max_size=600), st.lists(st.binary(max_size=9000), max_size=4)), max_size=6), st.data()
 )
-def test_any_messages_in_any_fragments(messages: list[tuple[bytes, list[bytes]]], data: st.DataObject) -> None:
+def test_random_messages_parse_in_random_fragments(
+    messages: list[tuple[bytes, list[bytes]]], data: st.DataObject
+) -> None:
     stream, expected = WELCOME, []
     for head, parts in messages:
         frames = [head, *parts]
@@ -237,7 +239,7 @@ def test_invalid_zmtp_raises_error(said: bytes) -> None:
 
 
 @given(st.binary(max_size=400), st.booleans(), st.integers(1, 100))
-def test_random_bytes_are_taken_or_refused(said: bytes, welcomed: bool, at_once: int) -> None:
+def test_random_bytes_parse_or_raise_zmtp_error(said: bytes, welcomed: bool, at_once: int) -> None:
     connection = opened() if welcomed else ZmtpConnection(Null())
     try:
         drain(connection, said, at_once)
@@ -247,7 +249,7 @@ def test_random_bytes_are_taken_or_refused(said: bytes, welcomed: bool, at_once:
     assert len(connection.room()) > 0 or connection.left
 
 
-def test_a_peer_that_asks_and_never_reads_is_an_error() -> None:
+def test_peer_that_pings_without_reading_raises_zmtp_error() -> None:
     connection = opened()
     assert connection.send(bytes(UNSENT_BYTES_MAX))
     assert not connection.send(b"x", b"y")
@@ -256,7 +258,7 @@ def test_a_peer_that_asks_and_never_reads_is_an_error() -> None:
 
 
 # --- time --------------------------------------------------------------------------------------------------------
-def test_a_handshake_has_its_time() -> None:
+def test_handshake_times_out() -> None:
     connection = ZmtpConnection(Null())
     connection.open(100.0)
     assert connection.due_s == 100.0 + HANDSHAKE_TIMEOUT_S
@@ -265,7 +267,7 @@ def test_a_handshake_has_its_time() -> None:
         connection.tick(100.0 + HANDSHAKE_TIMEOUT_S)
 
 
-def test_a_silent_peer_is_asked_and_then_lost() -> None:
+def test_silent_peer_is_pinged_and_then_lost() -> None:
     connection = opened()
     connection.received_s = 50.0
     connection.tick(50.0)
@@ -284,7 +286,7 @@ def test_a_silent_peer_is_asked_and_then_lost() -> None:
     connection.tick(50.0 + HEARTBEAT_TIMEOUT_S)
 
 
-def test_a_peer_that_talks_is_given_signs_of_life_too() -> None:
+def test_sending_peer_gets_heartbeats_too() -> None:
     """Behind megabytes that a slow path has not carried yet its own PING stands in line, and so does our PONG."""
     connection = opened()
     said: list[float] = []
