@@ -1,22 +1,22 @@
-"""Gossip keys, changed on all nodes at once while the cluster runs: `kvmesh keys`.
+"""Rotates the cluster key on all nodes of a running cluster: `kvmesh keys`.
 
-    asker                                      every member that is alive and ours
-    Question(id, operation, key, endpoint) ──▶ applies it to its keyring, saves its key file
-                                           ◀── Answer(id, name, error, fingerprints)
+    initiator                                    every live kvmesh member
+    _Request(id, operation, key, endpoint)  ──▶  applies it to its keyring, saves its key file
+                                            ◀──  _Response(id, name, error, fingerprints)
 
-Both are user messages over streams: sealed with a gossip key, so only who holds one can ask. To *use* a key that some
-node lacks, or to *remove* one that some node still uses, would cut the cluster in two. So these two take a first round,
-a question for the lists, and change nothing unless all answers allow it. The asker changes its own keyring last, when
-no question is left to seal. A round ends when all have answered, at the latest after `KEYS_ROUND_S`.
+Both are user messages over encrypted streams, so only a holder of a cluster key can send a request. Using a key that
+some node lacks, or removing one that some node still uses, would partition the cluster. So *use* and *remove* begin
+with a round that lists every node's keys, and change nothing unless all responses allow it. The initiator changes its
+own keyring last, when it has no more requests to encrypt. A round ends when all members have responded, or after
+`KEYS_ROUND_S`.
 
-Two changes that two nodes ask for at once may each be fine, and together cut the cluster. So a node that asks for a
-change answers no other asker meanwhile: at most one of the two gets past its first round.
+Two concurrent changes may each be safe and still partition the cluster together. So a node that is initiating a change
+refuses other initiators, and at most one of the two passes its first round.
 
-A question that comes a second time (among the last KEYS_REMEMBERED_MAX) is refused, and so is an answer that nobody
-waits for; both are counted. Not promised: a node that has started again has forgotten which questions it saw. Keys are
-never told, only fingerprints.
+Replayed requests (among the last `KEYS_REMEMBERED_MAX`) and unexpected responses are dropped and counted. Replay
+protection does not survive a restart. Responses and results contain fingerprints, never keys.
 
-Sans-IO: time, numbers, random ids and the saving of the file come from whoever runs it.
+Sans-IO: the caller supplies the time, stream numbers, random ids, and the function that saves the key file.
 """
 
 from __future__ import annotations
@@ -32,56 +32,57 @@ from kvmesh.discovery.gossip.swim.events import SendUserMessage
 from kvmesh.discovery.gossip.wire.keyring import FINGERPRINT_BYTES, Keyring, ReadOnlyKeyFileError, key_fingerprint
 from kvmesh.discovery.gossip.wire.messages import Endpoint
 from kvmesh.discovery.limits import KEYS_PER_RING_MAX, KEYS_ROUND_S, NAME_BYTES_MAX
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.codec import Decoder, WireMessage, encode
 from kvmesh.transport.errors import ProtocolError, SettingsError
 
 KEYS_REMEMBERED_MAX: Final = 1024
-"""Questions about gossip keys whose numbers are remembered, so that one that is repeated is refused."""
+"""How many request ids are remembered to detect replays."""
 KEYS_ERROR_CHARS_MAX: Final = 256
 
 
 PAYLOAD_PREFIX: Final = b"KK"
-"""The first bytes of a user message that belongs here."""
+"""The prefix of user messages about keys."""
 Operation = Literal["list", "use", "install", "remove"]
 OPERATIONS: Final[tuple[Operation, ...]] = get_args(Operation)
 ID_BYTES: Final = 8
 ROUNDS_MAX: Final = 2
-"""What one operation takes at most, each of `KEYS_ROUND_S`."""
+"""The most rounds that one operation takes. Each lasts at most `KEYS_ROUND_S`."""
 NO_KEYRING: Final = "it has no cluster key: start it with --key-file"
 NOT_SAVED: Final = "its key file is read-only"
-"""The error of a node that has done what was asked. It counts as a success."""
+"""The error of a node that applied the operation but cannot persist it. It counts as a success."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeKeys:
-    """What one node did, or said."""
+    """One node's result of a key operation."""
 
     name: str
     status: Literal["ok", "failed", "silent"]
     error: str = ""
     fingerprints: tuple[str, ...] = ()
-    """Of its keys, the primary first, as they are after the operation."""
+    """The fingerprints of the node's keys after the operation, the primary first."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeysResult:
-    """How an operation went, on the asker first."""
+    """The result of a key operation on all nodes, the initiator first."""
 
     operation: Operation
     fingerprint: str
-    """Of the key that it was about; empty for a list."""
+    """The fingerprint of the operation's key; empty for *list*."""
     nodes: tuple[NodeKeys, ...]
     error: str = ""
     """Why nothing was changed anywhere, and what to do."""
 
     @property
     def is_done(self) -> bool:
-        """All nodes did it."""
+        """Whether the operation succeeded on all nodes."""
         return not self.error and all(node.status == "ok" for node in self.nodes)
 
 
 class KeyOperationFinished(msgspec.Struct, frozen=True):
-    """The operation that was asked with `token` is over."""
+    """The operation that was requested with `token` has finished."""
 
     token: int
     result: KeysResult
@@ -89,16 +90,16 @@ class KeyOperationFinished(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class KeyCounters:
-    """Since the start."""
+    """Counters of key requests since startup."""
 
     questions: int = 0
-    """Of other nodes, that were answered."""
+    """Requests from other nodes, excluding replays."""
     refused: int = 0
-    """Of these, those that this node could not do."""
+    """Requests that this node could not carry out."""
     replayed: int = 0
-    """Questions that had come before."""
+    """Requests whose id was seen before."""
     unexpected: int = 0
-    """Answers that nobody waits for."""
+    """Responses that match no pending request."""
     malformed: int = 0
 
 
@@ -106,7 +107,7 @@ _Id = Annotated[bytes, msgspec.Meta(min_length=ID_BYTES, max_length=ID_BYTES)]
 _Fingerprint = Annotated[bytes, msgspec.Meta(min_length=FINGERPRINT_BYTES, max_length=FINGERPRINT_BYTES)]
 
 
-class _Question(WireMessage, frozen=True, tag=1):
+class _Request(WireMessage, frozen=True, tag=1):
     id: _Id
     operation: Operation
     key: Annotated[bytes, msgspec.Meta(max_length=32)]
@@ -114,35 +115,35 @@ class _Question(WireMessage, frozen=True, tag=1):
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 
-class _Answer(WireMessage, frozen=True, tag=2):
+class _Response(WireMessage, frozen=True, tag=2):
     id: _Id
     name: Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
     error: Annotated[str, msgspec.Meta(max_length=KEYS_ERROR_CHARS_MAX)]
     fingerprints: Annotated[list[_Fingerprint], msgspec.Meta(max_length=KEYS_PER_RING_MAX)]
 
 
-_decoder = Decoder[_Question | _Answer](_Question | _Answer, "keys")
+_decoder = Decoder[_Request | _Response](_Request | _Response, "keys")
 
 
 @dataclass(slots=True)
 class _Round:
-    """One operation of ours that is under way, and the question that is out."""
+    """An operation that this node initiated, and the state of its current round."""
 
     token: int
     operation: Operation
     key: bytes
     members: Sequence[tuple[str, Endpoint]]
     checking: bool
-    """The first of two rounds: the question is *list*."""
+    """Whether this is the first of two rounds, which only lists the keys."""
     id: bytes = b""
-    ends: float = NEVER
+    deadline: float = NEVER
     waiting: dict[str, int] = field(default_factory=dict)
-    """Members that have not answered, and the numbers of their streams."""
-    answers: dict[str, NodeKeys] = field(default_factory=dict)
+    """The members that have not responded, with the stream number of each request."""
+    responses: dict[str, NodeKeys] = field(default_factory=dict)
 
 
 class KeyManager:
-    """Asks the others for an operation, one at a time, and does what others ask."""
+    """Initiates key operations, one at a time, and carries out those of other nodes."""
 
     def __init__(
         self,
@@ -154,8 +155,8 @@ class KeyManager:
         new_id: Callable[[], bytes],
         save: Callable[[], None],
     ) -> None:
-        """`endpoint` is where others reach this node's gossip; `save` writes the key file, if there is one, and may
-        raise `SettingsError`."""
+        """`endpoint` returns this node's gossip address. `save` writes the key file, if there is one, and may raise
+        `SettingsError`."""
         self.counters = KeyCounters()
         self._name = name
         self._keyring = keyring
@@ -164,140 +165,170 @@ class KeyManager:
         self._new_id = new_id
         self._save = save
         self._round: _Round | None = None
-        self._seen: dict[bytes, None] = {}
-        """Ids of questions, oldest first."""
+        self._seen: BoundedDict[bytes, None] = BoundedDict(KEYS_REMEMBERED_MAX)
+        """The ids of recent requests."""
 
-    # --- asking --------------------------------------------------------------------------------------------------
+    # --- initiating an operation -------------------------------------------------------------------------------------
 
     def ask(
         self, token: int, operation: Operation, key: bytes, members: Sequence[tuple[str, Endpoint]], now: float
     ) -> list[Action]:
-        """Do it here and on `members`: all that are alive and ours. Ends in one `KeyOperationFinished` with `token`.
-        `key` may be the fingerprint of one that this node has."""
+        """Run an operation on this node and on `members`, which are all live kvmesh peers.
+
+        It ends in one `KeyOperationFinished` with `token`. `key` may also be the fingerprint of a key that this node
+        has.
+        """
         if len(key) == FINGERPRINT_BYTES and self._keyring is not None:
-            if not (found := [one for one in self._keyring.keys if key_fingerprint(one) == key.hex()]):
+            matches = [candidate for candidate in self._keyring.keys if key_fingerprint(candidate) == key.hex()]
+            if not matches:
                 error = f"{self._name} has no key {key.hex()}: see `kvmesh keys list`, or ask a node that has it"
                 return [Notify(KeyOperationFinished(token, KeysResult(operation, key.hex(), (), error)))]
-            key = found[0]
+            key = matches[0]
+
         if self._round is not None:
             error = "another key rotation is in progress: try again in a few seconds"
         elif self._keyring is None:
             error = f"{self._name}: {NO_KEYRING}"
         else:
-            error = _change(Keyring(self._keyring.keys), operation, key)  # a copy: the own turn is the last
+            error = _change_keyring(
+                Keyring(self._keyring.keys), operation, key
+            )  # a dry run on a copy: this node goes last
         if error:
-            return [_answered(token, operation, key, (), error)]
+            return [_finished_event(token, operation, key, (), error)]
+
         self._round = _Round(token, operation, key, members, checking=operation in ("use", "remove"))
-        return self._send(self._round, now)
+        return self._start_round(self._round, now)
 
     def on_failed(self, number: int, now: float) -> list[Action]:
-        """The stream with this number did not work out."""
-        if (current := self._round) is not None:
-            for name, other in current.waiting.items():
-                if other == number:
-                    return self._heard(current, NodeKeys(name, "silent", "it cannot be reached"), now)
+        """Mark the member whose stream failed as unreachable. Other stream numbers are ignored."""
+        current = self._round
+        if current is None:
+            return []
+
+        for name, stream_number in current.waiting.items():
+            if stream_number == number:
+                return self._record_response(current, NodeKeys(name, "silent", "it cannot be reached"), now)
         return []
 
     def wake_at(self) -> float:
         """When the next `tick` is due."""
-        return NEVER if self._round is None else self._round.ends
+        return NEVER if self._round is None else self._round.deadline
 
     def tick(self, now: float) -> list[Action]:
-        """The time of a round may be over."""
+        """End the current round if it has timed out."""
         current = self._round
-        if current is None or now < current.ends:
+        if current is None or now < current.deadline:
             return []
-        for name in current.waiting:
-            current.answers[name] = NodeKeys(name, "silent", f"it did not respond within {KEYS_ROUND_S:g} s")
-        current.waiting.clear()
-        return self._next(current, now)
 
-    def _send(self, current: _Round, now: float) -> list[Action]:
-        current.id, current.ends = self._new_id(), now + KEYS_ROUND_S
+        for name in current.waiting:
+            current.responses[name] = NodeKeys(name, "silent", f"it did not respond within {KEYS_ROUND_S:g} s")
+        current.waiting.clear()
+        return self._finish_round(current, now)
+
+    def _start_round(self, current: _Round, now: float) -> list[Action]:
+        current.id = self._new_id()
+        current.deadline = now + KEYS_ROUND_S
+
         ip, port = self._endpoint()
-        question = _Question(current.id, current.operation, current.key, ip, port)
+        request = _Request(current.id, current.operation, current.key, ip, port)
         if current.checking:
-            question = _Question(current.id, "list", b"", ip, port)
-        payload = PAYLOAD_PREFIX + encode(question)
+            request = _Request(current.id, "list", b"", ip, port)
+        payload = PAYLOAD_PREFIX + encode(request)
+
         actions: list[Action] = []
         for name, endpoint in current.members:
             current.waiting[name] = self._numbers()
             actions.append(SendUserMessage(current.waiting[name], endpoint, payload, KEYS_ROUND_S))
-        return actions or self._next(current, now)
+        return actions or self._finish_round(current, now)
 
-    def _heard(self, current: _Round, answer: NodeKeys, now: float) -> list[Action]:
-        del current.waiting[answer.name]
-        current.answers[answer.name] = answer
-        return [] if current.waiting else self._next(current, now)
+    def _record_response(self, current: _Round, response: NodeKeys, now: float) -> list[Action]:
+        del current.waiting[response.name]
+        current.responses[response.name] = response
+        return [] if current.waiting else self._finish_round(current, now)
 
-    def _next(self, current: _Round, now: float) -> list[Action]:
-        """A round is over: the second one, or the result."""
+    def _finish_round(self, current: _Round, now: float) -> list[Action]:
+        """End a round: start the second one, or apply the operation locally and report the result."""
         assert self._keyring is not None
-        answers = [current.answers[name] for name, _ in current.members]
+        responses = [current.responses[name] for name, _ in current.members]
         if current.checking:
-            key, known = key_fingerprint(current.key), set(_fingerprints(self._keyring))
-            answers = [_check(answer, current.operation, key) for answer in answers]
-            if all(answer.status == "ok" for answer in answers):
-                if current.operation == "remove" and key not in known.union(*(one.fingerprints for one in answers)):
-                    self._round = None
-                    error = f"no node has the key {key}: nothing was removed; see `kvmesh keys list`"
-                    return [_answered(current.token, current.operation, current.key, answers, error)]
-                current.checking = False
-                return self._send(current, now)
-            self._round = None
-            return [_answered(current.token, current.operation, current.key, answers, _advice(current.operation))]
+            return self._finish_check(current, self._keyring, responses, now)
+
         self._round = None
         error = self._apply(self._keyring, current.operation, current.key)
-        own = NodeKeys(self._name, _status(error), error, _fingerprints(self._keyring))
-        return [_answered(current.token, current.operation, current.key, [own, *answers], "")]
+        local = NodeKeys(self._name, _status(error), error, _fingerprints(self._keyring))
+        return [_finished_event(current.token, current.operation, current.key, [local, *responses], "")]
 
-    # --- being asked ---------------------------------------------------------------------------------------------
+    def _finish_check(self, current: _Round, keyring: Keyring, responses: list[NodeKeys], now: float) -> list[Action]:
+        """Start the second round if the listed keys allow the operation; otherwise report why they do not."""
+        fingerprint = key_fingerprint(current.key)
+        responses = [_check_ready(response, current.operation, fingerprint) for response in responses]
+        installed = set(_fingerprints(keyring)).union(*(response.fingerprints for response in responses))
+
+        if any(response.status != "ok" for response in responses):
+            error = _advice(current.operation)
+        elif current.operation == "remove" and fingerprint not in installed:
+            error = f"no node has the key {fingerprint}: nothing was removed; see `kvmesh keys list`"
+        else:
+            current.checking = False
+            return self._start_round(current, now)
+
+        self._round = None
+        return [_finished_event(current.token, current.operation, current.key, responses, error)]
+
+    # --- incoming messages -------------------------------------------------------------------------------------------
 
     def on_payload(self, payload: bytes, now: float) -> list[Action]:
-        """Take a user message that begins with `PAYLOAD_PREFIX` and came over a stream."""
+        """Handle a user message that begins with `PAYLOAD_PREFIX` and arrived over a stream."""
         try:
             message = _decoder.decode(payload[len(PAYLOAD_PREFIX) :])
         except ProtocolError:
             self.counters.malformed += 1
             return []
-        if isinstance(message, _Question) and len(message.ip) in (4, 16):
-            return self._on_question(message)
-        if isinstance(message, _Question):
+
+        if isinstance(message, _Request) and len(message.ip) in (4, 16):
+            return self._on_request(message)
+        if isinstance(message, _Request):
             self.counters.malformed += 1
             return []
+
         current = self._round
         if current is None or message.id != current.id or message.name not in current.waiting:
             self.counters.unexpected += 1
             return []
-        shown = tuple(one.hex() for one in message.fingerprints)
-        return self._heard(current, NodeKeys(message.name, _status(message.error), message.error, shown), now)
 
-    def _on_question(self, question: _Question) -> list[Action]:
-        if question.id in self._seen:
+        fingerprints = tuple(fingerprint.hex() for fingerprint in message.fingerprints)
+        response = NodeKeys(message.name, _status(message.error), message.error, fingerprints)
+        return self._record_response(current, response, now)
+
+    def _on_request(self, request: _Request) -> list[Action]:
+        if request.id in self._seen:
             self.counters.replayed += 1
             return []
-        if len(self._seen) >= KEYS_REMEMBERED_MAX:
-            del self._seen[next(iter(self._seen))]
-        self._seen[question.id] = None
+
+        self._seen.put(request.id, None)
         self.counters.questions += 1
         if self._keyring is None:
-            # Who may ask has a key, and seals. This is somebody else, who shall not choose where this node calls.
+            # Legitimate requests are encrypted, so this one is not. Do not connect to an address that its sender chose.
             self.counters.refused += 1
             return []
+
         if self._round is not None and self._round.operation != "list":
-            error = "it asks for a change of keys itself: wait some seconds and try again"
+            error = "it is running another key rotation: try again in a few seconds"
         else:
-            error = self._apply(self._keyring, question.operation, question.key)
-        self.counters.refused += _status(error) == "failed"
-        shown = [bytes.fromhex(one) for one in _fingerprints(self._keyring)]
-        answer = PAYLOAD_PREFIX + encode(_Answer(question.id, self._name, error[:KEYS_ERROR_CHARS_MAX], shown))
-        return [SendUserMessage(self._numbers(), Endpoint(question.ip, question.port), answer, KEYS_ROUND_S)]
+            error = self._apply(self._keyring, request.operation, request.key)
+        if _status(error) == "failed":
+            self.counters.refused += 1
+
+        fingerprints = [bytes.fromhex(fingerprint) for fingerprint in _fingerprints(self._keyring)]
+        payload = PAYLOAD_PREFIX + encode(_Response(request.id, self._name, error[:KEYS_ERROR_CHARS_MAX], fingerprints))
+        return [SendUserMessage(self._numbers(), Endpoint(request.ip, request.port), payload, KEYS_ROUND_S)]
 
     def _apply(self, keyring: Keyring, operation: Operation, key: bytes) -> str:
-        """Do it here. What went wrong; empty when nothing did."""
+        """Apply an operation to this node's keyring, and save it. Returns the error, or an empty string."""
         if operation == "list":
             return ""
-        error = _change(keyring, operation, key)
+
+        error = _change_keyring(keyring, operation, key)
         if not error:
             try:
                 self._save()
@@ -308,8 +339,8 @@ class KeyManager:
         return error
 
 
-def _change(keyring: Keyring, operation: Operation, key: bytes) -> str:
-    """Change the keyring. Why it cannot be; empty when it is done."""
+def _change_keyring(keyring: Keyring, operation: Operation, key: bytes) -> str:
+    """Change the keyring. Returns the error, or an empty string."""
     try:
         match operation:
             case "use":
@@ -333,22 +364,24 @@ def _fingerprints(keyring: Keyring) -> tuple[str, ...]:
     return tuple(key_fingerprint(key) for key in keyring.keys)
 
 
-def _check(answer: NodeKeys, operation: Operation, key: str) -> NodeKeys:
-    """Whether a node that has these keys is ready for the operation."""
-    if answer.status != "ok":
-        return answer
-    if operation == "use" and key not in answer.fingerprints:
-        return NodeKeys(answer.name, "failed", "it does not have this key", answer.fingerprints)
-    if operation == "remove" and answer.fingerprints[:1] == (key,):
-        return NodeKeys(answer.name, "failed", "it still uses this key", answer.fingerprints)
-    return answer
+def _check_ready(response: NodeKeys, operation: Operation, fingerprint: str) -> NodeKeys:
+    """Turn a node's key list into a failure if the operation would cut that node off."""
+    if response.status != "ok":
+        return response
+    if operation == "use" and fingerprint not in response.fingerprints:
+        return NodeKeys(response.name, "failed", "it does not have this key", response.fingerprints)
+    if operation == "remove" and response.fingerprints[:1] == (fingerprint,):
+        return NodeKeys(response.name, "failed", "it still uses this key", response.fingerprints)
+    return response
 
 
 def _advice(operation: Operation) -> str:
-    first = "install it" if operation == "use" else "use another key"
-    return f"nothing was changed, since some nodes would be cut off: {first} on all of them, or stop those, then repeat"
+    remedy = "install it" if operation == "use" else "use another key"
+    return (
+        f"nothing was changed, since some nodes would be cut off: {remedy} on all of them, or stop those, then repeat"
+    )
 
 
-def _answered(token: int, operation: Operation, key: bytes, nodes: Sequence[NodeKeys], error: str) -> Notify:
-    shown = "" if operation == "list" else key_fingerprint(key)
-    return Notify(KeyOperationFinished(token, KeysResult(operation, shown, tuple(nodes), error)))
+def _finished_event(token: int, operation: Operation, key: bytes, nodes: Sequence[NodeKeys], error: str) -> Notify:
+    fingerprint = "" if operation == "list" else key_fingerprint(key)
+    return Notify(KeyOperationFinished(token, KeysResult(operation, fingerprint, tuple(nodes), error)))

@@ -1,12 +1,13 @@
-"""Membership by gossip: members, epochs and heads over the protocol of `kvmesh.discovery.gossip.swim`.
+"""Cluster membership on top of the SWIM protocol in `kvmesh.discovery.gossip.swim`.
 
-    swim says     a node with some bytes of meta is there, suspected, failed, or left
-    here          its meta says what it is and where its transport is; heads say how far its journal is
-    above         sees `Member`s and their events, as from every membership
+    swim          reports that a node with opaque metadata is alive, suspect, failed or left
+    this module   decodes the node's role, epoch and mesh address from the metadata, and spreads journal digests
+    the core      sees `Member`s and their events, as with any other membership
 
-A node's own head is gossiped when its journal changed, at most once in `head_interval_s`, and newer heads of others are
-passed on; each push/pull carries all of them. A node of ours is followed as soon as it is there, so a lost head delays
-nothing but the notice of a follower that fell behind. What a Serf agent in the same gossip needs is in `serf`.
+A node broadcasts its journal digest (`Head`) when its journal has changed, at most once per `head_interval_s`, and
+rebroadcasts newer digests of its peers. Each push/pull carries all digests. A kvmesh node's journal is followed as soon
+as the node joins, so a lost digest only delays a follower's noticing that it is behind. The `serf` module has what is
+needed to share a cluster with Serf agents.
 
 Sans-IO; runs wherever the core runs.
 """
@@ -62,32 +63,32 @@ from kvmesh.discovery.messages import Identity
 from kvmesh.transport.errors import ProtocolError
 
 HEAD_INTERVAL_S: Final = 1.0
-"""Between two heads of one node in gossip. Followers read the journal itself: heads are for those that missed it."""
+"""The minimum time between a node's digest broadcasts. Followers read the journal; digests only reveal gaps."""
 HEADS_PER_S_MAX: Final = 8.0
-"""Of all nodes together. Each head reaches each node many times."""
+"""The limit on digest broadcasts of the whole cluster. Each one reaches every node many times."""
 
 
 HEAD_PREFIX: Final = b"KH"
-"""Of a user message with one head. Serf notes in its log that it does not know the type, and passes over it."""
+"""The prefix of a user message with one digest. Serf logs it as an unknown type, and ignores it."""
 _STATES: Final = (MemberState.ALIVE, MemberState.SUSPECT, MemberState.FAILED, MemberState.LEFT)
 
 
 @dataclass(slots=True)
 class GossipCounters:
-    """Since the start, beside those of the protocol below."""
+    """Counters of the membership layer since startup. The protocol's are in `SwimCounters`."""
 
     heads_told: int = 0
-    """Heads of the own journal that were gossiped."""
+    """Broadcasts of this node's journal digest."""
     heads_taken: int = 0
-    """Heads of others that were news."""
+    """Received digests that were newer than the stored ones."""
     malformed: int = 0
-    """Metas, heads and states that claim to be ours and cannot be read."""
+    """Metadata, digests and push/pull states that could not be decoded."""
     foreign: int = 0
-    """User messages of another application."""
+    """User messages from another application."""
 
 
 class GossipMembership:
-    """`kvmesh.discovery.membership.Membership` by gossip. It is the protocol's `Application`."""
+    """Implements `kvmesh.discovery.membership.Membership` with gossip, as the `Application` of `Swim`."""
 
     def __init__(
         self,
@@ -104,7 +105,7 @@ class GossipMembership:
         keyring: Keyring | None = None,
         save_keys: Callable[[], None] = lambda: None,
     ) -> None:
-        """`keyring` is the one that the network seals with; `save_keys` keeps it over a restart."""
+        """`keyring` is the one that the network encrypts with. `save_keys` persists it across restarts."""
         self.identity = identity
         self.public_key = public_key
         self.counters = GossipCounters()
@@ -113,11 +114,13 @@ class GossipMembership:
         self._serf = SerfIntents(identity.name)
         self._conflicts = ConflictTable()
         self._events: list[MembershipEvent] = []
-        """Of the event that is being handled."""
+        """The membership events caused by the event that is being handled."""
         self._key_actions: list[Action] = []
         self._foreign_seen = False
-        self._head_due = self._head_timer = False
-        self._head_told_at = -NEVER
+        self._head_due = False
+        self._head_timer_set = False
+        self._head_sent_at = -NEVER
+
         mesh_port = int(identity.address.rpartition(":")[2])
         self._meta = NodeMeta(identity.role, mesh_port, identity.epoch, public_key=public_key, facts=identity.meta)
         self.swim = Swim(
@@ -136,6 +139,7 @@ class GossipMembership:
             known=known,
             packet_overhead_bytes=packet_overhead_bytes,
         )
+
         self.keys = KeyManager(
             identity.name,
             keyring,
@@ -145,24 +149,29 @@ class GossipMembership:
             save=save_keys,
         )
 
-    # --- what others ask ------------------------------------------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------------------------------
 
     def members(self) -> list[Member]:
-        """Everyone but this process, failed and left ones included."""
+        """All members except this node, including failed and left ones."""
         return [self._member(node) for node in self.swim.table if node is not self.swim.own]
 
     def member(self, name: str) -> Member | None:
-        """One of them."""
+        """The member with that name; None if it is unknown, or is this node."""
         node = self.swim.table.get(name)
-        return None if node is None or node is self.swim.own else self._member(node)
+        if node is None or node is self.swim.own:
+            return None
+        return self._member(node)
 
     def reach(self, name: str) -> tuple[str, float | None] | None:
-        """Where a live one is reached, and how far that is."""
+        """The mesh address and round-trip time of an alive kvmesh peer; None for any other name."""
         node = self.swim.table.get(name)
         if node is None or node is self.swim.own or _STATES[node.state] is not MemberState.ALIVE:
             return None
-        meta = _read(node.meta)
-        return (_mesh_address(node.endpoint.ip, meta.mesh_port), node.rtt_s) if isinstance(meta, NodeMeta) else None
+
+        meta = _decode_cached(node.meta)
+        if not isinstance(meta, NodeMeta):
+            return None
+        return _mesh_address(node.endpoint.ip, meta.mesh_port), node.rtt_s
 
     def conflicts(self) -> list[Conflict]:
         """Names that two processes were seen to use."""
@@ -171,7 +180,7 @@ class GossipMembership:
     # --- events ---------------------------------------------------------------------------------------------------
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Take one event. The actions are those of `swim.events`, `Refuse`, `Notify` and `SetTimer`."""
+        """Handle one event. Returns actions from `swim.events`, and `Refuse`, `Notify` and `SetTimer`."""
         match event:
             case RequestReceived(token, _):
                 return [Refuse(token, "this mesh finds its members by gossip: join with a gossip address")]
@@ -180,163 +189,185 @@ class GossipMembership:
                 if node is not None and _epoch(node.meta) == epoch:
                     node.seen_at = now
                 return []
-            case JournalChanged() if self._head_timer:
-                return []  # it tells all that changes until then: a put costs nothing here
+            case JournalChanged() if self._head_timer_set:
+                return []  # the pending timer covers this change, so a put costs nothing here
             case JournalChanged() | Started():
                 self._head_due = True
             case Stopping() if self._foreign_seen:
                 self.swim.leave_with(self._serf.leave().payload)
             case AddressChanged(ip):
                 self._meta = replace(self._meta, moves=self._meta.moves + 1)
-                self.swim.restate(ip, self._meta.encode(), now)
+                self.swim.update_own_node(ip, self._meta.encode(), now)
                 event = TimerFired()
-        self._events, self._key_actions = [], []
-        self._tell_head(now)
-        if self._is_of_keys(event, now):
-            event = TimerFired()
-        actions = self.swim.handle(TimerFired() if isinstance(event, JournalChanged) else event, now)
-        actions += [Notify(told) for told in self._events]
+
+        self._events = []
+        self._key_actions = []
+        self._broadcast_head(now)
+        if self._handle_key_event(event, now) or isinstance(event, JournalChanged):
+            event = TimerFired()  # SWIM only has to run its timers
+
+        actions = self.swim.handle(event, now)
+        actions += [Notify(membership_event) for membership_event in self._events]
         return actions + self._key_actions
 
     # --- keys -----------------------------------------------------------------------------------------------------
 
-    def _is_of_keys(self, event: Event, now: float) -> bool:
-        """Take an event that is about the keys alone. Questions and answers come over streams only: in a packet anybody
-        could repeat them."""
+    def _handle_key_event(self, event: Event, now: float) -> bool:
+        """Pass an event to the key manager. Returns True if it concerns only keys, so that SWIM must not see it.
+
+        Key messages are accepted only over streams: anyone could replay a packet.
+        """
         match event:
             case KeyOperationRequested(token, operation, key):
-                ours = [
+                peers = [
                     (node.name, node.endpoint)
                     for node in self.swim.table
-                    if node is not self.swim.own and not node.is_gone and isinstance(_read(node.meta), NodeMeta)
+                    if node is not self.swim.own
+                    and not node.is_gone
+                    and isinstance(_decode_cached(node.meta), NodeMeta)
                 ]
-                self._of_keys(self.keys.ask(token, operation, key, ours, now))
+                self._queue_key_actions(self.keys.ask(token, operation, key, peers, now))
             case UserMessageReceived(_, payload) if payload.startswith(PAYLOAD_PREFIX):
-                self._of_keys(self.keys.on_payload(payload, now))
+                self._queue_key_actions(self.keys.on_payload(payload, now))
             case StreamFailed(number, _):
-                self._of_keys(self.keys.on_failed(number, now))
+                self._queue_key_actions(self.keys.on_failed(number, now))
                 return False
             case _:
                 return False
         return True
 
-    def _of_keys(self, actions: list[Action]) -> None:
+    def _queue_key_actions(self, actions: list[Action]) -> None:
         self._key_actions += actions
         if self.keys.wake_at() < NEVER:
-            self.swim.call_at(self.keys.wake_at(), lambda now: self._of_keys(self.keys.tick(now)))
+            self.swim.call_at(self.keys.wake_at(), lambda now: self._queue_key_actions(self.keys.tick(now)))
 
-    # --- heads ----------------------------------------------------------------------------------------------------
+    # --- journal digests ---------------------------------------------------------------------------------------------
 
-    def _tell_head(self, now: float) -> None:
-        """Gossip the own head when it is due. A busy journal does so at intervals, not for each entry."""
-        if not self._head_due or (head := self._head()) is None:
+    def _broadcast_head(self, now: float) -> None:
+        """Broadcast this node's digest if it is due. A busy journal is announced at intervals, not for each entry."""
+        if not self._head_due:
             return
-        due_at = self._head_told_at + head_interval_s(self.swim.table.live_count)
+        head = self._head()
+        if head is None:
+            return
+
+        due_at = self._head_sent_at + head_interval_s(self.swim.table.live_count)
         if now >= due_at:
-            self._head_due, self._head_told_at = False, now
+            self._head_due = False
+            self._head_sent_at = now
             self.counters.heads_told += 1
             self.swim.queue_user_message(self.identity.name, HEAD_PREFIX + head.to_bytes(), now)
-        elif not self._head_timer:
-            self._head_timer = True
+        elif not self._head_timer_set:
+            self._head_timer_set = True
             self.swim.call_at(due_at, self._on_head_timer)
 
     def _on_head_timer(self, now: float) -> None:
-        self._head_timer = False
-        self._tell_head(now)
+        self._head_timer_set = False
+        self._broadcast_head(now)
 
-    # --- what the protocol says (`swim.base.Application`) ---------------------------------------------------------
+    # --- callbacks from SWIM (`swim.context.Application`) ------------------------------------------------------------
 
     def compare_starts(self, known: bytes, told: bytes) -> int | None:
-        """By their epochs, when both are ours. A process that moved is a later start of itself."""
-        first, second = _read(known), _read(told)
-        if not isinstance(first, NodeMeta) or not isinstance(second, NodeMeta):
+        """Compare two kvmesh nodes' metadata by epoch. An address change counts as a later run."""
+        known_meta = _decode_cached(known)
+        told_meta = _decode_cached(told)
+        if not isinstance(known_meta, NodeMeta) or not isinstance(told_meta, NodeMeta):
             return None
-        return second.epoch - first.epoch or second.moves - first.moves
+        return told_meta.epoch - known_meta.epoch or told_meta.moves - known_meta.moves
 
     def on_change(self, node: SwimNode, change: NodeChange, now: float) -> None:
-        """Turn a change of the protocol into events about a member."""
-        if isinstance(_read(node.meta), _Unreadable) and change in (NodeChange.JOINED, NodeChange.UPDATED):
+        """Turn a SWIM node change into membership events."""
+        if isinstance(_decode_cached(node.meta), _InvalidMeta) and change in (NodeChange.JOINED, NodeChange.UPDATED):
             self.counters.malformed += 1
         if change in (NodeChange.JOINED, NodeChange.UPDATED):
             self._heads.know(node.name, _epoch(node.meta))
         if change in (NodeChange.FAILED, NodeChange.LEFT):
             self._heads.forget(node.name)
             self._conflicts.solve(node.name)
+
         member = self._member(node)
         match change:
             case NodeChange.JOINED:
                 self._events.append(MemberJoined(member))
-                self._meet_foreign(node, now)
+                self._announce_to_serf(node, now)
             case NodeChange.FAILED:
                 self._events.append(MemberFailed(member))
             case NodeChange.LEFT:
                 self._events.append(MemberLeft(member))
             case _:
                 self._events.append(MemberChanged(member))
+
         if change in (NodeChange.JOINED, NodeChange.UPDATED) and member.head is not None:
             self._events.append(HeadReceived(node.name, member.head))
 
-    def _meet_foreign(self, node: SwimNode, now: float) -> None:
-        """The first member of another application may be a Serf agent, which wants to hear that we are here on
-        purpose."""
-        if not self._foreign_seen and isinstance(_read(node.meta), Foreign):
+    def _announce_to_serf(self, node: SwimNode, now: float) -> None:
+        """Broadcast a join intent when the first foreign member appears, since it may be a Serf agent."""
+        if not self._foreign_seen and isinstance(_decode_cached(node.meta), Foreign):
             self._foreign_seen = True
-            self._pass_on([self._serf.join()], now)
+            self._broadcast_intents([self._serf.join()], now)
 
     def on_conflict(self, node: SwimNode, other: Endpoint) -> None:
-        """Another process uses the name."""
+        """Record that the process at `other` also uses the name of `node`."""
         conflict = Conflict(node.name, format_endpoint(node.endpoint), format_endpoint(other))
         if self._conflicts.add(conflict):
             self._events.append(conflict)
 
     def on_user(self, payload: bytes, now: float) -> None:
-        """A journal digest, a message from a Serf agent, or an unknown payload."""
+        """Handle a user message: a journal digest, a message from a Serf agent, or an unknown payload."""
         try:
             if payload.startswith(HEAD_PREFIX):
-                self._on_head(Head.from_bytes(payload[len(HEAD_PREFIX) :]), now, pass_on=True)
+                self._on_head(Head.from_bytes(payload[len(HEAD_PREFIX) :]), now, rebroadcast=True)
             elif is_serf(payload):
-                self._pass_on(self._serf.on_message(payload), now)
+                self._broadcast_intents(self._serf.on_message(payload), now)
             else:
                 self.counters.foreign += 1
         except ProtocolError:
             self.counters.malformed += 1
 
     def state(self) -> bytes:
-        """The heads of all, for a push/pull."""
-        own = self._head()
-        return self._serf.state(pack_heads([*self._heads.all(), *([own] if own is not None else [])]))
+        """The application state for a push/pull: all known digests, inside Serf's state message."""
+        own_head = self._head()
+        heads = list(self._heads.all())
+        if own_head is not None:
+            heads.append(own_head)
+        return self._serf.state(pack_heads(heads))
 
     def on_state(self, state: bytes, now: float) -> None:
-        """The heads that a peer knows."""
+        """Merge the digests and the Serf state from a peer's push/pull."""
         try:
-            ours, words = self._serf.merge(state)
-            heads = unpack_heads(ours)
+            packed_heads, intents = self._serf.merge(state)
+            heads = unpack_heads(packed_heads)
         except ProtocolError:
             self.counters.malformed += 1
             return
-        self._pass_on(words, now)
-        for head in heads:
-            self._on_head(head, now, pass_on=False)
 
-    def _on_head(self, head: Head, now: float, *, pass_on: bool) -> None:
+        self._broadcast_intents(intents, now)
+        for head in heads:
+            self._on_head(head, now, rebroadcast=False)
+
+    def _on_head(self, head: Head, now: float, *, rebroadcast: bool) -> None:
         name = self._heads.take(head, now)
         if name is None:
             return
+
         self.counters.heads_taken += 1
-        if pass_on:
+        if rebroadcast:
             self.swim.queue_user_message(name, HEAD_PREFIX + head.to_bytes(), now)
+
         node = self.swim.table.get(name)
         if node is not None and not node.is_gone and _epoch(node.meta) == head.epoch:
             self._events.append(HeadReceived(name, head))
 
-    def _pass_on(self, words: Sequence[SerfMessage], now: float) -> None:
-        for word in words:
-            self.swim.queue_user_message(f"serf:{word.node}", word.payload, now)
+    def _broadcast_intents(self, intents: Sequence[SerfMessage], now: float) -> None:
+        for intent in intents:
+            self.swim.queue_user_message(f"serf:{intent.node}", intent.payload, now)
 
     # --- members --------------------------------------------------------------------------------------------------
 
     def _member(self, node: SwimNode) -> Member:
-        meta, gossip_address, state = _read(node.meta), format_endpoint(node.endpoint), _STATES[node.state]
+        meta = _decode_cached(node.meta)
+        gossip_address = format_endpoint(node.endpoint)
+        state = _STATES[node.state]
         if not isinstance(meta, NodeMeta):
             return Member(
                 name=node.name,
@@ -352,6 +383,7 @@ class GossipMembership:
                 gossip_address=gossip_address,
                 incarnation=node.incarnation,
             )
+
         head, head_at = self._heads.of(node.name, meta.epoch) if meta.role == "agent" else (None, None)
         address = _mesh_address(node.endpoint.ip, meta.mesh_port)
         return Member(
@@ -373,28 +405,29 @@ class GossipMembership:
 
 
 def head_interval_s(nodes: int) -> float:
-    """The time between two heads of one node in a mesh of this size."""
+    """The minimum time between one node's digest broadcasts in a cluster of this size."""
     return max(HEAD_INTERVAL_S, nodes / HEADS_PER_S_MAX)
 
 
 def _first_incarnation(epoch: int) -> int:
-    """A start's first incarnation is its epoch in seconds, so it outranks all that was ever said of the starts before,
-    by whatever peer. Were the clock set back, the node would have to refute its old self, as in memberlist. 32 bits are
-    enough until 2106."""
+    """The initial incarnation: the epoch in seconds, which outranks every claim about the node's earlier runs.
+
+    If the clock was set back, the node has to refute those claims, as in memberlist. 32 bits last until 2106.
+    """
     return max(1, epoch // 1000 % INCARNATION_MAX)
 
 
 @dataclass(frozen=True, slots=True)
-class _Unreadable(Foreign):
-    """A meta that claims to be ours, and is not in order: its member is listed, and nothing more."""
+class _InvalidMeta(Foreign):
+    """Metadata that claims to be kvmesh's but is invalid. Its member is listed, and otherwise ignored."""
 
 
 @lru_cache(maxsize=8192)
-def _read(meta: bytes) -> NodeMeta | Foreign:
+def _decode_cached(meta: bytes) -> NodeMeta | Foreign:
     try:
         return decode_meta(meta)
     except ProtocolError:
-        return _Unreadable({})
+        return _InvalidMeta({})
 
 
 @lru_cache(maxsize=8192)
@@ -403,5 +436,5 @@ def _mesh_address(ip: bytes, port: int) -> str:
 
 
 def _epoch(meta: bytes) -> int | None:
-    read = _read(meta)
-    return read.epoch if isinstance(read, NodeMeta) else None
+    decoded = _decode_cached(meta)
+    return decoded.epoch if isinstance(decoded, NodeMeta) else None

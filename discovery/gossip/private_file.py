@@ -1,4 +1,4 @@
-"""Replaces a file that only its owner can read."""
+"""Atomically replaces a file that only its owner may read."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 
 
 def replace_private(path: Path, data: bytes) -> None:
-    """Replace the file as a whole: after a crash it is the old one or the new one. Raises `OSError`.
+    """Replace the file atomically: after a crash it has the old or the new content. Raises `OSError`.
 
-    A symlink at `path` is itself replaced, not the file that it leads to.
+    A symlink at `path` is itself replaced, not its target.
     """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")  # two processes may write one key file at once
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
@@ -23,6 +23,7 @@ def replace_private(path: Path, data: bytes) -> None:
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
+
     folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(folder)

@@ -1,17 +1,17 @@
-"""What a Serf agent expects of those that share its gossip, beside memberlist's protocol: a logical clock and intents.
+"""What Serf agents expect of cluster members beyond memberlist's protocol: a Lamport clock, and join and leave intents.
 
-    type  message       what it means                  what is done about it here
-    0     leave intent  that node is going to leave    told on once; about us while we stay: refuted by a join intent
-    1     join intent   that node is there on purpose  told on once
-    2     push/pull     the application's state        our clock follows its clock; what we add to it is ours
-    3…9   events, queries, relays                      nothing: they have clocks and queues of their own
+    type  message       meaning                        handling
+    0     leave intent  the node is about to leave     rebroadcast once; a false one about this node is refuted
+    1     join intent   the node joined deliberately   rebroadcast once
+    2     push/pull     the application state          advances our clock; carries kvmesh's state in an extra field
+    3…9   events, queries, relays                      ignored: they have their own clocks and queues
 
-Serf calls a dead member *left* when it heard a leave intent of it that is newer than its last one, else *failed*. So a
-graceful leave tells the intent before memberlist's dead message, at a time past all that was heard. Serf counts on each
-member to pass intents on, so ours do too: otherwise a Serf agent that leaves among many of ours would look failed to
-the next one. Our own state rides in Serf's push/pull message as one more field, which Serf's decoder passes over.
+Serf marks a dead member as *left* if its newest intent is a leave, and otherwise as *failed*. So a graceful leave sends
+the intent before memberlist's dead message, with a Lamport time later than any seen. A join intent refutes a leave
+intent. Serf relies on every member to rebroadcast intents, so kvmesh nodes do too: otherwise a Serf agent that leaves a
+cluster of mostly kvmesh nodes would look failed to other Serf agents. Serf's decoder ignores the extra push/pull field.
 
-Facts: hashicorp/serf, delegate.go, serf.go, lamport.go. Sans-IO; one `SerfIntents` for each process.
+Sources: hashicorp/serf, delegate.go, serf.go, lamport.go. Sans-IO; one `SerfIntents` per process.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ import msgpack
 
 from kvmesh.discovery.gossip.wire.values import pack
 from kvmesh.discovery.limits import NAME_BYTES_MAX
+from kvmesh.transport.bounded import BoundedDict
 from kvmesh.transport.errors import ProtocolError
 from kvmesh.transport.limits import MIB, PEERS_MAX
 
 SERF_STATE_BYTES_MAX: Final = 1 * MIB
-"""The state of the application in one push/pull, ours or a Serf agent's: some 20,000 heads."""
+"""The limit on the application state in one push/pull, kvmesh's or Serf's: about 20,000 journal digests."""
 SERF_NAMES_MAX: Final = PEERS_MAX
-"""Names whose last intent, to join or to leave, is remembered. Beyond it the oldest goes: it would be told on once more
-if it came again."""
+"""For how many nodes the last intent is remembered. An evicted intent is rebroadcast if it arrives again."""
 LAMPORT_TIME_MAX: Final = 1 << 62
-"""A logical time beyond it is no time but an attempt to make the clocks of all overflow."""
+"""A larger Lamport time is rejected as an attempt to overflow every member's clock."""
 
 
 LEAVE: Final = 0
 JOIN: Final = 1
 PUSH_PULL: Final = 2
 TYPES_MAX: Final = 9
-"""The last of Serf's message types; the first byte of a user message of ours is larger."""
-_OWN_FIELD: Final = "Kvmesh"
+"""Serf's highest message type. kvmesh's user messages begin with a larger byte."""
+_KVMESH_FIELD: Final = "Kvmesh"
 _INTENT_BYTES_MAX: Final = NAME_BYTES_MAX + 128
 
 
 class SerfMessage(NamedTuple):
-    """A user message to gossip. A later one about the same node replaces it."""
+    """A user message to broadcast. A later one about the same node replaces it."""
 
     node: str
     payload: bytes
 
 
 class Intent(NamedTuple):
-    """A node's, to join or to leave."""
+    """Serf's announcement that a node joins or leaves."""
 
     kind: int
     """`LEAVE` or `JOIN`."""
@@ -60,60 +60,64 @@ class Intent(NamedTuple):
 
 
 class State(NamedTuple):
-    """What is used of a push/pull's application state."""
+    """The fields of Serf's push/pull state that kvmesh uses."""
 
     lamport: int
     left: tuple[str, ...]
-    """Members that the sender holds for left."""
+    """The members that have left, according to the sender."""
     own: bytes
-    """What one of our nodes put in; empty from a Serf agent."""
+    """kvmesh's extra field; empty if the sender is a Serf agent."""
 
 
 class SerfIntents:
-    """This process's clock, and the newest intent of each node."""
+    """This process's Lamport clock, and the time of each node's newest intent."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._lamport = 1
-        """The logical time of what is said next."""
-        self._newest: dict[str, int] = {}
-        """By node, the latest heard last."""
+        """The Lamport time of this node's next intent."""
+        self._newest: BoundedDict[str, int] = BoundedDict(SERF_NAMES_MAX)
+        """The Lamport time of the newest intent, by node name."""
         self._leaving = False
 
     def join(self) -> SerfMessage:
-        """To be gossiped once this process has joined: an older leave of its name no longer counts."""
-        return self._say(JOIN)
+        """Create a join intent to broadcast after joining. It supersedes older leave intents for this name."""
+        return self._new_intent(JOIN)
 
     def leave(self) -> SerfMessage:
-        """To be told, to Serf agents above all, before memberlist's message that this node is dead."""
+        """Create a leave intent, which must reach Serf agents before memberlist's dead message."""
         self._leaving = True
-        return self._say(LEAVE)
+        return self._new_intent(LEAVE)
 
     def state(self, own: bytes) -> bytes:
-        """The application's state of a push/pull, with `own` in it."""
+        """Encode the application state for a push/pull, with `own` in kvmesh's field."""
         return encode_state(self._lamport, own)
 
     def merge(self, data: bytes) -> tuple[bytes, list[SerfMessage]]:
-        """Take the state of a peer: what it holds of ours, and what is to be gossiped. Raises `ProtocolError`."""
+        """Merge a peer's state. Returns kvmesh's field, and the intents to broadcast. Raises `ProtocolError`."""
         state = decode_state(data)
         if state.lamport:
-            self._witness(state.lamport - 1)  # it has said nothing yet at this time
-        refuted = self._name in state.left and not self._leaving
-        return state.own, [self.join()] if refuted else []
+            self._witness(state.lamport - 1)  # the peer has not used this time yet
+
+        if self._name in state.left and not self._leaving:
+            return state.own, [self.join()]
+        return state.own, []
 
     def on_message(self, payload: bytes) -> list[SerfMessage]:
-        """Take a user message whose first byte is one of Serf's: what is to be gossiped. Raises `ProtocolError`."""
+        """Handle a user message of one of Serf's types. Returns the intents to broadcast. Raises `ProtocolError`."""
         intent = decode_intent(payload)
         if intent is None:
             return []
+
         self._witness(intent.lamport)
         if not self._remember(intent):
             return []
+
         if intent.node == self._name and intent.kind == LEAVE and not self._leaving:
             return [self.join()]
         return [SerfMessage(intent.node, payload)]
 
-    def _say(self, kind: int) -> SerfMessage:
+    def _new_intent(self, kind: int) -> SerfMessage:
         intent = Intent(kind, self._lamport, self._name)
         self._remember(intent)
         self._witness(intent.lamport)
@@ -123,13 +127,10 @@ class SerfIntents:
         self._lamport = min(max(self._lamport, lamport + 1), LAMPORT_TIME_MAX)
 
     def _remember(self, intent: Intent) -> bool:
-        """Whether it is newer than what was heard of that node."""
+        """Store the intent's time if it is the node's newest, and return whether it is."""
         if intent.lamport <= self._newest.get(intent.node, 0):
             return False
-        self._newest.pop(intent.node, None)
-        if len(self._newest) >= SERF_NAMES_MAX:
-            del self._newest[next(iter(self._newest))]
-        self._newest[intent.node] = intent.lamport
+        self._newest.put(intent.node, intent.lamport)
         return True
 
 
@@ -139,7 +140,7 @@ def is_serf(payload: bytes) -> bool:
 
 
 def encode_intent(intent: Intent) -> bytes:
-    """An intent as Serf sends it."""
+    """Encode an intent in Serf's format."""
     fields: dict[str, Any] = {"LTime": intent.lamport, "Node": intent.node}
     if intent.kind == LEAVE:
         fields["Prune"] = False
@@ -147,20 +148,21 @@ def encode_intent(intent: Intent) -> bytes:
 
 
 def decode_intent(payload: bytes) -> Intent | None:
-    """The intent in a message of Serf; None for its other types. Raises `ProtocolError` for one that is malformed."""
+    """Decode an intent; None for Serf's other message types. Raises `ProtocolError` if it is malformed."""
     if not payload or payload[0] not in (LEAVE, JOIN):
         return None
     if len(payload) > _INTENT_BYTES_MAX:
-        raise ProtocolError(f"an intent of {len(payload)} bytes: the limit is {_INTENT_BYTES_MAX}")
+        raise ProtocolError(f"a Serf intent of {len(payload)} bytes: the limit is {_INTENT_BYTES_MAX}")
+
     fields = _unpack(payload[1:])
-    node = _text(fields.get(b"Node"))
+    node = _node_name(fields.get(b"Node"))
     if not node:
-        raise ProtocolError("an intent names no node")
+        raise ProtocolError("a Serf intent has no node name")
     return Intent(payload[0], _lamport(fields), node)
 
 
 def encode_state(lamport: int, own: bytes) -> bytes:
-    """Serf's push/pull message, without members and events, and with `own` as a field that Serf passes over."""
+    """Encode Serf's push/pull message without members or events, with `own` in a field that Serf ignores."""
     fields = {
         "LTime": lamport,
         "StatusLTimes": {},
@@ -168,26 +170,28 @@ def encode_state(lamport: int, own: bytes) -> bytes:
         "EventLTime": 0,
         "Events": [],
         "QueryLTime": 0,
-        _OWN_FIELD: own,
+        _KVMESH_FIELD: own,
     }
     return bytes([PUSH_PULL]) + pack(fields)
 
 
 def decode_state(data: bytes) -> State:
-    """What is used of a peer's state; nothing from one that has none. Raises `ProtocolError` when it cannot be read."""
+    """Decode a peer's application state, which may be empty. Raises `ProtocolError` if it is malformed."""
     if not data:
         return State(0, (), b"")
     if len(data) > SERF_STATE_BYTES_MAX:
-        raise ProtocolError(f"a state of {len(data)} bytes: the limit is {SERF_STATE_BYTES_MAX}")
+        raise ProtocolError(f"a push/pull state of {len(data)} bytes: the limit is {SERF_STATE_BYTES_MAX}")
     if data[0] != PUSH_PULL:
-        raise ProtocolError(f"a state of type {data[0]} is not Serf's: another application's gossip")
+        raise ProtocolError(f"push/pull state of type {data[0]} is not Serf's: the peer runs another application")
+
     fields = _unpack(data[1:])
-    own = fields.get(_OWN_FIELD.encode(), b"")
+    own = fields.get(_KVMESH_FIELD.encode(), b"")
     if not isinstance(own, bytes):
         raise ProtocolError("the kvmesh part of a Serf state is not bytes")
+
     left = fields.get(b"LeftMembers")
     names = left if isinstance(left, list) else []
-    return State(_lamport(fields), tuple(filter(None, map(_text, names))), own)
+    return State(_lamport(fields), tuple(filter(None, map(_node_name, names))), own)
 
 
 def _lamport(fields: dict[Any, Any]) -> int:
@@ -197,8 +201,8 @@ def _lamport(fields: dict[Any, Any]) -> int:
     return lamport
 
 
-def _text(value: object) -> str:
-    """A node's name; empty when it is none."""
+def _node_name(value: object) -> str:
+    """Decode a node name; empty if the value is not a valid name."""
     if not isinstance(value, bytes) or len(value) > NAME_BYTES_MAX:
         return ""
     try:
@@ -210,7 +214,12 @@ def _text(value: object) -> str:
 def _unpack(data: bytes) -> dict[Any, Any]:
     try:
         fields = msgpack.unpackb(data, raw=True, strict_map_key=True)
-    except (ValueError, TypeError, OverflowError, RecursionError) as error:  # its errors have no common root
+    except (
+        ValueError,
+        TypeError,
+        OverflowError,
+        RecursionError,
+    ) as error:  # msgpack's errors have no common base class
         raise ProtocolError(f"malformed Serf message: {error}") from None
     if not isinstance(fields, dict):
         raise ProtocolError("a Serf message is not a map")

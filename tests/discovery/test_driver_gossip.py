@@ -28,14 +28,14 @@ def _short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchanging, "JOIN_RETRY_S", 0.02)
     monkeypatch.setattr(exchanging, "JOIN_RETRY_S_MAX", 0.04)
     monkeypatch.setattr(gossip_module, "HEAD_INTERVAL_S", 0.02)
-    monkeypatch.setattr(exchanging, "REMEMBER_S", 0.01)
+    monkeypatch.setattr(exchanging, "SAVE_INTERVAL_S", 0.01)
 
 
 both = pytest.mark.parametrize("kind", ["memory", "sockets"])
 
 
 @both
-def test_nodes_find_each_other_and_follow_each_other(kind: str) -> None:
+def test_nodes_discover_each_other_and_follow_journals(kind: str) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         a.admit(1)
@@ -99,7 +99,7 @@ def test_killed_node_fails_and_rejoins_after_restart(kind: str) -> None:
 
 
 @pytest.mark.parametrize("epoch", [1001, 9000])  # in the same second, and thus with the same incarnation; or later
-def test_a_restart_that_nobody_noticed_drops_the_old_entries_at_once(epoch: int) -> None:
+def test_undetected_restart_drops_old_index_entries_at_once(epoch: int) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         b = await here.start("b", a)
@@ -140,7 +140,7 @@ def test_failed_join_is_logged_each_round_until_seed_is_up(
     play(scene)
 
 
-def test_a_node_that_crashed_finds_the_others_by_the_members_of_its_last_run(tmp_path: Path) -> None:
+def test_crashed_node_rejoins_through_saved_members(tmp_path: Path) -> None:
     async def scene(here: World) -> None:
         path = tmp_path / "b.members"
         a = await here.start("a")
@@ -195,7 +195,7 @@ def test_gossip_keys_are_rotated_on_all_nodes(kind: str, tmp_path: Path) -> None
 
 
 @both
-def test_a_wrong_key_is_refused_counted_and_said(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_wrong_cluster_key_is_refused_counted_and_logged(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     async def scene(here: World) -> None:
         a = await here.start("a", keyring=Keyring([generate_key()]))
         b = await here.start("b", a, keyring=Keyring([generate_key()]))
@@ -212,7 +212,7 @@ def test_a_wrong_key_is_refused_counted_and_said(kind: str, caplog: pytest.LogCa
     assert any("is not encrypted, but this node has a cluster key" in message for message in said)
 
 
-def test_a_process_that_was_stopped_for_a_while_holds_nobody_for_dead() -> None:
+def test_paused_process_marks_no_peer_dead() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a", profile=FAST)
         b, c = await here.start("b", a, profile=FAST), await here.start("c", a, profile=FAST)
@@ -274,7 +274,7 @@ def test_two_processes_with_one_name_are_reported_with_both_addresses(caplog: py
     assert all("10.0.0.2:7951" in message and "10.0.0.3:7951" in message for message in said)
 
 
-def test_gossip_goes_on_when_packets_get_lost() -> None:
+def test_gossip_tolerates_packet_loss() -> None:
     async def scene(here: World) -> None:
         assert here.lan is not None
         a = await here.start("a")

@@ -91,7 +91,7 @@ class Watch:
             self._expect(timers <= TIMERS_PER_NODE_MAX * nodes, f"{process.name} has {timers} timers")
             self._expect(swim.rumours <= RUMOURS_MAX, f"{process.name} has {swim.rumours} rumours")
             self._expect(len(swim._prober._relays) <= nodes, f"{process.name} has {len(swim._prober._relays)} relays")
-            self._expect(len(swim._push_pull._under_way) <= 4, f"{process.name} has exchanges without an end")
+            self._expect(len(swim._push_pull._pending) <= 4, f"{process.name} has exchanges without an end")
 
     def _say(self, problem: str) -> None:
         self._expect(False, f"{problem} (at {self._clockwork.now:.3f})")

@@ -1,11 +1,15 @@
 """Sends and receives gossip over UDP and TCP.
 
-Both have one port number. It runs on asyncio, performs the actions of `swim.events`, reports its events, and takes no
-decision of the protocol.
+Both use the same port number. This package runs on asyncio, performs the actions in `swim.events` and reports the
+events. It makes no protocol decisions.
 
-    network    `GossipNetwork`: actions in, events out; packets, names, and the file of the last known members
-    streams    what is said over a stream, and the bounds on all of them
-    sockets    what moves bytes over UDP and TCP, and knows nothing of messages; `opening` binds them
+    network       `GossipNetwork`: actions in, events out; packets, DNS lookups, saving the member list
+    streams       requests and responses over TCP, and their limits
+    sockets       moves bytes over UDP and TCP, without knowing any message
+    opening       binds the sockets
+    addresses     parses and converts addresses
+    counters      counts traffic, and logs errors
+    members_file  the file of last known members
 """
 
 from kvmesh.discovery.gossip.network.counters import NetworkCounters

@@ -9,9 +9,9 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvmesh.discovery.events import NEVER
 from kvmesh.discovery.gossip.wire.errors import Cause, WireError
 from kvmesh.discovery.limits import WIRE_WARNING_INTERVAL_S
+from kvmesh.transport.throttle import Throttle
 
 _log = logging.getLogger("kvmesh.discovery")
 ADVICE: Final = {
@@ -20,71 +20,72 @@ ADVICE: Final = {
     Cause.ENCRYPTED: "is encrypted, but this node has no cluster key: check --key-file",
     Cause.WRONG_LABEL: "is from a cluster with a different --label",
 }
-"""For the causes that mean another cluster's settings."""
+"""Log messages for the causes that indicate a different cluster key or label."""
 _BUFFER_FULL: Final = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS, errno.ENOMEM})
 _NO_ROUTE: Final = frozenset({errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL})
 
 
 @dataclass(slots=True)
 class NetworkCounters:
-    """Since the start."""
+    """Network counters since startup."""
 
     packets_sent: int = 0
     packet_bytes_sent: int = 0
     packets_received: int = 0
     packet_bytes_received: int = 0
     send_buffer_full: int = 0
-    """Packets that the kernel had no room for."""
+    """Packets dropped because the kernel's buffer was full."""
     unreachable: int = 0
-    """Packets to where no network leads."""
+    """Packets without a route to their destination."""
     refused_by_host: int = 0
-    """Packets to a port where nothing listens, as far as the host said so."""
+    """Packets sent to a closed port, if the host reported it."""
     send_errors: int = 0
-    """Packets that could not be sent for any other reason: they are too long, or their address is none."""
+    """Packets that could not be sent for another reason, such as their size or an invalid address."""
     receive_errors: int = 0
-    """Times that a packet or a stream could not be received."""
+    """Errors while receiving a packet or accepting a stream."""
     streams_opened: int = 0
     streams_failed: int = 0
-    """Streams of ours without a usable answer."""
+    """Outgoing streams without a usable response."""
     streams_served: int = 0
     streams_refused: int = 0
-    """Streams of peers beyond the bounds on their number, or on the bytes that all of them hold."""
+    """Incoming streams over the limit on connections or on buffered bytes."""
     streams_unread: int = 0
-    """Streams of peers that ended, or took too long, before their message was whole or our answer was taken."""
+    """Incoming streams that closed or timed out before the request was complete or the response was sent."""
     stream_bytes_sent: int = 0
     stream_bytes_received: int = 0
     unexpected_errors: int = 0
-    """Exceptions that are none of the documented ones."""
+    """Internal errors: exceptions of an undocumented type."""
     file_errors: int = 0
-    """Times that the members could not be kept for the next start."""
+    """Failures to save the members file."""
     refused: dict[str, int] = field(default_factory=dict)
-    """Packets and streams that could not be read, by cause (`kvmesh.discovery.gossip.wire.errors`)."""
+    """Packets and streams that could not be decoded, by cause (`kvmesh.discovery.gossip.wire.errors`)."""
     left_out: dict[str, int] = field(default_factory=dict)
-    """Messages and nodes that were left out of packets and streams whose rest was read, by cause."""
+    """Invalid messages and nodes that were skipped in otherwise valid packets and streams, by cause."""
 
 
 class FaultLog:
-    """Counts, and says what an operator must know: each cause at most once in a while, each kind of unexpected error
-    once."""
+    """Counts network errors and logs those that an operator must know of.
+
+    Warnings are throttled per cause, and each kind of internal error is logged once.
+    """
 
     def __init__(self) -> None:
         self.counters = NetworkCounters()
         self.refusals: Counter[Cause] = Counter()
-        self._warned_at: dict[Cause, float] = {}
+        self._throttle = Throttle(WIRE_WARNING_INTERVAL_S)
         self._unexpected: set[tuple[str, type[Exception]]] = set()
 
     def refuse(self, error: WireError, what: str) -> None:
-        """`what` could not be read."""
+        """Record that a packet or stream, described by `what`, could not be decoded."""
         self.refusals[error.cause] += 1
-        advice, now = ADVICE.get(error.cause), time.monotonic()
+        advice = ADVICE.get(error.cause)
         if advice is None:
             _log.debug("%s was dropped: %s", what, error)
-        elif now - self._warned_at.get(error.cause, -NEVER) >= WIRE_WARNING_INTERVAL_S:
-            self._warned_at[error.cause] = now
+        elif self._throttle.is_due(error.cause, time.monotonic()):
             _log.warning("%s %s (%d so far)", what, advice, self.refusals[error.cause])
 
     def not_sent(self, error: OSError) -> None:
-        """A packet could not be sent."""
+        """Record that a packet could not be sent."""
         if error.errno in _BUFFER_FULL:
             self.counters.send_buffer_full += 1
         elif error.errno in _NO_ROUTE:
@@ -95,7 +96,7 @@ class FaultLog:
             self.counters.send_errors += 1
 
     def not_received(self, error: OSError) -> None:
-        """A packet or a stream could not be received; or the host says so late what became of a packet of ours."""
+        """Record a receive error, which may be the kernel's delayed report about a packet that this node sent."""
         if error.errno == errno.ECONNREFUSED:
             self.counters.refused_by_host += 1
         elif error.errno in _NO_ROUTE:
@@ -105,7 +106,7 @@ class FaultLog:
             _log.debug("receiving failed: %r", error)
 
     def unexpected(self, error: Exception, what: str) -> None:
-        """An error that nobody foresaw: whatever a peer provokes, the node lives on."""
+        """Record an internal error. The node continues, so that no input from a peer can stop it."""
         self.counters.unexpected_errors += 1
         if (what, type(error)) not in self._unexpected:
             self._unexpected.add((what, type(error)))

@@ -1,12 +1,12 @@
-"""The file of the last known members: where they are reached, for a node that starts again after a crash.
+"""The members file: the addresses of the last known members, for rejoining after a crash.
 
-A line each, ``HOST:PORT``, and comments. A comment ``# name NAME`` names the node in the next line. The file is
-replaced as a whole, and only its owner can read it. What cannot be read in it is passed over: at worst the node has
-only its seeds. A symlink, a file of another user, or anything else that is no plain file, is not read, and not written
-through.
+Each line is ``HOST:PORT`` or a comment. The comment ``# name NAME`` names the node on the next line. The file is
+replaced atomically, and only its owner can read it. Invalid lines are skipped: at worst the node has only its seeds. A
+symlink, another user's file, or anything but a regular file is neither read nor written through.
 
-A node that leaves on purpose renames the file after its seeds. So it finds these members again if it restarts with the
-same ``--join``, even if no seed answers. With other seeds, or none, it must not join the old mesh by itself.
+On a graceful leave, the node appends a hash of its seeds to the file's name. So it finds these members again if it
+restarts with the same ``--join``, even if no seed responds. With other seeds, or none, it must not rejoin the old
+cluster.
 """
 
 from __future__ import annotations
@@ -28,61 +28,69 @@ from kvmesh.discovery.gossip.wire.messages import Endpoint, format_endpoint
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX
 from kvmesh.transport.limits import KIB
 
-_NAME: Final = "# name "
+_NAME_PREFIX: Final = "# name "
 MEMBERS_FILE_BYTES_MAX: Final = 64 * KIB
 
 
 def read_members_file(path: Path) -> list[Endpoint]:
-    """The members in the file, each once; none when there is no file, or nothing of use in it."""
+    """The distinct members in the file; empty if the file is missing or unusable."""
     try:
-        # Not blocking: a pipe in the file's place would hold up the start of the node for ever.
+        # Non-blocking, because a FIFO at this path would hang the node's startup forever.
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            found = os.fstat(descriptor)
-            is_ours = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid()
+            status = os.fstat(descriptor)
+            is_ours = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
             text = os.read(descriptor, MEMBERS_FILE_BYTES_MAX).decode(errors="replace") if is_ours else ""
         finally:
             os.close(descriptor)
     except OSError:
         return []
+
     members: dict[Endpoint, None] = {}
-    for before, line in itertools.pairwise(["", *text.splitlines()]):
-        if (endpoint := _endpoint(line)) is not None:
-            name = unquote(before.removeprefix(_NAME).strip()) if before.startswith(_NAME) else ""
-            members[NamedEndpoint.of(endpoint, name) if name else endpoint] = None
+    for previous_line, line in itertools.pairwise(["", *text.splitlines()]):
+        endpoint = _parse_line(line)
+        if endpoint is None:
+            continue
+
+        if previous_line.startswith(_NAME_PREFIX):
+            name = unquote(previous_line.removeprefix(_NAME_PREFIX).strip())
+            if name:
+                endpoint = NamedEndpoint.of(endpoint, name)
+        members[endpoint] = None
     return list(members)[:MEMBERS_REMEMBERED_MAX]
 
 
 def write_members_file(path: Path, members: Sequence[Endpoint]) -> None:
-    """Replace the file. Its folder is made when it is missing, for the owner alone. Raises `OSError`."""
+    """Replace the file, and create its directory with mode 0700 if it is missing. Raises `OSError`."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     text = "# Where this kvmesh node last saw others. It joins them again after a crash.\n"
     for member in members[:MEMBERS_REMEMBERED_MAX]:
-        text += f"{_NAME}{quote(member.name)}\n" if isinstance(member, NamedEndpoint) else ""
+        if isinstance(member, NamedEndpoint):
+            text += f"{_NAME_PREFIX}{quote(member.name)}\n"
         text += f"{format_endpoint(member)}\n"
     replace_private(path, text.encode())
 
 
 def retire_members_file(path: Path, seeds: Sequence[str]) -> None:
-    """The node leaves: keep the members only for a start with these seeds."""
+    """On a graceful leave, keep the file only for a restart with the same seeds."""
     with contextlib.suppress(OSError):
         if seeds:
-            path.replace(_retired(path, seeds))
+            path.replace(_retired_path(path, seeds))
         else:
             path.unlink()
 
 
 def known_members(path: Path, seeds: Sequence[str]) -> list[Endpoint]:
-    """The members of the last run: after a crash, or after a leave with the same seeds."""
-    return read_members_file(path) or read_members_file(_retired(path, seeds))
+    """The members of the last run, if it crashed, or left and had the same seeds."""
+    return read_members_file(path) or read_members_file(_retired_path(path, seeds))
 
 
-def _retired(path: Path, seeds: Sequence[str]) -> Path:
+def _retired_path(path: Path, seeds: Sequence[str]) -> Path:
     digest = hashlib.blake2b(" ".join(sorted(seeds)).encode(errors="replace"), digest_size=4).hexdigest()
     return path.with_name(f"{path.name}-{digest}")
 
 
-def _endpoint(line: str) -> Endpoint | None:
+def _parse_line(line: str) -> Endpoint | None:
     try:
         return parse_endpoint(line.strip())
     except ValueError:

@@ -1,8 +1,8 @@
-"""`GossipNetwork`: performs the actions of `swim.events` over a carrier, and reports its events.
+"""`GossipNetwork`: performs the actions in `swim.events` on a `SocketCarrier`, and reports the events.
 
-Packets are sealed and opened here, streams in `streams`; the name service is asked through the carrier; the last known
-members are kept in a file, written in a thread. Nothing that a peer sends, and no error of the protocol above, ends
-the receiving: it is counted. Runs on the loop of `start`.
+Packets are encoded and decoded here, and streams in `streams`. DNS lookups go through the carrier. The members file is
+written in a thread. Invalid input and errors in the protocol are counted, and never stop the receiving. Runs on the
+event loop that calls `start`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from kvmesh.discovery.gossip.wire.stream_codec import StreamCodec
 from kvmesh.transport.tasks import spawn
 
 SEED_ADDRESSES_MAX: Final = 1024
-"""Addresses of one seed that are looked at."""
+"""The most addresses that are used from one seed's lookup."""
 RESOLVE_TIMEOUT_S: Final = 5.0
 
 
@@ -49,7 +49,7 @@ _log = logging.getLogger("kvmesh.discovery")
 
 
 class GossipNetwork:
-    """See above. Made by `open_network`."""
+    """The network layer of one gossip node. Create it with `open_network`."""
 
     def __init__(
         self,
@@ -62,14 +62,14 @@ class GossipNetwork:
         members_file: Path | None = None,
     ) -> None:
         self.endpoint = endpoint
-        """What others are told."""
+        """The advertised address."""
         self.packet_overhead_bytes = overhead_bytes(keyring is not None, label)
-        """What sealing costs of a packet, at most."""
+        """The most bytes that CRC, encryption and label add to a packet."""
         self._carrier = carrier
         self._faults = FaultLog()
         self._packet_codec = PacketCodec(keyring, label)
         self._stream_codec = StreamCodec(keyring, label)
-        self._streams = Streams(carrier.connect, self._stream_codec, self._faults, name, self._tell)
+        self._streams = Streams(carrier.connect, self._stream_codec, self._faults, name, self._emit)
         self._on_event: Callable[[GossipEvent], None] | None = None
         self._closed = False
         self._resolving: set[asyncio.Task[None]] = set()
@@ -80,17 +80,18 @@ class GossipNetwork:
 
     @property
     def address(self) -> str:
-        """``HOST:PORT`` that others are told, an IPv6 address in brackets."""
+        """The advertised address as ``HOST:PORT``, with an IPv6 address in brackets."""
         return format_endpoint(self.endpoint)
 
     @property
     def reached_at(self) -> str | None:
-        """The address of this host by which a member on another host came first; None: none has come."""
-        return None if (ip := self._streams.reached_at) is None else str(ip_address(ip))
+        """The local IP address at which a member on another host first connected; None until one has."""
+        ip = self._streams.reached_at
+        return None if ip is None else str(ip_address(ip))
 
     @property
     def counters(self) -> NetworkCounters:
-        """Since the start. A copy."""
+        """A copy of the counters since startup."""
         left_out = self._packet_codec.left_out + self._stream_codec.left_out
         return replace(
             self._faults.counters,
@@ -99,7 +100,7 @@ class GossipNetwork:
         )
 
     def start(self, on_event: Callable[[GossipEvent], None]) -> None:
-        """Receive, and report to `on_event`, from now on."""
+        """Start receiving, and report events to `on_event`."""
         assert self._on_event is None
         assert not self._closed
         self._on_event = on_event
@@ -119,27 +120,29 @@ class GossipNetwork:
             case ResolveSeed(seed):
                 spawn(self._resolve(seed), self._resolving)
             case SaveMembers():
-                self._remember(action)
+                self._save_members(action)
             case _:
                 raise AssertionError(f"unhandled action {action}")
 
     async def close(self) -> None:
-        """Stop, and end all streams. A second call does nothing."""
-        self._closed, self._on_event = True, None
+        """Stop receiving, and close all streams. Idempotent."""
+        self._closed = True
+        self._on_event = None
         self._carrier.close()
+
         for task in self._resolving:
             task.cancel()
         await self._streams.close()
         await asyncio.gather(*self._resolving, return_exceptions=True)
-        await self._written()
+        await self._wait_for_write()
 
-    def _tell(self, event: GossipEvent) -> bool:
-        """Report it. False when nobody takes it: the network is closed, or the protocol failed over it."""
+    def _emit(self, event: GossipEvent) -> bool:
+        """Report an event to the protocol. Returns False if the network is closed or the handler raised."""
         if self._on_event is None:
             return False
         try:
             self._on_event(event)
-        except Exception as error:  # noqa: BLE001 - a reader that ends would make this node deaf
+        except Exception as error:  # noqa: BLE001 - the node must keep receiving
             self._faults.unexpected(error, f"the gossip protocol at {type(event).__name__}")
             return False
         return True
@@ -147,13 +150,13 @@ class GossipNetwork:
     # --- packets --------------------------------------------------------------------------------------------------
 
     def _send(self, packet: SendPacket) -> None:
-        """One packet, if it can be sent. If not, it looks to the protocol like one that got lost."""
+        """Send one packet. To the protocol, a failure looks like packet loss."""
         try:
             data = self._packet_codec.seal(packet.messages, crc=packet.crc)
             self._carrier.send(packet.target, data)
         except OSError as error:
             self._faults.not_sent(error)
-        except Exception as error:  # noqa: BLE001 - the other actions of the same event are still to be performed
+        except Exception as error:  # noqa: BLE001 - the event's remaining actions must still be performed
             self._faults.unexpected(error, "sending a packet")
         else:
             self._faults.counters.packets_sent += 1
@@ -162,27 +165,30 @@ class GossipNetwork:
     def _on_packet(self, data: bytes, source: Endpoint) -> None:
         self._faults.counters.packets_received += 1
         self._faults.counters.packet_bytes_received += len(data)
+
         try:
             messages = tuple(self._packet_codec.open(data))
         except WireError as error:
             self._faults.refuse(error, f"a packet from {printable_endpoint(source)}")
-        except Exception as error:  # noqa: BLE001 - as in `_tell`
+        except Exception as error:  # noqa: BLE001 - the node must keep receiving
             self._faults.unexpected(error, "decoding a packet")
         else:
-            self._tell(PacketReceived(source, messages))
+            self._emit(PacketReceived(source, messages))
 
-    # --- names ----------------------------------------------------------------------------------------------------
+    # --- DNS ---------------------------------------------------------------------------------------------------------
 
     async def _resolve(self, seed: str) -> None:
-        """All addresses of a name: behind one there may be many nodes, and some of them may be gone."""
-        found: tuple[Endpoint, ...] = ()
+        """Look up all addresses of a seed: one name may stand for many nodes, some of which are gone."""
+        addresses: tuple[Endpoint, ...] = ()
         error = ""
         host, _, port = seed.rpartition(":")
+
         try:
             async with asyncio.timeout(RESOLVE_TIMEOUT_S):
                 endpoints = await self._carrier.look_up(host.removeprefix("[").removesuffix("]"), parse_port(port))
-            found = tuple(dict.fromkeys(endpoints))[:SEED_ADDRESSES_MAX]
-            error = "" if found else "it has no address that this node's --bind can reach"
+            addresses = tuple(dict.fromkeys(endpoints))[:SEED_ADDRESSES_MAX]
+            if not addresses:
+                error = "it has no address that this node's --bind can reach"
         except TimeoutError:
             error = f"the DNS lookup timed out after {RESOLVE_TIMEOUT_S:g} s"
         except OSError as failure:
@@ -192,19 +198,21 @@ class GossipNetwork:
         except Exception as failure:  # noqa: BLE001 - every lookup ends in an event
             self._faults.unexpected(failure, "a DNS lookup")
             error = "internal error"
-        self._tell(SeedResolved(seed, found, error))
+
+        self._emit(SeedResolved(seed, addresses, error))
 
     # --- the last known members -----------------------------------------------------------------------------------
 
-    def _remember(self, members: SaveMembers) -> None:
+    def _save_members(self, members: SaveMembers) -> None:
         if self._members_file is not None:
             self._to_write = members
             if self._writing is None:
                 self._writing = asyncio.get_running_loop().create_task(self._write(self._members_file))
 
     async def _write(self, path: Path) -> None:
-        """Write until what was written is the newest."""
-        while (members := self._to_write) is not None:
+        """Write the members file until no newer member list is waiting."""
+        while self._to_write is not None:
+            members = self._to_write
             self._to_write = None
             try:
                 await asyncio.to_thread(write_members_file, path, members.endpoints)
@@ -213,20 +221,23 @@ class GossipNetwork:
                 if not self._file_failed:
                     _log.warning("cannot save the known peers to %s: %s; check --state-dir", path, error)
                 self._file_failed = True
-            except Exception as error:  # noqa: BLE001 - the next change is written all the same
+            except Exception as error:  # noqa: BLE001 - later changes must still be saved
                 self._faults.unexpected(error, "saving the known peers")
             else:
                 self._file_failed = False
         self._writing = None
 
-    async def _written(self) -> None:
-        """What is being written is written; no task is left behind."""
+    async def _wait_for_write(self) -> None:
+        """Wait for a write in progress, so that no task is left behind."""
         if self._writing is not None:
             await self._writing
 
     async def forget_members(self, seeds: Sequence[str] = ()) -> None:
-        """This node leaves on purpose: it comes back only with the same `seeds`. Nothing is remembered from now on."""
-        path, self._members_file, self._to_write = self._members_file, None, None
-        await self._written()
+        """On a graceful leave, stop saving members, and keep the file only for a restart with the same `seeds`."""
+        path = self._members_file
+        self._members_file = None
+        self._to_write = None
+
+        await self._wait_for_write()
         if path is not None:
             retire_members_file(path, seeds)

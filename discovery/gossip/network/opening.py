@@ -1,4 +1,4 @@
-"""Opens the network of gossip at a port: the same one for UDP and TCP, and the address that others are told."""
+"""Binds gossip's UDP and TCP sockets to one port, and determines the advertised address."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvmesh.discovery.limits import STREAM_BACKLOG
 from kvmesh.transport.errors import SettingsError
 
 PORT_TRIES_MAX: Final = 16
-"""Attempts to find a port that is free for UDP and TCP alike."""
+"""Attempts to find a port that is free for both UDP and TCP."""
 
 
 async def open_network(
@@ -31,9 +31,11 @@ async def open_network(
     label: str = "",
     members_file: Path | None = None,
 ) -> GossipNetwork:
-    """A network for the node `name` that listens at (`host`, `port`), UDP and TCP; port 0 takes any that is free for
-    both. An IPv6 wildcard takes IPv4 as well. `advertise` is ``IP`` or ``IP:PORT`` (``[IPv6]:PORT``) that others are
-    told instead. Raises `SettingsError`, naming the flag."""
+    """Open the network of the node `name`, listening at (`host`, `port`) on UDP and TCP.
+
+    Port 0 picks one that is free for both. The IPv6 wildcard also accepts IPv4. `advertise` overrides the address that
+    peers are given: ``IP``, ``IP:PORT`` or ``[IPv6]:PORT``. Raises a `SettingsError` that names the flag at fault.
+    """
     udp, tcp = _bind(host, port)
     try:
         endpoint = _advertised(advertise, endpoint_of(udp.getsockname()))
@@ -52,7 +54,9 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM, flags=socket.AI_PASSIVE)[0]
     except (OSError, UnicodeError) as error:
         raise SettingsError(f"--bind {host}: {getattr(error, 'strerror', None) or error}") from None
-    for tries_left in reversed(range(PORT_TRIES_MAX if port == 0 else 1)):
+
+    tries = PORT_TRIES_MAX if port == 0 else 1
+    for tries_left in reversed(range(tries)):
         with contextlib.ExitStack() as stack:
             try:
                 udp = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
@@ -60,21 +64,22 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
                 if family is socket.AF_INET6:
                     udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
                     tcp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-                # For a restart at the same port, while streams of the last run linger. Two that listen still collide.
+                # Allows a restart on this port while old connections linger. Two listeners still conflict.
                 tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 udp.bind(address)
                 tcp.bind(udp.getsockname())
                 tcp.listen(STREAM_BACKLOG)
             except OSError as error:
                 if error.errno == errno.EADDRINUSE and tries_left:
-                    continue  # free for UDP, but not for TCP: another one
-                raise SettingsError(_cannot_bind(host, port, error)) from None
+                    continue  # free for UDP but not for TCP: try another port
+                raise SettingsError(_bind_error_message(host, port, error)) from None
+
             stack.pop_all()
             return udp, tcp
     raise AssertionError("the last try returns or raises")
 
 
-def _cannot_bind(host: str, port: int, error: OSError) -> str:
+def _bind_error_message(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE and port:
         return f"--gossip-port: port {port} on {host} is in use; choose another, or 0 for any free port"
     if error.errno == errno.EADDRINUSE:

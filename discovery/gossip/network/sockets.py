@@ -1,9 +1,9 @@
-"""What moves the bytes of gossip: two non-blocking sockets, UDP and TCP, with readers on the loop. It knows no message,
-no key and no bound but those on its own buffers.
+"""Moves gossip's bytes over two non-blocking sockets, UDP and TCP, with readers on the event loop.
 
-A burst is taken a bounded number at a time, so that timers get their turns. An error of a socket is never more than a
-report: a full buffer, a network that is gone, or the word that nothing listens where an earlier packet went (which the
-kernel gives at the next call, whatever that is). Out of file descriptors, accepting pauses for a while.
+It knows nothing of messages or keys, and limits only its own buffers. Bursts are read in bounded batches, so that
+timers still run. Socket errors are reported and never fatal: a full buffer, an unreachable network, or a closed port at
+the target of an earlier packet, which the kernel reports on whichever call comes next. When file descriptors run out,
+accepting pauses for a while.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from kvmesh.discovery.limits import PACKET_BYTES_MAX, STREAM_BACKLOG
 from kvmesh.transport.limits import ACCEPT_RETRY_S, KIB, MIB
 
 PACKETS_PER_TURN: Final = 64
-"""Packets that are read before timers and streams get their turn."""
+"""How many packets are read before yielding to timers and streams."""
 STREAM_READ_BYTES: Final = 64 * KIB
 RECEIVE_BUFFER_BYTES: Final = 4 * MIB
-"""Asked of the kernel for gossip's packets."""
+"""The UDP receive buffer size requested from the kernel."""
 
 
-_NothingYet = (BlockingIOError, InterruptedError)
+_WOULD_BLOCK = (BlockingIOError, InterruptedError)
 OnPacket = Callable[[bytes, Endpoint], None]
 OnStream = Callable[["StreamConnection", Endpoint], None]
 OnError = Callable[[OSError], None]
 
 
 class SocketCarrier:
-    """Of a UDP socket that is bound and a TCP socket that listens, at the same port. Its errors are `OSError`s."""
+    """Wraps a bound UDP socket and a listening TCP socket on the same port. Its methods raise `OSError`."""
 
     def __init__(self, udp: socket.socket, tcp: socket.socket) -> None:
         self._udp = udp
@@ -48,21 +48,24 @@ class SocketCarrier:
         self._on_stream: OnStream
         self._on_error: OnError
         self._accept_later: asyncio.TimerHandle | None = None
-        self._looking_up: dict[tuple[str, int], asyncio.Future[list[Endpoint]]] = {}
+        self._lookups: dict[tuple[str, int], asyncio.Future[list[Endpoint]]] = {}
         udp.setblocking(False)
         tcp.setblocking(False)
-        # The kernel gives what it may: after a pause of this process the answers of that time wait here.
+        # The kernel may grant less. The buffer holds the acks that arrive while this process is paused.
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
 
     def start(self, on_packet: OnPacket, on_stream: OnStream, on_error: OnError) -> None:
-        """Receive from now on. `on_error` hears what went wrong in receiving; it goes on all the same."""
-        self._on_packet, self._on_stream, self._on_error = on_packet, on_stream, on_error
+        """Start receiving. Receive errors go to `on_error`, and receiving continues."""
+        self._on_packet = on_packet
+        self._on_stream = on_stream
+        self._on_error = on_error
+
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._udp.fileno(), self._receive)
         self._loop.add_reader(self._tcp.fileno(), self._accept)
 
     def close(self) -> None:
-        """Receive nothing more. A second call does nothing. Connections stay: their owners close them."""
+        """Close both sockets. Idempotent. Open connections are closed by their owners."""
         if self._loop is not None:
             self._loop.remove_reader(self._udp.fileno())
             self._loop.remove_reader(self._tcp.fileno())
@@ -75,21 +78,22 @@ class SocketCarrier:
     # --- packets --------------------------------------------------------------------------------------------------
 
     def send(self, target: Endpoint, data: bytes) -> None:
-        """One packet, at once or not at all. Nobody is told whether it arrives."""
+        """Send one packet without blocking. Delivery is not confirmed."""
         self._udp.sendto(data, sockaddr_of(target, is_v6=self._is_v6))
 
     def _receive(self) -> None:
         for _ in range(PACKETS_PER_TURN):
             try:
-                # One byte more than any packet: a longer one shows, instead of being cut off unseen.
+                # Read one byte over the limit, so that an oversized packet is detected instead of silently truncated.
                 data, address = self._udp.recvfrom(PACKET_BYTES_MAX + 1)
-            except _NothingYet:
+            except _WOULD_BLOCK:
                 return
-            except OSError as error:  # maybe of a packet that was sent; there may be others to read
+            except OSError as error:  # may concern a sent packet, so keep reading
                 self._on_error(error)
                 continue
+
             self._on_packet(data, endpoint_of(address))
-            if self._loop is None:  # closed by what came
+            if self._loop is None:  # the handler closed this carrier
                 return
 
     # --- streams --------------------------------------------------------------------------------------------------
@@ -98,28 +102,29 @@ class SocketCarrier:
         for _ in range(STREAM_BACKLOG):
             try:
                 connection, address = self._tcp.accept()
-            except _NothingYet:
+            except _WOULD_BLOCK:
                 return
             except ConnectionAbortedError:
-                continue  # the peer gave up while it waited
-            except OSError as error:  # out of file descriptors, most likely: some come back
+                continue  # the peer gave up while in the backlog
+            except OSError as error:  # most likely out of file descriptors, which is temporary
                 self._on_error(error)
                 self._pause_accepting()
                 return
+
             connection.setblocking(False)
             self._on_stream(StreamConnection(connection), endpoint_of(address))
             if self._loop is None:
                 return
 
     def _pause_accepting(self) -> None:
-        """The socket stays readable, so the loop must not look at it meanwhile."""
+        """Stop polling the listening socket for a while: it stays readable, so the loop would spin."""
         assert self._loop is not None
         self._loop.remove_reader(self._tcp.fileno())
         resume = functools.partial(self._loop.add_reader, self._tcp.fileno(), self._accept)
         self._accept_later = self._loop.call_later(ACCEPT_RETRY_S, resume)
 
     async def connect(self, target: Endpoint) -> StreamConnection:
-        """A stream to `target`."""
+        """Open a TCP connection to `target`."""
         address = sockaddr_of(target, is_v6=self._is_v6)
         connection = socket.socket(self._tcp.family, socket.SOCK_STREAM)
         try:
@@ -127,78 +132,84 @@ class SocketCarrier:
             await asyncio.get_running_loop().sock_connect(connection, address)
         except BaseException as error:
             connection.close()
-            if isinstance(error, OSError) and error.errno:  # asyncio's own words are the address
+            if isinstance(error, OSError) and error.errno:  # asyncio's message gives the address, not the cause
                 raise OSError(error.errno, os.strerror(error.errno)) from None
             raise
         return StreamConnection(connection)
 
-    # --- names ----------------------------------------------------------------------------------------------------
+    # --- DNS ---------------------------------------------------------------------------------------------------------
 
     async def look_up(self, host: str, port: int) -> Sequence[Endpoint]:
-        """Every address of a name that can be reached from here. A name service that does not answer holds up a thread
-        of its own: not the others, and not the end of the process. Of one name there is never more than one."""
+        """Resolve `host` to all of its addresses in the families that these sockets support.
+
+        Each lookup runs in its own daemon thread, so a hanging resolver blocks neither other lookups nor the process's
+        exit. Concurrent lookups of one name share a thread.
+        """
         with contextlib.suppress(ValueError):
             address = ip_address(host)
-            return [endpoint_of((str(address), port))] if address.version == 4 or self._is_v6 else []
-        asked = self._looking_up.get((host, port))
-        if asked is None:
-            asked = self._looking_up[host, port] = self._ask(host, port)
-            asked.add_done_callback(lambda _: self._looking_up.pop((host, port)))
-        await asyncio.wait([asked])  # whoever gives up waiting does not take the answer from others
-        return asked.result()
+            if address.version == 6 and not self._is_v6:
+                return []
+            return [endpoint_of((str(address), port))]
 
-    def _ask(self, host: str, port: int) -> asyncio.Future[list[Endpoint]]:
+        lookup = self._lookups.get((host, port))
+        if lookup is None:
+            lookup = self._lookups[host, port] = self._start_lookup(host, port)
+            lookup.add_done_callback(lambda _: self._lookups.pop((host, port)))
+        await asyncio.wait([lookup])  # cancelling this wait does not cancel the shared lookup
+        return lookup.result()
+
+    def _start_lookup(self, host: str, port: int) -> asyncio.Future[list[Endpoint]]:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[list[Endpoint]] = loop.create_future()
 
-        def tell(found: list[Endpoint] | Exception) -> None:
-            if isinstance(found, Exception):
-                future.set_exception(found)
-                future.exception()  # looked at, even when nobody waits any more
+        def deliver(outcome: list[Endpoint] | Exception) -> None:
+            if isinstance(outcome, Exception):
+                future.set_exception(outcome)
+                future.exception()  # marks it as retrieved, in case no caller is still waiting
             else:
-                future.set_result(found)
+                future.set_result(outcome)
 
-        def ask() -> None:
-            found: list[Endpoint] | Exception
+        def resolve() -> None:
+            outcome: list[Endpoint] | Exception
             try:
-                found = self._addresses(host, port)
+                outcome = self._getaddrinfo(host, port)
             except (OSError, ValueError) as error:
-                found = error
-            with contextlib.suppress(RuntimeError):  # the loop has ended meanwhile
-                loop.call_soon_threadsafe(tell, found)
+                outcome = error
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(deliver, outcome)
 
-        threading.Thread(target=ask, name=f"look up {host}", daemon=True).start()
+        threading.Thread(target=resolve, name=f"look up {host}", daemon=True).start()
         return future
 
-    def _addresses(self, host: str, port: int) -> list[Endpoint]:
-        answers = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+    def _getaddrinfo(self, host: str, port: int) -> list[Endpoint]:
+        records = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
         families = (socket.AF_INET, socket.AF_INET6) if self._is_v6 else (socket.AF_INET,)
-        return [endpoint_of((str(address[0]), port)) for family, *_, address in answers if family in families]
+        return [endpoint_of((str(address[0]), port)) for family, *_, address in records if family in families]
 
 
 class StreamConnection:
-    """One end of a stream. Whoever was given it closes it."""
+    """One end of a TCP connection. Its receiver is responsible for closing it."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
 
     def own_ip(self) -> bytes:
-        """The address of this end."""
+        """The local IP address of the connection."""
         return endpoint_of(self._socket.getsockname()).ip
 
     async def receive(self) -> bytes:
-        """Some of what came; nothing at its end."""
+        """Receive some bytes; empty at the end of the stream."""
         return await asyncio.get_running_loop().sock_recv(self._socket, STREAM_READ_BYTES)
 
     async def send(self, data: bytes) -> None:
-        """All of it, as fast as the other end takes it."""
+        """Send all of `data`, waiting for the peer as needed."""
         await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
     def end(self) -> None:
-        """Nothing more will be sent. It can still receive."""
-        with contextlib.suppress(OSError):  # the peer was faster
+        """Shut down the sending side. Receiving still works."""
+        with contextlib.suppress(OSError):  # the peer has already closed
             self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """A second call does nothing."""
+        """Close the connection. Idempotent."""
         self._socket.close()

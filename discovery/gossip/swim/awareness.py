@@ -1,14 +1,14 @@
-"""How well this node itself is: Lifeguard's local health.
+"""Lifeguard's local health score, which memberlist calls awareness.
 
-One number, 0 when all is well. A probe that fails without a nack from the indirect probers, or an accusation
-that has to be refuted, adds to it; a probe that succeeds takes from it. The invariant: 0 <= score < max.
+The score is 0 when this node is healthy. It rises when a probe fails without nacks from the indirect probers, or when
+this node has to refute a suspicion. It falls when a probe succeeds. Invariant: 0 <= score < max_score.
 """
 
 from __future__ import annotations
 
 
 class Awareness:
-    """The score, and what it does to a probe's time."""
+    """The local health score, which scales probe timeouts."""
 
     def __init__(self, max_score: int) -> None:
         assert max_score >= 1
@@ -16,9 +16,9 @@ class Awareness:
         self.score = 0
 
     def add(self, delta: int) -> None:
-        """It got worse (positive) or better."""
+        """Change the score within its bounds. A positive `delta` means worse health."""
         self.score = min(max(self.score + delta, 0), self._max - 1)
 
     def scaled_s(self, timeout_s: float) -> float:
-        """A timeout, longer the less well this node is."""
+        """Scale a timeout by the score: an unhealthy node waits longer."""
         return timeout_s * (self.score + 1)

@@ -1,7 +1,7 @@
-"""What the parts of the machine share: the own node, the table of the others, the rumours, the timers, and the actions
-that one event leads to. And sending, because every packet may carry rumours.
+"""The state that the parts of `Swim` share: node table, broadcast queues, timers, and the current event's actions.
 
-Nothing is decided here. The parts (`state_merger`, `probes`, `push_pull`) import this; this imports none of them.
+It also sends packets and runs the gossip rounds, because every packet may piggyback broadcasts ("rumours"). It makes no
+decision about a node's state. `state_merger`, `probes` and `push_pull` import this module; it imports none of them.
 """
 
 from __future__ import annotations
@@ -26,91 +26,94 @@ from kvmesh.discovery.gossip.wire.messages import Endpoint, Message, UserMessage
 from kvmesh.transport.limits import PEERS_MAX
 
 GOSSIP_NODES_MAX: Final = PEERS_MAX
-"""Nodes that a membership by gossip knows, gone ones included."""
+"""The capacity of the node table, including dead and left nodes."""
 RUMOURS_MAX: Final = PEERS_MAX
-"""Rumours that wait to be told; of one node only the newest waits."""
+"""The capacity of each broadcast queue. Only the newest broadcast about a node is queued."""
 
 
 class NodeChange(enum.Enum):
-    """What became of a node."""
+    """The kinds of change to a node that are reported to the `Application`."""
 
     JOINED = "joined"
-    """It is there: new, or back."""
+    """The node is new, or has come back."""
     UPDATED = "updated"
-    """Its meta, its address or its start is another one."""
+    """The node's metadata or address changed, or the node restarted."""
     SUSPECTED = "suspected"
     TRUSTED = "trusted"
-    """It refuted a suspicion."""
+    """The node refuted a suspicion."""
     FAILED = "failed"
     LEFT = "left"
 
 
 class Application(Protocol):
-    """What the machine asks and tells the layer above. Each call comes from within `handle`, whose time is `now`."""
+    """The layer above SWIM, like memberlist's delegates. Every call comes from within `Swim.handle`."""
 
     def compare_starts(self, known: bytes, told: bytes) -> int | None:
-        """Whether the meta `told` is of a later start (positive) of the process than `known`, of an earlier one
-        (negative), or of the same one (0). None when the metas do not say."""
+        """Compare the start times in two metadata values of one node.
+
+        Positive if `told` is from a later run of the process than `known`, negative if from an earlier run, and 0 if
+        from the same run. None if the metadata has no start time.
+        """
 
     def on_change(self, node: SwimNode, change: NodeChange, now: float) -> None:
-        """What is believed of a node changed."""
+        """Handle a change of a node's state, address or metadata."""
 
     def on_conflict(self, node: SwimNode, other: Endpoint) -> None:
-        """The process at `other` uses the name of `node`, too."""
+        """Handle a name conflict: the process at `other` also uses the name of `node`."""
 
     def on_user(self, payload: bytes, now: float) -> None:
-        """A user message."""
+        """Handle a user message."""
 
     def state(self) -> bytes:
-        """What a push/pull carries for the application."""
+        """The application state to send in a push/pull."""
 
     def on_state(self, state: bytes, now: float) -> None:
-        """What the application at the other end of a push/pull said."""
+        """Merge the application state that a peer sent in a push/pull."""
 
 
 @dataclass(slots=True)
 class SwimCounters:
-    """Since the start."""
+    """Protocol counters since startup."""
 
     probes: int = 0
     probes_failed: int = 0
-    """Probes that nothing answered: neither the node, nor those who were asked to help, nor a stream."""
+    """Probes without any ack: direct, indirect or over TCP."""
     probes_indirect: int = 0
-    """Probes for which others were asked."""
+    """Probes that fell back to indirect pings."""
     probes_saved_by_stream: int = 0
-    """Probes that only a stream got through: packets get lost, or are blocked."""
+    """Probes that succeeded only over TCP: UDP packets are lost or blocked."""
     relayed: int = 0
-    """Probes that were made for others."""
+    """Indirect pings performed for other nodes."""
     pings_misdirected: int = 0
-    """Pings for a node that is not this one: the address had another owner."""
+    """Pings for another node name, which had this address before."""
     suspicions: int = 0
     refutations: int = 0
-    """Times that this node had to say that it is alive."""
+    """Times that this node refuted a message about itself."""
     deaths: int = 0
-    """Nodes that this one itself held for dead: its own suspicion ran out."""
+    """Nodes that this node declared dead because its own suspicion timed out."""
     stale: int = 0
-    """Messages about an earlier start of a node."""
+    """Messages about an earlier run of a node."""
     conflicts: int = 0
-    """Messages of a process that uses the name of another."""
+    """Messages from a process that uses another node's name."""
     refused: int = 0
-    """Nodes and relays that found no room."""
+    """Nodes and pings dropped because a table was full, and indirect pings for an unknown node."""
     incompatible: int = 0
-    """Nodes and push/pulls of protocol versions that this one does not speak."""
+    """Nodes and push/pulls with unsupported protocol versions."""
     exchanges: int = 0
-    """Push/pulls that worked out, whoever began."""
+    """Successful push/pulls, incoming and outgoing."""
     exchanges_failed: int = 0
     joins_failed: int = 0
-    """Rounds of joining in which no address answered."""
+    """Join rounds in which no address responded."""
     pauses: int = 0
-    """Times that this process was found not to have run for a while."""
+    """Detected pauses of this process."""
     unexpected: int = 0
-    """Messages that do not belong into a packet."""
+    """Messages of a type that is not valid in a packet."""
     rumours_dropped: int = 0
-    """Rumours that found no room in the queue."""
+    """Broadcasts dropped because a queue was full."""
 
 
 class SwimContext:
-    """See above."""
+    """The shared state of one node's protocol, and its gossip rounds."""
 
     def __init__(
         self, own: SwimNode, profile: Profile, random: Random, app: Application, packet_overhead_bytes: int
@@ -124,76 +127,86 @@ class SwimContext:
         self.awareness = Awareness(profile.awareness_max)
         self.counters = SwimCounters()
         self.rumours = RumourQueue(RUMOURS_MAX)
-        """About nodes."""
+        """Broadcasts about nodes."""
         self.user_messages = RumourQueue(RUMOURS_MAX)
-        """Of the application: they get the room that rumours about nodes leave."""
+        """Broadcasts of the application. They get the packet space that `rumours` leave."""
         self.actions: list[Action] = []
-        """Actions of the event that is being handled."""
+        """The actions of the event that is being handled."""
         self.leaving = False
         self._budget_bytes = profile.packet_bytes_max - packet_overhead_bytes - COMPOUND_HEADER_BYTES
         self._next_number = random.randrange(1 << 31)
-        self._gossip_set = False
+        self._gossip_scheduled = False
         self._gossiped_at = -NEVER
 
     def number(self) -> int:
-        """A number for a probe or a stream, within 32 bits. It does not begin at 1: an answer to the process that had
-        this address before must not fit."""
+        """The next 32-bit sequence number for a probe or a stream.
+
+        The sequence starts at a random value, so that a response to a previous process at this address does not match.
+        """
         self._next_number = (self._next_number + 1) & 0xFFFFFFFF
         return self._next_number
 
-    # --- telling --------------------------------------------------------------------------------------------------
+    # --- broadcasts --------------------------------------------------------------------------------------------------
 
     def queue_rumour(self, name: str, message: Message, now: float) -> None:
-        """Tell the mesh something about the node `name`."""
+        """Queue a broadcast about the node `name`."""
         self.rumours.put(name, message, len(encode(message)) + PART_BYTES)
-        self._arm_gossip(now)
+        self._schedule_gossip(now)
 
     def queue_user_message(self, name: str, payload: bytes, now: float) -> None:
-        """Tell the mesh something of the application."""
+        """Queue a broadcast of the application. It replaces a queued one with the same `name`."""
         message = UserMessage(payload)
         self.user_messages.put(name, message, len(encode(message)) + PART_BYTES)
-        self._arm_gossip(now)
+        self._schedule_gossip(now)
 
     def send(self, target: Endpoint, *messages: Message) -> None:
-        """Send these, with as many rumours as fit beside them."""
+        """Send `messages` in one packet, and piggyback as many broadcasts as fit."""
         if self.rumours or self.user_messages:
-            used = sum(len(encode(message)) + PART_BYTES for message in messages)
-            messages = (*messages, *self._rumours_for(self._budget_bytes - used))
+            used_bytes = sum(len(encode(message)) + PART_BYTES for message in messages)
+            messages = (*messages, *self._take_broadcasts(self._budget_bytes - used_bytes))
         self.actions.append(SendPacket(target, messages))
 
-    def _rumours_for(self, budget_bytes: int) -> list[Message]:
+    def _take_broadcasts(self, budget_bytes: int) -> list[Message]:
         profile = self.profile
         limit = max(transmit_limit(profile.retransmit_mult, self.table.live_count), profile.transmits_min)
-        found, left_bytes = self.rumours.take(budget_bytes, limit)
-        return found + self.user_messages.take(left_bytes, limit)[0]
+        about_nodes, left_bytes = self.rumours.take(budget_bytes, limit)
+        return about_nodes + self.user_messages.take(left_bytes, limit)[0]
 
-    # --- rounds of gossip -----------------------------------------------------------------------------------------
+    # --- gossip rounds -----------------------------------------------------------------------------------------------
 
-    def _arm_gossip(self, now: float) -> None:
-        if self._gossip_set:
+    def _schedule_gossip(self, now: float) -> None:
+        if self._gossip_scheduled:
             return
-        self._gossip_set = True
-        at_once = self.profile.gossip_at_once
-        wait_s = self.profile.gossip_interval_s * (1.0 if at_once else self.random.random())
-        self.timers.call_at(max(now, self._gossiped_at + wait_s) if at_once else now + wait_s, self._gossip)
+        self._gossip_scheduled = True
+
+        interval_s = self.profile.gossip_interval_s
+        if self.profile.gossip_at_once:
+            due_at = max(now, self._gossiped_at + interval_s)
+        else:
+            due_at = now + interval_s * self.random.random()
+        self.timers.call_at(due_at, self._gossip)
 
     def _gossip(self, now: float) -> None:
-        self._gossip_set = False
+        self._gossip_scheduled = False
         self._gossiped_at = now
-        hearers = self.table.random_nodes(self.profile.gossip_nodes, lambda node: self._hears(node, now))
-        if not hearers:
-            self._rumours_for(self._budget_bytes)  # told to nobody: whoever comes gets all there is by push/pull
-        for node in hearers:
-            messages = self._rumours_for(self._budget_bytes)
+
+        targets = self.table.random_nodes(self.profile.gossip_nodes, lambda node: self._is_gossip_target(node, now))
+        if not targets:
+            # Count a transmission anyway: a node that joins later gets the full state by push/pull.
+            self._take_broadcasts(self._budget_bytes)
+
+        for node in targets:
+            messages = self._take_broadcasts(self._budget_bytes)
             if not messages:
                 return
             self.actions.append(SendPacket(node.endpoint, tuple(messages), crc=node.reads_crc))
+
         if self.rumours or self.user_messages:
-            self._gossip_set = True
+            self._gossip_scheduled = True
             self.timers.call_at(now + self.profile.gossip_interval_s, self._gossip)
 
-    def _hears(self, node: SwimNode, now: float) -> bool:
-        """Whether `node` gets gossip. Failed nodes do for a while: one that is alive learns that it has to refute."""
+    def _is_gossip_target(self, node: SwimNode, now: float) -> bool:
+        """Whether to gossip to `node`. Recently failed nodes are included, so that a live one can refute."""
         if node.is_gone:
             return node.state is DEAD and now - node.changed_at <= self.profile.gossip_to_the_dead_s
         return True

@@ -1,18 +1,18 @@
-"""The vocabulary between the membership protocol and whatever runs it: the asyncio driver, or the simulator.
+"""The events and actions between the gossip protocol and its driver (asyncio, or the simulator).
 
-    event                comes from                      action           goes to
-    PacketReceived       a packet, opened and decoded    SendPacket       a packet
-    PushPullReceived     a peer that opened a push/pull  AnswerPushPull   the same stream; or `RefusePushPull`
-    PushPullAnswered     the answer to `StartPushPull`   StartPushPull    a push/pull of ours, over a stream
-    StreamPingAnswered   the answer to `SendStreamPing`  SendStreamPing   a ping over a stream
-    UserMessageReceived  a user message over a stream    SendUserMessage  a user message over a stream
-    SeedResolved         the end of a `ResolveSeed`      ResolveSeed      DNS
-    StreamFailed         a stream that failed            SaveMembers      the members file
-    AddressChanged       this host                       LeaveFinished    the caller, which may now stop
+    event                source                           action           effect
+    PacketReceived       a decoded UDP packet             SendPacket       sends a UDP packet
+    PushPullReceived     a peer's push/pull request       AnswerPushPull   responds to it; or `RefusePushPull`
+    PushPullAnswered     response to `StartPushPull`      StartPushPull    starts a push/pull over TCP
+    StreamPingAnswered   ack to `SendStreamPing`          SendStreamPing   pings over TCP
+    UserMessageReceived  a user message over TCP          SendUserMessage  sends a user message over TCP
+    SeedResolved         result of `ResolveSeed`          ResolveSeed      looks a seed up in DNS
+    StreamFailed         a failed outgoing stream         SaveMembers      writes the members file
+    AddressChanged       this host                        LeaveFinished    lets the driver stop
 
-Streams are named by numbers that are used once. Every action with a number ends in exactly one event with that number
-(a simulator may break that rule, to prove that nothing depends on it), but for `SendUserMessage`, whose failure alone
-is told. Plain values: no socket, no clock.
+Each outgoing stream has a unique number. Every action with a number ends in exactly one event with that number, except
+`SendUserMessage`, for which only a failure is reported. A simulator may break this rule, to prove that nothing depends
+on it. These are plain values, without sockets or clocks.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from kvmesh.discovery.gossip.wire.messages import Endpoint, Message, Ping, PushP
 
 
 class PacketReceived(GossipEvent, frozen=True):
-    """The messages of one packet, in their order."""
+    """The messages of one packet, in order."""
 
     source: Endpoint
     messages: tuple[Message, ...]
 
 
 class PushPullReceived(GossipEvent, frozen=True):
-    """A peer sent its state over a stream and waits for ours: `AnswerPushPull` with the same token."""
+    """A peer sent its state over a stream. It waits for an `AnswerPushPull` with the same token."""
 
     token: int
     source: Endpoint
@@ -39,29 +39,29 @@ class PushPullReceived(GossipEvent, frozen=True):
 
 
 class PushPullAnswered(GossipEvent, frozen=True):
-    """The peer's state, in answer to `StartPushPull`."""
+    """The peer's state, in response to `StartPushPull`."""
 
     number: int
     state: PushPull
 
 
 class StreamPingAnswered(GossipEvent, frozen=True):
-    """The node that a `SendStreamPing` went to answered it."""
+    """The target of a `SendStreamPing` sent an ack."""
 
     number: int
 
 
 class StreamFailed(GossipEvent, frozen=True):
-    """No stream was opened, or no answer came, or none that could be read."""
+    """An outgoing stream could not be opened, or got no valid response."""
 
     number: int
     reason: str
     is_refused: bool = False
-    """The peer is there, but will not talk to this node: most often their keys differ."""
+    """The peer is reachable but rejects this node, usually because their cluster keys differ."""
 
 
 class SeedResolved(GossipEvent, frozen=True):
-    """Where the seed is reached: nowhere, when the name service does not know it (`error` says why)."""
+    """The addresses of a seed. If the lookup failed, there are none and `error` says why."""
 
     seed: str
     endpoints: tuple[Endpoint, ...]
@@ -69,14 +69,14 @@ class SeedResolved(GossipEvent, frozen=True):
 
 
 class UserMessageReceived(GossipEvent, frozen=True):
-    """A user message that came over a stream."""
+    """A user message that arrived over a stream."""
 
     source: Endpoint
     payload: bytes
 
 
 class AddressChanged(GossipEvent, frozen=True):
-    """Others reach this process at another IP address from now on."""
+    """The IP address at which peers reach this process has changed."""
 
     ip: bytes
 
@@ -85,7 +85,7 @@ class AddressChanged(GossipEvent, frozen=True):
 
 
 class SendPacket(GossipAction, frozen=True):
-    """One packet with these messages: a compound when there are several. With `crc`: the receiver checks one."""
+    """Send these messages in one packet, as a compound if there are several. `crc` adds a checksum."""
 
     target: Endpoint
     messages: tuple[Message, ...]
@@ -102,21 +102,21 @@ class StartPushPull(GossipAction, frozen=True):
 
 
 class AnswerPushPull(GossipAction, frozen=True):
-    """Our state, for the peer whose stream has this token; and close the stream."""
+    """Send our state on the incoming stream with this token, and close the stream."""
 
     token: int
     state: PushPull
 
 
 class RefusePushPull(GossipAction, frozen=True):
-    """No state for the peer whose stream has this token, and why; close the stream."""
+    """Send an error instead of our state on the incoming stream with this token, and close the stream."""
 
     token: int
     reason: str
 
 
 class SendStreamPing(GossipAction, frozen=True):
-    """Ping over a stream: a node whose packets get lost is not dead."""
+    """Send a fallback ping over TCP, so that UDP loss alone does not make a node look dead."""
 
     number: int
     target: Endpoint
@@ -125,7 +125,7 @@ class SendStreamPing(GossipAction, frozen=True):
 
 
 class SendUserMessage(GossipAction, frozen=True):
-    """A user message over a stream, for what must not get lost."""
+    """Send a user message reliably, over a stream."""
 
     number: int
     target: Endpoint
@@ -140,23 +140,23 @@ class ResolveSeed(GossipAction, frozen=True):
 
 
 class NamedEndpoint(Endpoint):
-    """A remembered address, with the name of the node that had it. Any other process may have it by now."""
+    """A remembered address, with the name of the node that had it. Another process may have taken it since."""
 
     name: str
 
     @classmethod
     def of(cls, endpoint: Endpoint, name: str) -> NamedEndpoint:
-        """It is equal to `endpoint`."""
+        """Attach `name` to `endpoint`. The result compares equal to `endpoint`."""
         named = cls(*endpoint)
         named.name = name
         return named
 
 
 class SaveMembers(GossipAction, frozen=True):
-    """Where others are reached that are alive: to be kept in a file, for the next start."""
+    """Save these peer addresses to the members file, for rejoining after a restart."""
 
     endpoints: tuple[Endpoint, ...]
 
 
 class LeaveFinished(GossipAction, frozen=True):
-    """The leave has been told: this process may stop."""
+    """The leave has been announced, so this process may stop."""

@@ -1,22 +1,26 @@
-"""The mathematics of the timers, as pure functions. Formulas: hashicorp/memberlist (util.go, suspicion.go), and the
-Lifeguard paper, Dadgar et al. 2018, section IV."""
+"""The formulas for timeouts and retransmissions, as pure functions.
+
+Sources: hashicorp/memberlist (util.go, suspicion.go), and the Lifeguard paper, Dadgar et al. 2018, section IV.
+"""
 
 from __future__ import annotations
 
 import math
 
 PUSH_PULL_SCALE_NODES = 32
-"""Up to so many nodes the interval of push/pull stays as it is."""
+"""The push/pull interval is constant up to this cluster size."""
 
 
 def suspicion_timeout_s(mult: int, nodes: int, probe_interval_s: float) -> float:
-    """The shortest time from suspect to dead, in a mesh of `nodes`."""
+    """The minimum time from suspect to dead, in a cluster of `nodes`."""
     return mult * max(1.0, math.log10(max(1, nodes))) * probe_interval_s
 
 
 def suspicion_after_s(confirmations: int, wanted: int, min_s: float, max_s: float) -> float:
-    """From the start of a suspicion to its end, after so many of the `wanted` independent confirmations: from `max_s`
-    at none down to `min_s` at all of them, by the logarithm, so that the first one counts most."""
+    """The suspicion timeout after `confirmations` of the `wanted` independent confirmations.
+
+    It falls logarithmically from `max_s` at none to `min_s` at all of them, so the first confirmation counts most.
+    """
     if wanted < 1:
         return min_s
     share = math.log(confirmations + 1) / math.log(wanted + 1)
@@ -24,18 +28,18 @@ def suspicion_after_s(confirmations: int, wanted: int, min_s: float, max_s: floa
 
 
 def confirmations_wanted(suspicion_mult: int, nodes: int) -> int:
-    """Two probe intervals short of the multiplier; none where there are not enough others to give them."""
+    """The confirmations that minimize the timeout: the multiplier minus 2, or 0 if there are too few other nodes."""
     wanted = suspicion_mult - 2
     return wanted if nodes - 2 >= wanted else 0
 
 
 def transmit_limit(mult: int, nodes: int) -> int:
-    """How often one node sends one rumour."""
+    """How many times each node transmits a broadcast."""
     return mult * math.ceil(math.log10(nodes + 1))
 
 
 def push_pull_interval_s(interval_s: float, nodes: int, *, linear: bool) -> float:
-    """Between two push/pulls of one node."""
+    """The time between two periodic push/pulls of one node, scaled by the cluster size."""
     if nodes <= PUSH_PULL_SCALE_NODES:
         return interval_s
     if linear:

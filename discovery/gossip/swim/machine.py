@@ -1,16 +1,17 @@
-"""SWIM with Lifeguard, as memberlist speaks it: the whole protocol as one sans-IO machine.
+"""SWIM with Lifeguard, compatible with memberlist: the whole protocol as one sans-IO state machine.
 
-    events   Started, Stopping, Ticked, and those of `events` (packets, streams, names that were looked up)
-    actions  those of `events`, `SetTimer` when the next `TimerFired` is due, `Notify` of what an operator should know
+    events   `Started`, `Stopping`, `TimerFired`, and the events in `events` (packets, streams, DNS results)
+    actions  the actions in `events`, `SetTimer` for the next `TimerFired`, and `Notify` for the operator
 
-    state_merger  what a message about a node changes
+    state_merger  applies alive, suspect and dead messages
     probes        the failure detector: which node is probed, and what a timeout means
     push_pull     full state sync: join, repair, reconnect
-    context       the node table, the rumours, the timers: what these three share
+    context       what these three share: the node table, the broadcast queues and the timers
 
-The layer above is an `Application`: it is told of each change at once, from within `handle`. A pause of this process
-(SIGSTOP, a frozen container) shows as a timer that is far too late: then nothing that went unanswered meanwhile counts
-against anybody, and a push/pull says at once what was missed.
+The layer above is an `Application`, which is notified of each change from within `handle`.
+
+A pause of this process (SIGSTOP, a frozen container) is detected by a timer that fires far too late. Responses missed
+during the pause then count against no peer, and an immediate push/pull catches up.
 """
 
 from __future__ import annotations
@@ -52,13 +53,13 @@ from kvmesh.discovery.gossip.wire.messages import (
 from kvmesh.discovery.limits import LEAVE_ROUND_S, LEAVE_ROUNDS
 
 TIMER_LATE_S: Final = 1.0
-"""A timer that is late by so much was not late because of work: this process did not run."""
+"""A timer that is later than this means that the process was paused, not merely busy."""
 LEAVE_PACKETS_MAX: Final = 64
-"""Members that a leaving node tells itself, in each of its rounds; they tell the others."""
+"""How many members a leaving node notifies directly in each round. They gossip to the rest."""
 
 
 class Swim:
-    """One node's part of the protocol. `own` is what it says of itself."""
+    """One node's protocol state machine. `own` is the alive message that the node announces."""
 
     def __init__(
         self,
@@ -77,31 +78,31 @@ class Swim:
         self._push_pull = PushPullSync(self._context, self._merger, seeds, known)
         self._prober = Prober(self._context, self._merger, self._push_pull)
         self._app = app
-        self._last_words: tuple[Message, ...] = ()
-        self._members_there = 1
+        self._leave_messages: tuple[Message, ...] = ()
+        self._last_live_count = 1
 
-    # --- what there is to see -------------------------------------------------------------------------------------
+    # --- interface for the application -------------------------------------------------------------------------------
 
     @property
     def own(self) -> SwimNode:
-        """This node, as it tells of itself."""
+        """This node's own entry in the table."""
         return self._context.own
 
     @property
     def table(self) -> NodeTable:
-        """Everyone, this node included."""
+        """All known nodes, including this one."""
         return self._context.table
 
     @property
     def counters(self) -> SwimCounters:
-        """Since the start."""
+        """The counters since startup."""
         counters = self._context.counters
         counters.rumours_dropped = self._context.rumours.dropped + self._context.user_messages.dropped
         return counters
 
     @property
     def is_joining(self) -> bool:
-        """See `PushPullSync.is_joining`."""
+        """Whether this node has seeds other than itself, but has not met any peer yet."""
         return self._push_pull.is_joining
 
     @property
@@ -111,71 +112,69 @@ class Swim:
 
     @property
     def seed_refusals(self) -> list[str]:
-        """See `PushPullSync.seed_refusals`."""
+        """The reasons of the seeds that are not members and refused the last push/pull."""
         return self._push_pull.seed_refusals
 
     @property
     def join_refusal(self) -> str:
-        """See `PushPullSync.join_refusal`."""
+        """Why seeds refuse this node, if they outnumber its live peers; otherwise empty."""
         return self._push_pull.join_refusal
 
     @property
     def health(self) -> int:
-        """How badly this node itself does: 0 is well."""
+        """The local health score; 0 is healthy."""
         return self._context.awareness.score
 
     @property
     def rumours(self) -> int:
-        """Rumours that wait to be told."""
+        """The number of queued broadcasts."""
         return len(self._context.rumours) + len(self._context.user_messages)
 
     def number(self) -> int:
-        """A number for a stream of the layer above."""
+        """Allocate a number for a stream of the application."""
         return self._context.number()
 
     def queue_user_message(self, name: str, payload: bytes, now: float) -> None:
-        """Gossip a user message, in place of the one of that name that still waits. Only from within `handle`."""
+        """Broadcast a user message, replacing a queued one with that name. Call only from within `handle`."""
         self._context.queue_user_message(name, payload, now)
 
-    def restate(self, ip: bytes, meta: bytes, now: float) -> None:
-        """Tell everyone another address and another meta of this node. What was sent to the old address is lost, so an
-        exchange follows."""
+    def update_own_node(self, ip: bytes, meta: bytes, now: float) -> None:
+        """Announce a new address and new metadata. A push/pull follows, since packets to the old address are lost."""
         if self._context.leaving:
             return  # a higher incarnation would cancel the leave
+
         own = self._context.own
-        own.endpoint, own.meta = own.endpoint._replace(ip=ip), meta
+        own.endpoint = own.endpoint._replace(ip=ip)
+        own.meta = meta
         self._merger.raise_incarnation(own.incarnation, now)
         self._context.timers.call_at(now, self._push_pull.sync_with_random_node)
 
     def call_at(self, when: float, call: Callable[[float], None]) -> None:
-        """Have the layer above called back."""
+        """Schedule a callback of the application."""
         self._context.timers.call_at(when, call)
 
     # --- events ---------------------------------------------------------------------------------------------------
 
     def handle(self, event: Event, now: float) -> list[Action]:
-        """Take one event; the actions are to be performed in order."""
-        shared = self._context
-        shared.actions = []
-        late_s = now - shared.timers.next_at()
+        """Handle one event. The caller must perform the returned actions in order."""
+        context = self._context
+        context.actions = []
+
+        late_s = now - context.timers.next_at()
         if late_s >= 0:
             if late_s > TIMER_LATE_S:
                 self._resume(late_s, now)
-            shared.timers.run(now)
+            context.timers.run(now)
+
         match event:
             case PacketReceived(source, messages):
-                is_accused = len(messages) > 1 and self._hear_accusations(messages, now)
-                for message in messages:
-                    if type(message) is Ping:
-                        self._prober.on_ping(message, source, now, is_accused=is_accused)
-                    else:
-                        self._on_message(message, source, now)
+                self._on_packet(messages, source, now)
             case PushPullReceived():
-                self._push_pull.on_pulled(event, now)
+                self._push_pull.on_request(event, now)
             case PushPullAnswered(number, state):
-                self._push_pull.on_exchanged(number, state, now)
+                self._push_pull.on_response(number, state, now)
             case StreamPingAnswered(number):
-                self._prober.on_stream_pinged(number)
+                self._prober.on_stream_ack(number)
                 self._push_pull.on_name_confirmed(number, now)
             case StreamFailed(number, reason, is_refused):
                 self._push_pull.on_failed(number, reason, is_refused=is_refused)
@@ -189,10 +188,19 @@ class Swim:
                 self._leave(now)
             case _:
                 assert isinstance(event, TimerFired)
-        if shared.table.live_count != self._members_there:
-            self._members_there = shared.table.live_count
+
+        if context.table.live_count != self._last_live_count:
+            self._last_live_count = context.table.live_count
             self._push_pull.on_members_changed(now)
-        return [*shared.actions, SetTimer(shared.timers.next_at())]
+        return [*context.actions, SetTimer(context.timers.next_at())]
+
+    def _on_packet(self, messages: Sequence[Message], source: Endpoint, now: float) -> None:
+        is_accused = len(messages) > 1 and self._refute_suspicions(messages, now)
+        for message in messages:
+            if type(message) is Ping:
+                self._prober.on_ping(message, source, now, is_accused=is_accused)
+            else:
+                self._on_message(message, source, now)
 
     def _on_message(self, message: Message, source: Endpoint, now: float) -> None:
         match message:
@@ -213,8 +221,11 @@ class Swim:
             case _:
                 self._context.counters.unexpected += 1
 
-    def _hear_accusations(self, messages: Sequence[Message], now: float) -> bool:
-        """Whether the sender suspects this node. It says so after its ping; the answer to the ping is to refute it."""
+    def _refute_suspicions(self, messages: Sequence[Message], now: float) -> bool:
+        """Refute the packet's suspect messages about this node, and return whether there were any.
+
+        They follow the ping in the packet, but are handled first so that the ack can carry the refutation.
+        """
         accused = False
         for message in messages:
             if type(message) is Suspect and message.node == self._context.own.name:
@@ -230,36 +241,38 @@ class Swim:
         self._push_pull.start(now)
 
     def _resume(self, late_s: float, now: float) -> None:
-        """This process did not run for a while."""
-        shared = self._context
-        shared.counters.pauses += 1
-        shared.timers.delay(late_s)
-        self._prober.forget(now)
+        """Recover from a pause of this process."""
+        context = self._context
+        context.counters.pauses += 1
+        context.timers.delay(late_s)
+        self._prober.discard_pending(now)
         self._merger.restart_suspicions(now)
         self._push_pull.sync_with_random_node(now)
 
     # --- leaving --------------------------------------------------------------------------------------------------
 
-    def leave_with(self, *words: bytes) -> None:
-        """User messages that are sent before this node's leave message."""
-        self._last_words = tuple(UserMessage(payload) for payload in words)
+    def leave_with(self, *payloads: bytes) -> None:
+        """Set the user messages that are sent ahead of this node's leave message."""
+        self._leave_messages = tuple(UserMessage(payload) for payload in payloads)
 
     def _leave(self, now: float) -> None:
         if not self._context.leaving:
             self._merger.leave(now)
-            self._say_goodbye(LEAVE_ROUNDS, now)
+            self._send_leave(LEAVE_ROUNDS, now)
 
-    def _say_goodbye(self, rounds: int, now: float) -> None:
-        """Some members hear it directly, several times since packets get lost; all others hear it from them."""
-        shared = self._context
-        own = shared.own
-        hearers = shared.table.random_nodes(LEAVE_PACKETS_MAX, lambda node: not node.is_gone)
-        targets = {node.endpoint: node.reads_crc for node in hearers}
-        for endpoint in self._push_pull.dialled():
-            targets.setdefault(endpoint, False)  # it may believe that this node is there before this one knows of it
-        if not targets or not rounds:
-            shared.actions.append(LeaveFinished())
+    def _send_leave(self, rounds_left: int, now: float) -> None:
+        """Send the leave to some members directly, in several rounds against packet loss. They gossip to the rest."""
+        context = self._context
+        own = context.own
+        members = context.table.random_nodes(LEAVE_PACKETS_MAX, lambda node: not node.is_gone)
+        targets = {node.endpoint: node.reads_crc for node in members}
+        for endpoint in self._push_pull.pending_targets():
+            targets.setdefault(endpoint, False)  # it may know this node before this node knows it
+
+        if not targets or not rounds_left:
+            context.actions.append(LeaveFinished())
             return
-        words = (*self._last_words, Dead(own.incarnation, own.name, own.name))
-        shared.actions.extend(SendPacket(endpoint, words, crc=reads_crc) for endpoint, reads_crc in targets.items())
-        shared.timers.call_at(now + LEAVE_ROUND_S, lambda then: self._say_goodbye(rounds - 1, then))
+
+        messages = (*self._leave_messages, Dead(own.incarnation, own.name, own.name))
+        context.actions.extend(SendPacket(endpoint, messages, crc=reads_crc) for endpoint, reads_crc in targets.items())
+        context.timers.call_at(now + LEAVE_ROUND_S, lambda then: self._send_leave(rounds_left - 1, then))

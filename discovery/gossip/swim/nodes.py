@@ -1,5 +1,6 @@
-"""What this node believes of each node, itself included, and the order in which it probes them. Bookkeeping only: what
-a message changes is decided in `state_merger`.
+"""The node table: this node's view of every node, itself included, and the probe order.
+
+This module only does the bookkeeping. `state_merger` decides what a message changes.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from kvmesh.discovery.gossip.wire.messages import Alive, Endpoint, NodeState, Pu
 from kvmesh.discovery.limits import FAILED_FORGOTTEN_S
 from kvmesh.discovery.membership import smoothed_rtt_s
 
-ALIVE, SUSPECT, DEAD, LEFT = NodeState.ALIVE, NodeState.SUSPECT, NodeState.DEAD, NodeState.LEFT
-_CRC_SINCE = 5
-_NACK_SINCE = 4
+ALIVE = NodeState.ALIVE
+SUSPECT = NodeState.SUSPECT
+DEAD = NodeState.DEAD
+LEFT = NodeState.LEFT
+_CRC_VERSION_MIN = 5
+_NACK_VERSION_MIN = 4
 
 
 @dataclass(slots=True, eq=False)
 class SwimNode:
-    """One node, as believed here."""
+    """The local view of one node."""
 
     name: str
     endpoint: Endpoint
@@ -33,37 +37,37 @@ class SwimNode:
     changed_at: float
     """When `state` last changed."""
     seen_at: float
-    """When it last answered, or spoke for itself."""
+    """When the node was last heard from: an ack, a ping or a new alive message."""
     suspicion: Suspicion | None = None
-    """While it is suspect."""
+    """Set while the node is suspect."""
     suspicion_timer_at: float = NEVER
-    """When its suspicion is looked at next."""
+    """When the suspicion's timer fires next."""
     namesake: tuple[Endpoint, float] | None = None
-    """Where a process pings from that has its name and another address, and since when."""
+    """Another address that sends pings under this node's name, and the time of the first one."""
     rtt_s: float | None = None
-    """A smoothed round trip; None before the first."""
+    """The smoothed round-trip time; None before the first sample."""
 
     @property
     def is_gone(self) -> bool:
-        """Dead or left."""
+        """Whether the node is dead or has left."""
         return self.state >= DEAD
 
     @property
     def reads_crc(self) -> bool:
-        """It checks a packet's CRC."""
-        return len(self.versions) >= 2 and self.versions[1] >= _CRC_SINCE
+        """Whether the node's protocol version supports packet CRCs."""
+        return len(self.versions) >= 2 and self.versions[1] >= _CRC_VERSION_MIN
 
     @property
     def sends_nack(self) -> bool:
-        """It says so when a node that it was asked to probe does not answer."""
-        return len(self.versions) >= 2 and self.versions[1] >= _NACK_SINCE
+        """Whether the node's protocol version sends a nack when an indirect ping times out."""
+        return len(self.versions) >= 2 and self.versions[1] >= _NACK_VERSION_MIN
 
-    def measured(self, rtt_s: float) -> None:
-        """A round trip took so long."""
+    def record_rtt(self, rtt_s: float) -> None:
+        """Record a round-trip time sample."""
         self.rtt_s = smoothed_rtt_s(self.rtt_s, rtt_s)
 
     def alive(self) -> Alive:
-        """The message that says what is believed."""
+        """The node as an alive message."""
         return Alive(
             incarnation=self.incarnation,
             node=self.name,
@@ -74,23 +78,23 @@ class SwimNode:
         )
 
     def pushed(self) -> PushedNode:
-        """The same for a push/pull."""
+        """The node as a push/pull entry."""
         ip, port = self.endpoint
         return PushedNode(self.name, ip, port, self.meta, self.incarnation, self.state, self.versions)
 
 
 class NodeTable:
-    """Name → node, `own` included. At most `nodes_max`."""
+    """At most `nodes_max` nodes by name, including `own`."""
 
     def __init__(self, own: SwimNode, random: Random, nodes_max: int) -> None:
         self.live_count = 0
-        """Nodes that are not gone."""
+        """The number of alive and suspect nodes."""
         self._own = own
         self._random = random
         self._max = nodes_max
         self._nodes: dict[str, SwimNode] = {}
         self._order: list[SwimNode] = []
-        """In which they are probed; shuffled each round, so that no two nodes probe in the same order for long."""
+        """The probe order. It is shuffled each round, so that no two nodes probe in the same order for long."""
         self._next = 0
         self.add(own)
 
@@ -101,42 +105,54 @@ class NodeTable:
         return len(self._order)
 
     def get(self, name: str) -> SwimNode | None:
-        """The node of that name."""
+        """The node with that name, if it is known."""
         return self._nodes.get(name)
 
     def add(self, node: SwimNode) -> bool:
-        """A new name, at a random place of the order: were it always the last, its crash would be seen late. False when
-        there is no room, and nobody is gone who could make room."""
+        """Insert a new node. Returns False if the table is full and has no dead or left node to evict.
+
+        The node gets a random position in the probe order: at the end, its crash would be detected late.
+        """
         if len(self._order) >= self._max:
-            gone = len(self._order) - self.live_count
-            if not gone:
+            gone_count = len(self._order) - self.live_count
+            if not gone_count:
                 return False
-            # A sixteenth at once: a look at all of them for each new name would stop this process for seconds.
-            longest = heapq.nsmallest(
-                1 + gone // 16, (other for other in self._order if other.is_gone), key=lambda other: other.changed_at
+            # Evict a sixteenth at once: a full scan for each new node would block this process for seconds.
+            oldest_gone = heapq.nsmallest(
+                1 + gone_count // 16,
+                (other for other in self._order if other.is_gone),
+                key=lambda other: other.changed_at,
             )
-            self._remove(longest)
+            self._remove(oldest_gone)
+
         self._nodes[node.name] = node
-        place = self._random.randrange(len(self._order) + 1)
+        position = self._random.randrange(len(self._order) + 1)
         self._order.append(node)
-        self._order[place], self._order[-1] = node, self._order[place]
-        self.live_count += not node.is_gone
+        self._order[position], self._order[-1] = node, self._order[position]
+        if not node.is_gone:
+            self.live_count += 1
         return True
 
     def set_state(self, node: SwimNode, state: NodeState, now: float) -> None:
-        """The state changes; whoever becomes anything but suspect is not suspected any more."""
-        self.live_count += (state < DEAD) - (node.state < DEAD)
-        node.state, node.changed_at = state, now
+        """Change a node's state. Any state other than suspect clears its suspicion."""
+        if node.is_gone and state < DEAD:
+            self.live_count += 1
+        elif not node.is_gone and state >= DEAD:
+            self.live_count -= 1
+
+        node.state = state
+        node.changed_at = now
         if state is not SUSPECT:
             node.suspicion = None
 
     def next_to_probe(self, now: float) -> SwimNode | None:
-        """The next of the others that is not gone; None when all are."""
+        """The next alive or suspect peer in the probe order; None if there is none."""
         for _ in range(2 * len(self._order)):
             if self._next >= len(self._order):
                 self._forget_long_gone(now)
                 self._random.shuffle(self._order)
                 self._next = 0
+
             node = self._order[self._next]
             self._next += 1
             if node is not self._own and node.state < DEAD:
@@ -144,17 +160,22 @@ class NodeTable:
         return None
 
     def random_nodes(self, count: int, wanted: Callable[[SwimNode], bool]) -> list[SwimNode]:
-        """At most `count` of the others that are wanted, each once, at random."""
-        order, own, random = self._order, self._own, self._random.random
+        """Choose up to `count` distinct random peers for which `wanted` is true."""
+        order = self._order
+        own = self._own
+        random = self._random.random
         size = len(order)
         chosen: list[SwimNode] = []
-        # Where few of many are wanted, drawing would take too long. So it ends, and the rest is chosen from a list.
-        for _ in range(min(3 * size, 64) if size > 3 * count else 0):
+
+        # Rejection sampling is slow if few nodes qualify, so the draws are limited, and a full scan supplies the rest.
+        draws_max = min(3 * size, 64) if size > 3 * count else 0
+        for _ in range(draws_max):
             node = order[int(random() * size)]
             if node is not own and wanted(node) and node not in chosen:
                 chosen.append(node)
                 if len(chosen) == count:
                     return chosen
+
         rest = [node for node in order if node is not own and wanted(node) and node not in chosen]
         return chosen + self._random.sample(rest, min(count - len(chosen), len(rest)))
 

@@ -1,11 +1,13 @@
-"""The failure detector: one node at a time is asked whether it is there, and judged when nobody reaches it.
+"""The failure detector: probes one node at a time, and suspects it if no path reaches it.
 
-    ping, again and again ──(no ack within probe_timeout_s)──▶ pings through others too, and one over a stream
-         ──(no ack until the interval is over, and no stream)──▶ suspect
+    direct pings ──(no ack within probe_timeout_s)──▶ also indirect pings, and a fallback ping over TCP
+         ──(no ack by the end of the interval, not even over TCP)──▶ suspect
 
-An ack may come late, or through another node: any that comes before the end saves the target. Those that were asked say
-when they got no answer either (nack); silence from them too means that this node itself hears badly (`Awareness`), and
-makes its next intervals longer. This module also answers the pings of others, and pings for them.
+Any ack before the end of the interval counts, even a late or an indirect one. An indirect prober that gets no ack sends
+a nack. Missing nacks suggest that this node itself is unhealthy (`Awareness`), which lengthens its next intervals.
+
+This module also acks the pings of peers, performs their indirect pings, and detects namesakes: two processes that use
+one node name.
 
 Sources: Das, Gupta, Motivala 2002 (SWIM); Dadgar et al. 2018 (Lifeguard); memberlist, state.go.
 """
@@ -29,14 +31,14 @@ from kvmesh.discovery.gossip.wire.messages import Ack, Endpoint, IndirectPing, N
 from kvmesh.discovery.limits import FALLBACK_WINDOW_S, FALLBACKS_UNTIL_WARNED
 
 RELAYS_MAX: Final = 1024
-"""Probes that a node makes for others at once."""
+"""The limit on concurrent indirect pings for peers, and separately on pending pings to suspects."""
 
 
-NAMESAKES_ASKED_MAX: Final = 8
-"""Places at once that are asked for another process of this node's name."""
+NAMESAKE_PINGS_MAX: Final = 8
+"""How many addresses are checked at once for another process with this node's name."""
 NAMESAKE_S: Final = 3.0
-"""So long two processes must be heard from in one name until that is a conflict: packets of an earlier start may come
-after a restart at another address."""
+"""How long two processes must send under one name before it counts as a conflict. Packets from an earlier run may still
+arrive after a restart at another address."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,20 +47,20 @@ class _Probe:
     node: SwimNode
     incarnation: int
     sent_at: float
-    until: float
-    others_asked: bool = False
-    asked: int = 0
-    """Others that were asked to help, and would say that they failed."""
+    deadline: float
+    is_indirect: bool = False
+    nacks_expected: int = 0
+    """How many of the indirect probers support nacks."""
     nacks: int = 0
-    is_first: bool = True
-    """One ping was sent, and nobody else was asked: an ack now measures the round trip."""
-    streamed: bool = False
-    """It answered over a stream."""
+    is_single_ping: bool = True
+    """Only one ping was sent, so an ack measures the round-trip time."""
+    acked_over_tcp: bool = False
+    """The target acked the fallback ping over TCP."""
 
 
 @dataclass(slots=True, eq=False)
 class _Relay:
-    """A probe for somebody else."""
+    """An indirect ping for a peer: where to forward the ack, and with which sequence number."""
 
     target: Endpoint
     number: int
@@ -71,179 +73,211 @@ class UdpBlocked(msgspec.Struct, frozen=True):
 
 
 class Prober:
-    """See above."""
+    """Runs this node's probes, and responds to the probes of peers."""
 
-    def __init__(self, shared: SwimContext, beliefs: StateMerger, exchanger: PushPullSync) -> None:
-        self._context = shared
-        self._merger = beliefs
-        self._push_pull = exchanger
+    def __init__(self, context: SwimContext, merger: StateMerger, push_pull: PushPullSync) -> None:
+        self._context = context
+        self._merger = merger
+        self._push_pull = push_pull
         self._probe: _Probe | None = None
-        self._fallbacks, self._fallbacks_until = 0, -NEVER
-        self._insisted: dict[int, tuple[SwimNode, Suspicion]] = {}
-        """Pings to suspects that were not answered yet."""
-        if shared.profile.suspect_ping_interval_s:
-            beliefs.on_suspicion = self._on_suspicion
-        self._namesakes: dict[int, Endpoint] = {}
-        """Pings to where an earlier start of this node was, or another process that has its name."""
+        self._fallbacks = 0
+        self._fallbacks_until = -NEVER
+        self._suspect_pings: dict[int, tuple[SwimNode, Suspicion]] = {}
+        """Unanswered pings to suspects, by sequence number."""
+        if context.profile.suspect_ping_interval_s:
+            merger.on_suspicion = self._on_suspicion
+        self._namesake_pings: dict[int, Endpoint] = {}
+        """Unanswered pings to addresses where another process may use this node's name, by sequence number."""
         self.namesake: Endpoint | None = None
-        """An earlier process with this node's name, for as long as it answers."""
-        beliefs.on_earlier_start = self._look_for_namesake
+        """The address of an older process with this node's name, for as long as it responds."""
+        merger.on_earlier_start = self._ping_namesake
         self._relays: dict[int, _Relay] = {}
         self._next_at = 0.0
 
     def start(self, now: float) -> None:
-        """Begin at a random moment: nodes that were started together do not probe together."""
+        """Start probing at a random offset, so that nodes that start together do not probe in lockstep."""
         self._next_at = now + self._context.random.random() * self._context.profile.probe_interval_s
-        self._context.timers.call_at(self._next_at, self._begin)
+        self._context.timers.call_at(self._next_at, self._begin_probe)
 
-    def forget(self, now: float) -> None:
-        """This process did not run for a while: no probe from before says anything."""
+    def discard_pending(self, now: float) -> None:
+        """Abandon all pending probes after a pause of this process: their timeouts mean nothing."""
         self._relays.clear()
-        self._insisted.clear()
+        self._suspect_pings.clear()
         if self._probe is not None:
-            self._end(now)
+            self._end_probe(now)
 
-    def _begin(self, now: float) -> None:
-        shared, interval_s = self._context, self._context.profile.probe_interval_s
+    def _begin_probe(self, now: float) -> None:
+        context = self._context
+        interval_s = context.profile.probe_interval_s
         self._next_at = now + interval_s
-        node = shared.table.next_to_probe(now)
-        if node is None or shared.leaving:
-            shared.timers.call_at(self._next_at, self._begin)
+        node = context.table.next_to_probe(now)
+        if node is None or context.leaving:
+            context.timers.call_at(self._next_at, self._begin_probe)
             return
-        shared.counters.probes += 1
-        until = now + shared.awareness.scaled_s(interval_s)
-        probe = self._probe = _Probe(shared.number(), node, node.incarnation, now, until)
+
+        context.counters.probes += 1
+        deadline = now + context.awareness.scaled_s(interval_s)
+        probe = self._probe = _Probe(context.number(), node, node.incarnation, now, deadline)
+
         ping = self._ping(probe.number, node.name)
         if node.state is ALIVE:
-            shared.send(node.endpoint, ping)
-        else:  # the suspect hears at once what is said of it
-            shared.send(node.endpoint, ping, Suspect(node.incarnation, node.name, shared.own.name))
-        shared.timers.call_at(now + shared.profile.probe_timeout_s, partial(self._ask_others, probe))
-        if shared.profile.ping_interval_s:
-            shared.timers.call_at(now + shared.profile.ping_interval_s, partial(self._ping_again, probe))
+            context.send(node.endpoint, ping)
+        else:  # Lifeguard's buddy system: tell the suspect at once, so that it can refute
+            context.send(node.endpoint, ping, Suspect(node.incarnation, node.name, context.own.name))
+
+        context.timers.call_at(now + context.profile.probe_timeout_s, partial(self._start_indirect, probe))
+        if context.profile.ping_interval_s:
+            context.timers.call_at(now + context.profile.ping_interval_s, partial(self._ping_again, probe))
 
     def _ping_again(self, probe: _Probe, now: float) -> None:
         if self._probe is not probe:
             return
-        probe.is_first = False
+
+        probe.is_single_ping = False
         next_at = now + self._context.profile.ping_interval_s
         self._context.send(probe.node.endpoint, self._ping(probe.number, probe.node.name))
-        if probe.others_asked:
-            # Others, most likely. Their nacks would come after the verdict, so none are wanted.
-            self._ask(self._helpers(probe.node), probe, nack=False)
-        if next_at < probe.until:
+        if probe.is_indirect:
+            # Probably different helpers than before. Their nacks would arrive after the probe ends, so request none.
+            self._send_indirect_pings(self._choose_helpers(probe.node), probe, nack=False)
+
+        if next_at < probe.deadline:
             self._context.timers.call_at(next_at, partial(self._ping_again, probe))
 
-    def _ask_others(self, probe: _Probe, now: float) -> None:
+    def _start_indirect(self, probe: _Probe, now: float) -> None:
         if self._probe is not probe:
             return
-        probe.is_first, probe.others_asked = False, True
-        shared, node = self._context, probe.node
-        shared.counters.probes_indirect += 1
-        helpers = self._helpers(node)
-        probe.asked += sum(helper.sends_nack for helper in helpers)
-        self._ask(helpers, probe, nack=True)
-        left_s = max(probe.until - now, 0.0)
-        shared.actions.append(SendStreamPing(probe.number, node.endpoint, self._ping(probe.number, node.name), left_s))
-        shared.timers.call_at(probe.until, partial(self._judge, probe))
 
-    def _helpers(self, node: SwimNode) -> list[SwimNode]:
-        """Some nodes that are alive, to ping `node` for this one."""
+        context = self._context
+        node = probe.node
+        probe.is_single_ping = False
+        probe.is_indirect = True
+        context.counters.probes_indirect += 1
+
+        helpers = self._choose_helpers(node)
+        probe.nacks_expected += sum(helper.sends_nack for helper in helpers)
+        self._send_indirect_pings(helpers, probe, nack=True)
+
+        left_s = max(probe.deadline - now, 0.0)
+        context.actions.append(SendStreamPing(probe.number, node.endpoint, self._ping(probe.number, node.name), left_s))
+        context.timers.call_at(probe.deadline, partial(self._on_probe_deadline, probe))
+
+    def _choose_helpers(self, node: SwimNode) -> list[SwimNode]:
+        """Choose random alive peers to ping `node` indirectly."""
         return self._context.table.random_nodes(
             self._context.profile.indirect_checks, lambda other: other.state is ALIVE and other is not node
         )
 
-    def _ask(self, helpers: list[SwimNode], probe: _Probe, *, nack: bool) -> None:
-        own, (ip, port) = self._context.own, probe.node.endpoint
+    def _send_indirect_pings(self, helpers: list[SwimNode], probe: _Probe, *, nack: bool) -> None:
+        own = self._context.own
+        ip, port = probe.node.endpoint
         own_ip, own_port = own.endpoint
         for helper in helpers:
             wants_nack = nack and helper.sends_nack
-            asked = IndirectPing(probe.number, ip, port, probe.node.name, wants_nack, own_ip, own_port, own.name)
-            self._context.send(helper.endpoint, asked)
+            request = IndirectPing(probe.number, ip, port, probe.node.name, wants_nack, own_ip, own_port, own.name)
+            self._context.send(helper.endpoint, request)
 
-    def _judge(self, probe: _Probe, now: float) -> None:
+    def _on_probe_deadline(self, probe: _Probe, now: float) -> None:
         if self._probe is not probe:
             return
-        shared = self._context
-        if probe.streamed:
-            shared.counters.probes_saved_by_stream += 1
+
+        context = self._context
+        if probe.acked_over_tcp:
+            context.counters.probes_saved_by_stream += 1
             self._count_fallback(probe.node.name, now)
-            shared.awareness.add(-1)
+            context.awareness.add(-1)
         else:
-            shared.counters.probes_failed += 1
-            shared.awareness.add(max(probe.asked - probe.nacks, 0) if probe.asked else 1)
-            self._merger.on_suspect(Suspect(probe.incarnation, probe.node.name, shared.own.name), now)
-        self._end(now)
+            context.counters.probes_failed += 1
+            penalty = max(probe.nacks_expected - probe.nacks, 0) if probe.nacks_expected else 1
+            context.awareness.add(penalty)
+            self._merger.on_suspect(Suspect(probe.incarnation, probe.node.name, context.own.name), now)
+        self._end_probe(now)
 
     def _count_fallback(self, name: str, now: float) -> None:
         if now >= self._fallbacks_until:
-            self._fallbacks, self._fallbacks_until = 0, now + FALLBACK_WINDOW_S
+            self._fallbacks = 0
+            self._fallbacks_until = now + FALLBACK_WINDOW_S
         self._fallbacks += 1
         if self._fallbacks == FALLBACKS_UNTIL_WARNED:
             self._context.actions.append(Notify(UdpBlocked(name)))
 
-    def _end(self, now: float) -> None:
+    def _end_probe(self, now: float) -> None:
         self._probe = None
-        self._context.timers.call_at(max(self._next_at, now), self._begin)
+        self._context.timers.call_at(max(self._next_at, now), self._begin_probe)
 
     def _ping(self, number: int, name: str) -> Ping:
         own = self._context.own
         return Ping(number, name, own.endpoint.ip, own.endpoint.port, own.name)
 
-    # --- what comes back ------------------------------------------------------------------------------------------
+    # --- acks and nacks ----------------------------------------------------------------------------------------------
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Somebody is there: the one that this node probes, or one that it asked for another."""
+        """Match an ack to the current probe, a relay, a ping to a suspect, or a namesake check."""
         probe = self._probe
         if probe is not None and ack.seq == probe.number:
-            probe.node.seen_at = now
-            if probe.others_asked:
-                probe.node.namesake = None  # they may know a newer address, so this does not show that the old one runs
-            if probe.is_first:
-                probe.node.measured(max(now - probe.sent_at, 0.0))
-            self._context.awareness.add(-1)
-            self._end(now)
-        elif (relay := self._relays.pop(ack.seq, None)) is not None:
+            self._on_probe_ack(probe, now)
+        elif ack.seq in self._relays:
+            relay = self._relays.pop(ack.seq)
             self._context.send(relay.target, Ack(relay.number))
-        elif (insisted := self._insisted.pop(ack.seq, None)) is not None:
-            self._on_suspect_there(*insisted, now)
-        elif (place := self._namesakes.pop(ack.seq, None)) is not None:
-            self._context.counters.conflicts += 1
-            self._context.app.on_conflict(self._context.own, place)
-            if self.namesake is None:
-                self.namesake = place
-                self._watch_namesake(now)
+        elif ack.seq in self._suspect_pings:
+            node, suspicion = self._suspect_pings.pop(ack.seq)
+            self._on_suspect_ack(node, suspicion, now)
+        elif ack.seq in self._namesake_pings:
+            self._on_namesake_ack(self._namesake_pings.pop(ack.seq), now)
+
+    def _on_probe_ack(self, probe: _Probe, now: float) -> None:
+        probe.node.seen_at = now
+        if probe.is_indirect:
+            # A helper may know a newer address, so this ack does not prove that the old one is still in use.
+            probe.node.namesake = None
+        if probe.is_single_ping:
+            probe.node.record_rtt(max(now - probe.sent_at, 0.0))
+
+        self._context.awareness.add(-1)
+        self._end_probe(now)
+
+    def _on_namesake_ack(self, address: Endpoint, now: float) -> None:
+        self._context.counters.conflicts += 1
+        self._context.app.on_conflict(self._context.own, address)
+        if self.namesake is None:
+            self.namesake = address
+            self._watch_namesake(now)
 
     def on_nack(self, nack: Nack) -> None:
-        """One of those that were asked got no answer either. So it is not this node that hears badly."""
+        """Count a nack: a helper got no ack either, so the fault is not with this node."""
         if self._probe is not None and nack.seq == self._probe.number:
             self._probe.nacks += 1
 
-    def on_stream_pinged(self, number: int) -> None:
-        """The node answered over a stream. Its acks may still come: the verdict waits for the end of the interval."""
+    def on_stream_ack(self, number: int) -> None:
+        """Record an ack over TCP. A UDP ack may still arrive, so the probe runs until the end of its interval."""
         if self._probe is not None and number == self._probe.number:
-            self._probe.streamed = True
+            self._probe.acked_over_tcp = True
 
     # --- namesakes ------------------------------------------------------------------------------------------------
 
-    def _look_for_namesake(self, place: Endpoint, now: float) -> None:
-        """Of two processes with one name the later start is believed, by both. So the later one hears only of the other
-        what it would hear of its own earlier start, and has to ask whether that one is there."""
-        if place in self._namesakes.values() or len(self._namesakes) >= NAMESAKES_ASKED_MAX:
-            return
-        number = self._context.number()
-        self._namesakes[number] = place
-        self._context.send(place, self._ping(number, self._context.own.name))
-        self._context.timers.call_at(now + self._context.profile.stream_timeout_s, partial(self._stop_looking, number))
+    def _ping_namesake(self, address: Endpoint, now: float) -> None:
+        """Ping an address to check whether an older process with this node's name still runs there.
 
-    def _stop_looking(self, number: int, _now: float) -> None:
-        self._namesakes.pop(number, None)
+        If two processes share a name, both accept the one that started later. To that one, gossip about the other looks
+        like gossip about its own previous run, so only a ping reveals the conflict.
+        """
+        if address in self._namesake_pings.values() or len(self._namesake_pings) >= NAMESAKE_PINGS_MAX:
+            return
+
+        number = self._context.number()
+        self._namesake_pings[number] = address
+        self._context.send(address, self._ping(number, self._context.own.name))
+        self._context.timers.call_at(
+            now + self._context.profile.stream_timeout_s, partial(self._expire_namesake_ping, number)
+        )
+
+    def _expire_namesake_ping(self, number: int, _now: float) -> None:
+        self._namesake_pings.pop(number, None)
 
     def _watch_namesake(self, now: float) -> None:
-        if self.namesake is None or self.namesake in self._namesakes.values():  # the last ping has no answer
+        if self.namesake is None or self.namesake in self._namesake_pings.values():  # the last ping got no ack
             self.namesake = None
         else:
-            self._look_for_namesake(self.namesake, now)
+            self._ping_namesake(self.namesake, now)
             self._context.timers.call_at(now + self._context.profile.stream_timeout_s / 2, self._watch_namesake)
 
     # --- suspects -------------------------------------------------------------------------------------------------
@@ -252,98 +286,118 @@ class Prober:
         self._context.timers.call_at(suspicion.half_time, partial(self._ping_suspect, node, suspicion))
 
     def _ping_suspect(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
-        """Ask the suspect itself, while there is time: its refutation may have been missed here. Others have it, so the
-        fewer miss it, the fewer ask."""
+        """Ping a suspect directly until the suspicion ends, in case this node missed its refutation.
+
+        Only the nodes that missed the refutation still do this, so the cost stays low.
+        """
         if node.suspicion is not suspicion:
             return
-        shared = self._context
-        if now < suspicion.half_time:  # it answered meanwhile, and the suspicion began anew
-            shared.timers.call_at(suspicion.half_time, partial(self._ping_suspect, node, suspicion))
+
+        context = self._context
+        if now < suspicion.half_time:  # an ack has restarted the suspicion
+            context.timers.call_at(suspicion.half_time, partial(self._ping_suspect, node, suspicion))
             return
-        shared.timers.call_at(
-            now + shared.profile.suspect_ping_interval_s, partial(self._ping_suspect, node, suspicion)
+        context.timers.call_at(
+            now + context.profile.suspect_ping_interval_s, partial(self._ping_suspect, node, suspicion)
         )
-        if len(self._insisted) >= RELAYS_MAX:
-            shared.counters.refused += 1
+        if len(self._suspect_pings) >= RELAYS_MAX:
+            context.counters.refused += 1
             return
-        number = shared.number()
-        self._insisted[number] = (node, suspicion)
-        shared.send(node.endpoint, self._ping(number, node.name), Suspect(node.incarnation, node.name, shared.own.name))
-        shared.timers.call_at(now + shared.profile.stream_timeout_s, partial(self._stop_insisting, number))
 
-    def _stop_insisting(self, number: int, _now: float) -> None:
-        self._insisted.pop(number, None)
+        number = context.number()
+        self._suspect_pings[number] = (node, suspicion)
+        context.send(
+            node.endpoint, self._ping(number, node.name), Suspect(node.incarnation, node.name, context.own.name)
+        )
+        context.timers.call_at(now + context.profile.stream_timeout_s, partial(self._expire_suspect_ping, number))
 
-    def _on_suspect_there(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
-        """It answered. One of ours refutes in the same packet; of another, a push/pull fetches what was missed."""
+    def _expire_suspect_ping(self, number: int, _now: float) -> None:
+        self._suspect_pings.pop(number, None)
+
+    def _on_suspect_ack(self, node: SwimNode, suspicion: Suspicion, now: float) -> None:
+        """Handle a suspect's ack. A kvmesh node refutes in the same packet; for others, a push/pull fetches it."""
         node.seen_at = now
         if node.suspicion is suspicion:
             suspicion.restart(now)
-            if now >= suspicion.fetched_at + self._context.profile.stream_timeout_s:
-                # Not at each answer: one that cannot refute (an accusation of the last incarnation) would be asked for
-                # everything by everybody, all the time.
-                suspicion.fetched_at = now
+            if now >= suspicion.synced_at + self._context.profile.stream_timeout_s:
+                # Rate-limited: a node accused at the maximum incarnation cannot refute, and every peer would keep
+                # requesting its full state.
+                suspicion.synced_at = now
                 self._push_pull.sync_with(node, now)
 
-    # --- the probes of others -------------------------------------------------------------------------------------
+    # --- pings from peers --------------------------------------------------------------------------------------------
 
     def on_ping(self, ping: Ping, source: Endpoint, now: float, *, is_accused: bool) -> None:
-        """Answer, if the ping is for this node and not for one that had the address before. Whoever suspects this node
-        gets the refutation with the answer, and need not wait for gossip."""
-        shared = self._context
-        if ping.node and ping.node != shared.own.name:
-            shared.counters.pings_misdirected += 1
+        """Ack a ping, unless it is for a node that had this address before.
+
+        If the sender suspects this node, the ack carries the refutation, so the sender need not wait for gossip.
+        """
+        context = self._context
+        if ping.node and ping.node != context.own.name:
+            context.counters.pings_misdirected += 1
             return
-        if ping.source_node == shared.own.name:
-            self._namesakes.pop(ping.seq, None)  # it is this very process that is reached there, too
-        node = shared.table.get(ping.source_node)
+
+        if ping.source_node == context.own.name:
+            self._namesake_pings.pop(ping.seq, None)  # that address also leads to this very process
+
+        node = context.table.get(ping.source_node)
         if node is None:
             if ping.source_node:
                 self._push_pull.on_unknown_node(source, now)
-        elif node is not shared.own:
+        elif node is not context.own:
             self._on_pinged_by(node, ping, source, now)
-        answer = Ack(ping.seq)
-        if is_accused and not shared.leaving:
-            shared.send(self._reply_to(ping, source), answer, shared.own.alive())
+
+        ack = Ack(ping.seq)
+        if is_accused and not context.leaving:
+            context.send(self._reply_address(ping, source), ack, context.own.alive())
         else:
-            shared.send(self._reply_to(ping, source), answer)
+            context.send(self._reply_address(ping, source), ack)
 
     def _on_pinged_by(self, node: SwimNode, ping: Ping, source: Endpoint, now: float) -> None:
-        """A ping in the name of `node`. One from another address may be of a new start that was not heard of yet, or a
-        late one of an earlier start; when both addresses go on talking, two processes have the name."""
-        said = Endpoint(ping.source_ip, ping.source_port)
-        if said == node.endpoint:
+        """Record a ping under the name of `node`, and detect name conflicts.
+
+        A ping from another address may come from a new run that is not known yet, or be a late packet of an earlier
+        run. If both addresses keep sending, two processes share the name.
+        """
+        claimed = Endpoint(ping.source_ip, ping.source_port)
+        if claimed == node.endpoint:
             node.seen_at = now
-        elif said == source and node.state is ALIVE:
+        elif claimed == source and node.state is ALIVE:
             if node.namesake is None or node.namesake[0] != source:
                 node.namesake = (source, now)
             elif node.seen_at > node.namesake[1] and now - node.namesake[1] >= NAMESAKE_S:
                 self._context.counters.conflicts += 1
                 self._context.app.on_conflict(node, source)
 
-    def on_indirect_ping(self, asked: IndirectPing, source: Endpoint, now: float) -> None:
-        """Ping a node for another one. Only a node that is known here, and where it is known to be: this one does not
-        send packets to wherever a stranger says."""
-        shared = self._context
-        node = shared.table.get(asked.node)
-        if len(self._relays) >= RELAYS_MAX or node is None or node is shared.own:
-            shared.counters.refused += 1
-            return
-        shared.counters.relayed += 1
-        number = shared.number()
-        self._relays[number] = _Relay(self._reply_to(asked, source), asked.seq)
-        shared.send(node.endpoint, self._ping(number, asked.node))
-        shared.timers.call_at(now + shared.profile.probe_timeout_s, partial(self._give_up, number, asked.nack))
+    def on_indirect_ping(self, request: IndirectPing, source: Endpoint, now: float) -> None:
+        """Ping a node on behalf of a peer.
 
-    def _give_up(self, number: int, nack: bool, _now: float) -> None:
+        Only known nodes are pinged, at their known address, so that a stranger cannot direct packets to arbitrary
+        hosts.
+        """
+        context = self._context
+        node = context.table.get(request.node)
+        if len(self._relays) >= RELAYS_MAX or node is None or node is context.own:
+            context.counters.refused += 1
+            return
+
+        context.counters.relayed += 1
+        number = context.number()
+        self._relays[number] = _Relay(self._reply_address(request, source), request.seq)
+        context.send(node.endpoint, self._ping(number, request.node))
+        context.timers.call_at(now + context.profile.probe_timeout_s, partial(self._expire_relay, number, request.nack))
+
+    def _expire_relay(self, number: int, nack: bool, _now: float) -> None:
         relay = self._relays.pop(number, None)
         if relay is not None and nack:
             self._context.send(relay.target, Nack(relay.number))
 
-    def _reply_to(self, asked: Ping | IndirectPing, source: Endpoint) -> Endpoint:
-        """Where the asker wants its answer, if that is where it is known to be; else where its packet came from: a
-        packet with a forged source must not make this node send to a third one."""
-        node = self._context.table.get(asked.source_node)
-        wanted = Endpoint(asked.source_ip, asked.source_port)
-        is_known = node is not None and node is not self._context.own and node.endpoint == wanted
-        return wanted if is_known else source
+    def _reply_address(self, request: Ping | IndirectPing, source: Endpoint) -> Endpoint:
+        """Where to reply: the address in the request if it is the sender's known address, else the packet's source.
+
+        A request with a forged reply address must not make this node send to a third party.
+        """
+        node = self._context.table.get(request.source_node)
+        requested = Endpoint(request.source_ip, request.source_port)
+        is_known = node is not None and node is not self._context.own and node.endpoint == requested
+        return requested if is_known else source

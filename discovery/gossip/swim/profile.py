@@ -1,7 +1,7 @@
-"""How fast and how hard the membership works: memberlist's three profiles, and ours.
+"""Timing profiles for gossip: memberlist's three, and kvmesh's default.
 
-A number here is a trade, said beside it. All members of a mesh should have the same profile: a node that probes faster
-than its peers finds crashes sooner, and suspects slow ones sooner.
+Each setting is a trade-off, which its docstring explains. All members of a cluster should use the same profile: a node
+that probes faster than its peers detects crashes sooner, but also suspects slow nodes sooner.
 """
 
 from __future__ import annotations
@@ -12,60 +12,61 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """The constants of one kind of network. The defaults are memberlist's for a LAN (config.go, DefaultLANConfig)."""
+    """The settings for one kind of network. The defaults are memberlist's DefaultLANConfig (config.go)."""
 
     name: str
     probe_interval_s: float = 1.0
-    """Between two probes. Half of it: crashes are seen in half the time, for twice the packets, loaded or not."""
+    """The time between probes. Halving it halves the detection time and doubles the packets, even when idle."""
     probe_timeout_s: float = 0.5
-    """How long a direct answer may take; then others are asked. Above the 99th percentile of a round trip, with room
-    for a busy scheduler: a timeout costs seven packets."""
+    """How long to wait for a direct ack before probing indirectly. It should exceed the 99th percentile of the
+    round-trip time, with a margin for scheduling delays: a timeout costs seven packets."""
     ping_interval_s: float = 0.0
-    """Between two pings of one probe to its target, until it answers or is judged; once others were asked, further ones
-    are asked with each. A lost packet is not a lost node. Where nothing is lost the first ping is answered, and that is
-    all. 0: one ping, and others are asked once."""
+    """The time between repeated pings within one probe, so that a lost packet does not fail it. After the probe
+    timeout, each repeat also asks new indirect probers. Without loss, the first ping is acked and nothing is repeated.
+    0 means one ping and one round of indirect pings."""
     indirect_checks: int = 3
-    """Nodes that are asked to probe for us. With three, a lossy path of our own is told from a dead node."""
+    """How many peers are asked to probe indirectly. Three can distinguish a lossy path from a dead node."""
     suspicion_mult: int = 4
-    """Suspicion lasts this times log10(N) probe intervals: long enough that the suspect hears of it by gossip (whose
-    time grows with log N as well), answers, and is heard."""
+    """A suspicion lasts this many times log10(N) probe intervals. That lets gossip, whose latency also grows with log
+    N, reach the suspect and spread its refutation."""
     suspicion_min_s: float = 0.0
-    """And at least so long, however small the mesh: log10(N) is 1 for ten nodes and for three, and a process that gets
-    no processor for two seconds is not dead."""
+    """A lower bound on the suspicion timeout. The log10(N) factor is 1 for up to ten nodes, and a process that gets no
+    CPU for two seconds is not dead."""
     suspicion_max_timeout_mult: int = 6
-    """It lasts this much longer while nobody else confirms it: one node that suspects all others is ill itself."""
+    """An unconfirmed suspicion lasts this many times longer: a node that suspects all others is itself unhealthy."""
     suspect_ping_interval_s: float = 0.0
-    """From half of a suspicion on, each node that still has it asks the suspect itself, this often: where a refutation
-    got lost, it is fetched. 0: never. It costs nothing but where it is needed: at a real crash, some packets a node."""
+    """How often a node pings a suspect from halfway through the suspicion, to recover a lost refutation. 0 disables it.
+    It costs packets only while a suspicion persists: a few per node after a real crash."""
     awareness_max: int = 8
-    """How many times slower a node probes that finds its own probes failing."""
+    """The largest factor by which an unhealthy node slows down its probes."""
     gossip_interval_s: float = 0.2
-    """Between two rounds of gossip."""
+    """The time between gossip rounds."""
     gossip_nodes: int = 3
-    """Nodes in one round: with three, a rumour's carriers triple each round, and loss costs a round, not the rumour."""
+    """The fanout of a gossip round. With three, the nodes that have a broadcast triple each round, and packet loss only
+    delays it by a round."""
     gossip_at_once: bool = False
-    """Begin a round as soon as there is a rumour, if the last one was an interval ago: the rumour waits at no node."""
+    """Start a round as soon as a broadcast is queued, if the last round was at least an interval ago."""
     gossip_to_the_dead_s: float = 30.0
-    """How long a failed node still gets gossip, to hear of it and refute."""
+    """How long a failed node still receives gossip, so that it can refute its death."""
     retransmit_mult: int = 4
-    """A rumour is sent this times ceil(log10(N + 1)) times by each node. At 30 % loss and N = 1,000 some 11 copies come
-    to every node, so one in 70,000 misses it and waits for a push/pull."""
+    """Each node sends a broadcast this many times ceil(log10(N + 1)). At 30 % loss and N = 1,000, every node receives
+    about 11 copies, so one in 70,000 misses it and has to wait for a push/pull."""
     transmits_min: int = 0
-    """At least so many times, however small the mesh."""
+    """A lower bound on the transmissions of a broadcast, for small clusters."""
     push_pull_interval_s: float = 30.0
-    """Between two exchanges of everything, which repair what gossip missed."""
+    """The time between full state syncs, which repair what gossip missed."""
     push_pull_linear: bool = False
-    """Beyond 32 nodes, the interval grows with N, not with log N: the bytes of an exchange grow with N too, so that
-    their rate stays the same. The price: in a mesh of 1,000, what gossip missed takes as many times longer."""
+    """Above 32 nodes, scale the push/pull interval with N instead of log N. The state also grows with N, so the
+    bandwidth stays constant. In exchange, repairs in a cluster of 1,000 take correspondingly longer."""
     reconnect_interval_s: float = 30.0
-    """Between two attempts to reach a failed node (Serf's habit): it heals partitions that outlast gossip to the
-    dead."""
+    """The time between attempts to reach a failed node, as in Serf. They heal partitions that outlast
+    `gossip_to_the_dead_s`."""
     dead_reclaim_s: float = 0.0
-    """After so long a failed name may be taken by another address, even when neither has an epoch. 0: never."""
+    """After this time, another address may take a failed node's name even without epochs to compare. 0 means never."""
     stream_timeout_s: float = 10.0
-    """For one exchange over a stream."""
+    """The timeout for one request and its response over TCP."""
     packet_bytes_max: int = 1400
-    """A packet that no common network has to cut in pieces, with room for tunnels."""
+    """The largest packet that is sent. Common networks do not fragment it, even with tunnel headers."""
 
 
 LAN: Final = Profile("memberlist-lan")
@@ -74,22 +75,22 @@ LAN: Final = Profile("memberlist-lan")
 WAN: Final = replace(
     LAN,
     name="wan",
-    probe_interval_s=5.0,  # a WAN's round trips and bursts of loss are longer,
-    probe_timeout_s=3.0,  # so answers get more time,
-    suspicion_mult=6,  # suspects more,
+    probe_interval_s=5.0,  # a WAN has longer round trips and longer bursts of loss
+    probe_timeout_s=3.0,  # more time for acks
+    suspicion_mult=6,  # more time for refutations
     push_pull_interval_s=60.0,
-    gossip_interval_s=0.5,  # and gossip comes less often,
-    gossip_nodes=4,  # to one more node
+    gossip_interval_s=0.5,  # fewer rounds
+    gossip_nodes=4,  # with a larger fanout
     gossip_to_the_dead_s=60.0,
     stream_timeout_s=30.0,
 )
-"""memberlist's WAN profile: between sites."""
+"""memberlist's WAN profile, for clusters that span sites."""
 
 LOCAL: Final = replace(
     LAN,
     name="local",
     probe_timeout_s=0.2,
-    indirect_checks=1,  # one host's loopback does not lose packets on one path alone
+    indirect_checks=1,  # loopback has no lossy path to route around
     retransmit_mult=2,
     suspicion_mult=3,
     push_pull_interval_s=15.0,
@@ -104,22 +105,22 @@ KVMESH_LAN: Final = replace(
     name="lan",
     probe_interval_s=0.5,
     probe_timeout_s=0.25,
-    suspicion_mult=3,  # so at 100 nodes a suspicion lasts 3 s, and one other accuser is enough to end it that soon
-    suspicion_min_s=3.0,  # in a smaller mesh, too
+    suspicion_mult=3,  # at 100 nodes, a suspicion lasts 3 s once a single peer has confirmed it
+    suspicion_min_s=3.0,  # and no less in a smaller cluster
     ping_interval_s=0.08,
     suspect_ping_interval_s=0.15,
     gossip_interval_s=0.1,
     gossip_at_once=True,
-    retransmit_mult=6,  # with 4, one rumour in ten misses one of 30 nodes at 30 % loss
-    transmits_min=18,  # what the multiplier gives 100 nodes; with less, a small mesh misses one rumour in a hundred
+    retransmit_mult=6,  # with 4, one broadcast in ten misses one of 30 nodes at 30 % loss
+    transmits_min=18,  # the limit at 100 nodes; with fewer, a small cluster misses one broadcast in a hundred
     push_pull_interval_s=15.0,
     push_pull_linear=True,
     reconnect_interval_s=5.0,
     stream_timeout_s=5.0,
 )
-"""Ours, the default. A holder that crashed costs every fetch that still goes to it, so it is found in less than half of
-memberlist's time; that costs twice the probes, about 1 kB a second and node. docs/discovery.md has what was measured,
-for both."""
+"""kvmesh's default. A crashed peer delays every fetch that is still sent to it, so this profile detects crashes in less
+than half of memberlist's time. That doubles the probes, to about 1 kB/s per node. docs/discovery.md has measurements of
+both profiles."""
 
 PROFILES: Final = {"lan": KVMESH_LAN, "wan": WAN, "local": LOCAL, "memberlist-lan": LAN}
-"""By the name that ``--profile`` takes."""
+"""The profiles by the name that ``--profile`` takes."""

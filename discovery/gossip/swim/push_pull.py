@@ -1,17 +1,16 @@
-"""Push/pull: two nodes tell each other all that they know. To join, to repair what gossip missed, and to find those
-again that were cut off.
+"""Push/pull: two nodes exchange their full state over TCP. It serves three purposes:
 
-    join        until somebody is there: every seed, looked up anew each time, and every member of the last run;
-                later from time to time those seeds that are no members: two meshes begun apart become one.
-                While no seed is a member, as when all pods behind a name were replaced, that is soon and often
-    repair      with a random node that is alive, at an interval that grows with the mesh
-    reconnect   with a random node that failed (Serf's habit): a partition may outlast gossip to the dead
+    join        While this node is alone: with the seeds, resolved anew each round, and the members of its last run.
+                Later, occasionally, with seeds that are not members, so that separately started clusters merge.
+                Retries are frequent while no seed is a member, as when all pods behind a DNS name were replaced.
+    repair      With a random alive node, to recover what gossip missed. The interval grows with the cluster size.
+    reconnect   With a random failed node, as in Serf, because a partition may outlast gossip to dead nodes.
 
-A remembered address may belong to a pod of another mesh by now. So it is first pinged by name, which only that node
-answers.
+A remembered address may since have gone to a pod of another cluster. So it is first pinged by node name, and only the
+expected node acks.
 
-The answering side merges first and answers then, so that its answer already refutes what the other one said of it. The
-asking side, when it was accused, tells the other one directly.
+The responder merges before it replies, so that its reply already refutes what the initiator claimed about it. An
+initiator that has to refute sends its alive message directly to the responder.
 """
 
 from __future__ import annotations
@@ -43,62 +42,67 @@ from kvmesh.discovery.gossip.wire.messages import Endpoint, Ping, PushedNode, Pu
 from kvmesh.discovery.limits import MEMBERS_REMEMBERED_MAX, SEED_RETRY_S
 
 JOIN_DIALS_MAX: Final = 8
-"""Addresses of seeds that one round of joining tries: one is enough, and a service may name hundreds."""
+"""How many addresses of a seed one join round tries. One success is enough, and a DNS name may have hundreds."""
 JOIN_RETRY_S: Final = 1.0
-"""After a round of joining in which nobody answered; it doubles up to the bound below."""
+"""The initial delay after a failed join round. It doubles up to `JOIN_RETRY_S_MAX`."""
 JOIN_RETRY_S_MAX: Final = 30.0
-REMEMBER_S: Final = 1.0
-"""From a change of the members until they are remembered."""
+SAVE_INTERVAL_S: Final = 1.0
+"""The minimum time between two saves of the member list."""
 
 
 class JoinFailed(msgspec.Struct, frozen=True):
-    """Nobody answered in a round of joining. It is tried again."""
+    """No address responded in a join round. The join will be retried."""
 
     reasons: tuple[str, ...]
-    """What was tried, and why it did not work."""
+    """Each address that was tried, and why it failed."""
     retry_in_s: float
 
 
-class _UnderWay(NamedTuple):
-    """An exchange of ours."""
+class _PendingExchange(NamedTuple):
+    """An outgoing push/pull, or the name check that precedes it."""
 
     target: Endpoint
     join: bool
     seed: str
-    """What was looked up to find the target; empty when it was known."""
+    """The seed that resolved to the target; empty if the address was already known."""
 
 
 class PushPullSync:
-    """See above."""
+    """Starts this node's push/pulls, responds to those of peers, and has the member list saved."""
 
     def __init__(
-        self, shared: SwimContext, beliefs: StateMerger, seeds: Sequence[str], known: Sequence[Endpoint]
+        self, context: SwimContext, merger: StateMerger, seeds: Sequence[str], known: Sequence[Endpoint]
     ) -> None:
-        self._context = shared
-        self._merger = beliefs
+        self._context = context
+        self._merger = merger
         self._seeds = tuple(seeds)
-        self._known = tuple(endpoint for endpoint in known if endpoint != shared.own.endpoint)
-        self._under_way: dict[int, _UnderWay] = {}
+        self._last_run_members = tuple(endpoint for endpoint in known if endpoint != context.own.endpoint)
+        self._pending: dict[int, _PendingExchange] = {}
+
         self._resolving: set[str] = set()
-        self._reasons: list[str] = []
-        """What went wrong in this round of joining."""
+        self._join_failures: list[str] = []
+        """The failures of the current join round."""
         self._refusals: dict[Endpoint, str] = {}
-        """The addresses of seeds that have refused their last exchange."""
+        """The seed addresses that refused their last push/pull, with the reason."""
         self._retry_s = JOIN_RETRY_S
-        self._repairing = False
-        beliefs.on_namesake = self._repair_soon
+
+        self._repair_scheduled = False
+        merger.on_namesake = self._repair_soon
+
         self._was_alone = False
-        """When the last round began."""
+        """Whether this node had no live peer when the last join round began."""
         self._seed_endpoints: dict[str, Sequence[Endpoint]] = {}
-        """As they were last looked up."""
+        """The result of each seed's last lookup."""
         self._rejoin_at = NEVER
         self._had_seed = False
-        self._remembering = False
-        self._remembered_at = -NEVER
+
+        self._save_scheduled = False
+        self._saved_at = -NEVER
 
     def start(self, now: float) -> None:
-        """Join, and begin the repairs."""
-        profile, random = self._context.profile, self._context.random
+        """Start joining, and schedule the periodic repairs and reconnects."""
+        profile = self._context.profile
+        random = self._context.random
         self._join(now)
         self._context.timers.call_at(now + random.random() * profile.push_pull_interval_s, self._repair)
         self._context.timers.call_at(now + random.uniform(0.5, 1.0) * profile.reconnect_interval_s, self._reconnect)
@@ -107,14 +111,14 @@ class PushPullSync:
 
     @property
     def is_joining(self) -> bool:
-        """Whether it has met no other node, though a seed is not known to be this one."""
+        """Whether this node has not met any peer yet, and some seed is not known to be this node itself."""
         own = self._context.own.endpoint
-        is_first = all(set(self._seed_endpoints.get(seed, ())) == {own} for seed in self._seeds)
-        return not is_first and all(node.endpoint == own for node in self._context.table)
+        is_only_seed = all(set(self._seed_endpoints.get(seed, ())) == {own} for seed in self._seeds)
+        return not is_only_seed and all(node.endpoint == own for node in self._context.table)
 
     @property
     def seed_refusals(self) -> list[str]:
-        """Why each seed that is not a member has refused its last exchange with this node."""
+        """The reasons of the seeds that are not members and refused the last push/pull."""
         if not self._refusals:
             return []
         members = {node.endpoint for node in self._context.table if not node.is_gone}
@@ -122,8 +126,11 @@ class PushPullSync:
 
     @property
     def join_refusal(self) -> str:
-        """Why seeds refuse this node, if they outnumber its live peers; else empty. So a stranger at one seed's
-        address does not count against a cluster, and a few nodes with the same wrong key do not count as one."""
+        """Why seeds refuse this node, if they outnumber its live peers; otherwise empty.
+
+        The comparison keeps a foreign process at one seed address from discrediting a working cluster, and a few nodes
+        with the same wrong key from passing as one.
+        """
         reasons = self.seed_refusals
         return reasons[-1] if len(reasons) >= max(self._context.table.live_count, 1) else ""
 
@@ -131,29 +138,41 @@ class PushPullSync:
         return self._context.table.live_count <= 1
 
     def _join(self, now: float) -> None:
-        """A round: look all seeds up. While nobody is there, ask the members of the last run, too."""
-        if not (self._seeds or self._known) or self._context.leaving:
+        """Run a join round: resolve all seeds and, while alone, also contact the members of the last run."""
+        if not (self._seeds or self._last_run_members) or self._context.leaving:
             return
-        self._reasons.clear()
+
+        self._join_failures.clear()
         for seed in self._seeds:
             if seed not in self._resolving:
                 self._resolving.add(seed)
                 self._context.actions.append(ResolveSeed(seed))
+
         self._was_alone = self._is_alone()
         if self._was_alone:
-            for endpoint in self._pick(self._known):
-                self._exchange(endpoint, now, join=True)
-        is_lost = self._was_alone or not self._has_seed()
-        self._rejoin_by(now + (self._retry_s * self._context.random.uniform(0.75, 1.25) if is_lost else SEED_RETRY_S))
+            for endpoint in self._sample_targets(self._last_run_members):
+                self._start_exchange(endpoint, now, join=True)
+
+        if self._was_alone or not self._has_seed():
+            delay_s = self._retry_s * self._context.random.uniform(0.75, 1.25)
+        else:
+            delay_s = SEED_RETRY_S
+        self._rejoin_by(now + delay_s)
 
     def _has_seed(self) -> bool:
         """Whether an address of a seed is a member, this node included. True if there are no seeds."""
-        wanted = {endpoint for endpoints in self._seed_endpoints.values() for endpoint in endpoints}
-        return not self._seeds or any(node.endpoint in wanted for node in self._context.table if not node.is_gone)
+        seed_endpoints = self._all_seed_endpoints()
+        return not self._seeds or any(
+            node.endpoint in seed_endpoints for node in self._context.table if not node.is_gone
+        )
+
+    def _all_seed_endpoints(self) -> set[Endpoint]:
+        return {endpoint for endpoints in self._seed_endpoints.values() for endpoint in endpoints}
 
     def on_members_changed(self, now: float) -> None:
-        """Somebody has come or gone. If that was the last seed or the last peer, look the seeds up again soon."""
-        had_seed, self._had_seed = self._had_seed, self._has_seed() and not self._is_alone()
+        """Handle a change of the live count. If the last seed or the last peer is gone, rejoin soon."""
+        had_seed = self._had_seed
+        self._had_seed = self._has_seed() and not self._is_alone()
         if had_seed and not self._had_seed:
             self._retry_s = JOIN_RETRY_S
             self._rejoin_by(now + JOIN_RETRY_S * self._context.random.uniform(0.75, 1.25))
@@ -166,195 +185,226 @@ class PushPullSync:
 
     def _rejoin(self, due_at: float, now: float) -> None:
         if due_at != self._rejoin_at:
-            return  # an earlier round has taken its place
+            return  # superseded by a round that was scheduled sooner
         self._rejoin_at = NEVER
+
         if not self._is_alone():
             self._retry_s = JOIN_RETRY_S if self._has_seed() else min(2 * self._retry_s, JOIN_RETRY_S_MAX)
-        elif self._was_alone and not self._context.leaving and (self._reasons or not self._waits()):
+        elif self._was_alone and not self._context.leaving and (self._join_failures or not self._has_pending_work()):
             self._retry_s = min(2 * self._retry_s, JOIN_RETRY_S_MAX)
-            if self._reasons:  # else every seed is this node itself: the first one of a list that all nodes have
+            if self._join_failures:  # otherwise every seed is this node, as on the first node of a shared seed list
                 self._context.counters.joins_failed += 1
-                self._context.actions.append(Notify(JoinFailed(tuple(self._reasons), self._retry_s)))
+                self._context.actions.append(Notify(JoinFailed(tuple(self._join_failures), self._retry_s)))
+
         self._join(now)
 
-    def _waits(self) -> bool:
-        """Whether something of the last round may still work out."""
-        return bool(self._under_way or self._resolving)
+    def _has_pending_work(self) -> bool:
+        """Whether a lookup or a push/pull is still pending."""
+        return bool(self._pending or self._resolving)
 
     def on_resolved(self, event: SeedResolved, now: float) -> None:
-        """A seed was looked up. One of its addresses that is a member already is nearly enough."""
+        """Handle the result of a seed's lookup: join those of its addresses that are not members yet."""
         self._resolving.discard(event.seed)
         if event.error:
-            self._note(f"{event.seed}: {event.error}")
+            self._record_join_failure(f"{event.seed}: {event.error}")
+
         self._seed_endpoints[event.seed] = event.endpoints
-        named = {endpoint for endpoints in self._seed_endpoints.values() for endpoint in endpoints}
-        self._refusals = {endpoint: reason for endpoint, reason in self._refusals.items() if endpoint in named}
+        seed_endpoints = self._all_seed_endpoints()
+        self._refusals = {endpoint: reason for endpoint, reason in self._refusals.items() if endpoint in seed_endpoints}
         self._had_seed |= self._has_seed() and not self._is_alone()
+
+        for endpoint in self._sample_targets(self._join_candidates(event.endpoints)):
+            self._start_exchange(endpoint, now, join=True, seed=event.seed)
+
+    def _join_candidates(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+        """The addresses of one seed that are worth a join."""
         own = self._context.own.endpoint
         members = {node.endpoint for node in self._context.table if not node.is_gone}
-        others = [endpoint for endpoint in event.endpoints if endpoint != own]
-        strangers = [endpoint for endpoint in others if endpoint not in members]
-        if len(strangers) < len(others):
-            # Some are members; the rest may be gone, or be another mesh behind the same name. All members together try
-            # one of them at a time.
-            seldom = strangers and self._context.random.random() * self._context.table.live_count < 1
-            strangers = self._context.random.sample(strangers, 1) if seldom else []
-        for endpoint in self._pick(strangers):
-            self._exchange(endpoint, now, join=True, seed=event.seed)
+        others = [endpoint for endpoint in endpoints if endpoint != own]
+        non_members = [endpoint for endpoint in others if endpoint not in members]
+        if len(non_members) == len(others):
+            return non_members
 
-    def dialled(self) -> list[Endpoint]:
-        """Who has this node's state, or gets it just now, and may not be known here yet."""
-        return [other.target for other in self._under_way.values() if not isinstance(other.target, NamedEndpoint)]
+        # Some addresses are members. The rest may be gone, or be another cluster behind the same name, so the whole
+        # cluster tries about one of them per round.
+        if non_members and self._context.random.random() * self._context.table.live_count < 1:
+            return self._context.random.sample(non_members, 1)
+        return []
 
-    def on_unknown_node(self, stranger: Endpoint, now: float) -> None:
-        """A node that is not known here pings this one, so it knows it: from before a restart, most likely. Whoever is
-        alone joins it. A few at a time: a packet's source is easily forged."""
-        dialled = sum(one.join and not one.seed for one in self._under_way.values())
-        if self._is_alone() and stranger != self._context.own.endpoint and dialled < 2 * JOIN_DIALS_MAX:
-            self._exchange(stranger, now, join=True)
+    def pending_targets(self) -> list[Endpoint]:
+        """The targets of pending push/pulls. They may already have this node's state without being known here."""
+        return [
+            exchange.target for exchange in self._pending.values() if not isinstance(exchange.target, NamedEndpoint)
+        ]
 
-    def _pick(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+    def on_unknown_node(self, sender: Endpoint, now: float) -> None:
+        """Handle a ping from an unknown node, which probably knows this node from before a restart.
+
+        A node that is alone joins the sender. Such joins are limited, because a packet's source is easy to forge.
+        """
+        pending_joins = sum(exchange.join and not exchange.seed for exchange in self._pending.values())
+        if self._is_alone() and sender != self._context.own.endpoint and pending_joins < 2 * JOIN_DIALS_MAX:
+            self._start_exchange(sender, now, join=True)
+
+    def _sample_targets(self, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
         return self._context.random.sample(endpoints, min(len(endpoints), JOIN_DIALS_MAX))
 
-    def _note(self, reason: str) -> None:
-        if len(self._reasons) < 4 * JOIN_DIALS_MAX:
-            self._reasons.append(reason)
+    def _record_join_failure(self, reason: str) -> None:
+        if len(self._join_failures) < 4 * JOIN_DIALS_MAX:
+            self._join_failures.append(reason)
 
     # --- repair and reconnect -------------------------------------------------------------------------------------
 
     def _repair(self, now: float) -> None:
-        shared, profile = self._context, self._context.profile
+        context = self._context
+        profile = context.profile
         self.sync_with_random_node(now)
         interval_s = push_pull_interval_s(
-            profile.push_pull_interval_s, shared.table.live_count, linear=profile.push_pull_linear
+            profile.push_pull_interval_s, context.table.live_count, linear=profile.push_pull_linear
         )
-        shared.timers.call_at(now + interval_s, self._repair)
+        context.timers.call_at(now + interval_s, self._repair)
 
     def _repair_soon(self, now: float) -> None:
-        """Whoever has this node's name may be its own earlier start, under a clock that was set back since. Once that
-        is found dead, an exchange tells what there is to refute; so one is made again and again, and not only at the
-        next repair."""
-        if not self._repairing:
-            self._repairing = True
-            self._context.timers.call_at(now + self._context.profile.reconnect_interval_s, self._repair_for_name)
+        """Schedule an extra push/pull because another process seems to have this node's name.
 
-    def _repair_for_name(self, now: float) -> None:
-        self._repairing = False
+        That process may be this node's previous run, if the clock was set back since. Once it is declared dead, a
+        push/pull shows what to refute. So push/pulls repeat during the conflict instead of waiting for the next
+        periodic repair.
+        """
+        if not self._repair_scheduled:
+            self._repair_scheduled = True
+            self._context.timers.call_at(now + self._context.profile.reconnect_interval_s, self._repair_name_conflict)
+
+    def _repair_name_conflict(self, now: float) -> None:
+        self._repair_scheduled = False
         self.sync_with_random_node(now)
 
     def sync_with_random_node(self, now: float) -> None:
-        """Exchange everything with one node that is alive."""
+        """Start a push/pull with a random alive node."""
         for node in self._context.table.random_nodes(1, lambda node: node.state is ALIVE):
             self.sync_with(node, now)
 
     def _reconnect(self, now: float) -> None:
-        shared = self._context
-        shared.timers.call_at(now + shared.profile.reconnect_interval_s, self._reconnect)
-        failed = sum(node.state is DEAD for node in shared.table)
-        # The mesh together makes one attempt an interval for each that failed, however many nodes it has.
-        if failed and shared.random.random() < failed / max(shared.table.live_count, 1):
-            for node in shared.table.random_nodes(1, lambda node: node.state is DEAD):
-                self._exchange(NamedEndpoint.of(node.endpoint, node.name), now, join=False)
+        context = self._context
+        context.timers.call_at(now + context.profile.reconnect_interval_s, self._reconnect)
+        failed = sum(node.state is DEAD for node in context.table)
+        # The cluster as a whole makes one attempt per interval and failed node, whatever its size.
+        if failed and context.random.random() < failed / max(context.table.live_count, 1):
+            for node in context.table.random_nodes(1, lambda node: node.state is DEAD):
+                self._start_exchange(NamedEndpoint.of(node.endpoint, node.name), now, join=False)
 
     def sync_with(self, node: SwimNode, now: float) -> None:
-        """Exchange everything with this node."""
-        self._exchange(node.endpoint, now, join=False)
+        """Start a push/pull with `node`."""
+        self._start_exchange(node.endpoint, now, join=False)
 
-    # --- the exchange itself --------------------------------------------------------------------------------------
+    # --- requests and responses --------------------------------------------------------------------------------------
 
-    def _exchange(self, target: Endpoint, now: float, *, join: bool, seed: str = "") -> None:
-        # A check of the old name must not keep a seed at that address from being joined.
-        others = (
-            one.target for one in self._under_way.values() if not (seed and isinstance(one.target, NamedEndpoint))
+    def _start_exchange(self, target: Endpoint, now: float, *, join: bool, seed: str = "") -> None:
+        # A pending name check must not block joining a seed at the same address.
+        busy_targets = (
+            exchange.target
+            for exchange in self._pending.values()
+            if not (seed and isinstance(exchange.target, NamedEndpoint))
         )
-        if self._context.leaving or target in others:
+        if self._context.leaving or target in busy_targets:
             return
+
         number = self._context.number()
-        self._under_way[number] = _UnderWay(target, join, seed)
+        self._pending[number] = _PendingExchange(target, join, seed)
         timeout_s = self._context.profile.stream_timeout_s
         if isinstance(target, NamedEndpoint):
             self._context.actions.append(SendStreamPing(number, target, Ping(number, target.name), timeout_s))
         else:
             self._context.actions.append(StartPushPull(number, target, self._merger.state(join=join), timeout_s))
-        # Whoever performs it reports its end. Should that get lost, the target must not stay blocked for ever.
+
+        # The driver reports the result. If that report is lost, the target must not stay blocked forever.
         self._context.timers.call_at(now + 2 * timeout_s, partial(self._abandon, number))
 
     def on_name_confirmed(self, number: int, now: float) -> None:
-        """A ping over a stream was answered."""
-        if (checked := self._under_way.pop(number, None)) is not None:
-            self._exchange(Endpoint(*checked.target), now, join=checked.join)
+        """Start the push/pull with a remembered address after the expected node has acked the name check."""
+        checked = self._pending.pop(number, None)
+        if checked is not None:
+            self._start_exchange(Endpoint(*checked.target), now, join=checked.join)
 
     def _abandon(self, number: int, _now: float) -> None:
-        self._under_way.pop(number, None)
+        self._pending.pop(number, None)
 
-    def on_exchanged(self, number: int, state: PushPull, now: float) -> None:
-        """The answer to an exchange of ours."""
-        under_way = self._under_way.pop(number, None)
-        if under_way is None:
+    def on_response(self, number: int, state: PushPull, now: float) -> None:
+        """Merge the response to an outgoing push/pull."""
+        exchange = self._pending.pop(number, None)
+        if exchange is None:
             return
-        self._refusals.pop(under_way.target, None)
-        problem = self._merger.problem_with(state)
+        self._refusals.pop(exchange.target, None)
+
+        problem = self._merger.incompatibility(state)
         if problem is not None:
             self._context.counters.incompatible += 1
-            self._note(problem)
+            self._record_join_failure(problem)
             return
+
         self._context.counters.exchanges += 1
         if self._merger.merge(state, now):
-            self._context.actions.append(SendPacket(under_way.target, (self._context.own.alive(),)))
+            self._context.actions.append(SendPacket(exchange.target, (self._context.own.alive(),)))
 
     def on_failed(self, number: int, reason: str, *, is_refused: bool = False) -> bool:
-        """An exchange of ours got nowhere. False when the number is not one of an exchange."""
-        under_way = self._under_way.pop(number, None)
-        if under_way is None:
+        """Record the failure of an outgoing push/pull. Returns False if `number` is not one of them."""
+        exchange = self._pending.pop(number, None)
+        if exchange is None:
             return False
+
         self._context.counters.exchanges_failed += 1
-        self._refusals.pop(under_way.target, None)
-        if is_refused and under_way.seed:
-            self._refusals[under_way.target] = reason
-        if under_way.join:
-            of_seed = under_way.seed and not reason.startswith(under_way.seed)
-            self._note(f"{under_way.seed}: {reason}" if of_seed else reason)
+        self._refusals.pop(exchange.target, None)
+        if is_refused and exchange.seed:
+            self._refusals[exchange.target] = reason
+
+        if exchange.join:
+            if exchange.seed and not reason.startswith(exchange.seed):
+                reason = f"{exchange.seed}: {reason}"
+            self._record_join_failure(reason)
         return True
 
-    def on_pulled(self, event: PushPullReceived, now: float) -> None:
-        """A peer began an exchange."""
-        problem = self._merger.problem_with(event.state)
+    def on_request(self, event: PushPullReceived, now: float) -> None:
+        """Merge a peer's push/pull request, and respond to it."""
+        problem = self._merger.incompatibility(event.state)
         if problem is not None:
             self._context.counters.incompatible += 1
             self._context.actions.append(RefusePushPull(event.token, problem))
             return
+
         self._context.counters.exchanges += 1
         displaced = self._displaced_by(event.state)
         self._merger.merge(event.state, now)
+
         state = self._merger.state(join=event.state.join)
         nodes = tuple(displaced.get(node.name, node) for node in state.nodes)
         self._context.actions.append(AnswerPushPull(event.token, msgspec.structs.replace(state, nodes=nodes)))
 
     def _displaced_by(self, state: PushPull) -> dict[str, PushedNode]:
-        """The live node whose name a newcomer takes. The newcomer is told of it, and checks whether it still runs."""
-        known = self._context.table.get(state.nodes[0].name) if state.join and len(state.nodes) == 1 else None
-        if (
-            known is None
-            or known.state is not ALIVE
-            or known.endpoint == Endpoint(state.nodes[0].ip, state.nodes[0].port)
-        ):
+        """The live node whose name a joining node takes. The response lists it, so that the joiner can check on it."""
+        if not state.join or len(state.nodes) != 1:
+            return {}
+
+        joiner = state.nodes[0]
+        known = self._context.table.get(joiner.name)
+        if known is None or known.state is not ALIVE or known.endpoint == Endpoint(joiner.ip, joiner.port):
             return {}
         return {known.name: known.pushed()}
 
-    # --- the next start -------------------------------------------------------------------------------------------
+    # --- saving the member list --------------------------------------------------------------------------------------
 
     def _save_members_soon(self, now: float) -> None:
-        """The members changed. The first are remembered at once; a further change a little later, since members seldom
-        change alone."""
-        if not self._remembering:
-            self._remembering = True
-            self._context.timers.call_at(max(now, self._remembered_at + REMEMBER_S), self._remember)
+        """Schedule a save. The first is immediate; later ones are batched, since changes tend to come in bursts."""
+        if not self._save_scheduled:
+            self._save_scheduled = True
+            self._context.timers.call_at(max(now, self._saved_at + SAVE_INTERVAL_S), self._save_members)
 
-    def _remember(self, now: float) -> None:
-        self._remembering, self._remembered_at = False, now
+    def _save_members(self, now: float) -> None:
+        self._save_scheduled = False
+        self._saved_at = now
+
         own = self._context.own
-        there = [node for node in self._context.table if node is not own and node.state is not LEFT]
-        there.sort(key=lambda node: node.is_gone)  # those that are alive first
+        peers = [node for node in self._context.table if node is not own and node.state is not LEFT]
+        peers.sort(key=lambda node: node.is_gone)  # live nodes first
         self._context.actions.append(
-            SaveMembers(tuple(NamedEndpoint.of(node.endpoint, node.name) for node in there[:MEMBERS_REMEMBERED_MAX]))
+            SaveMembers(tuple(NamedEndpoint.of(node.endpoint, node.name) for node in peers[:MEMBERS_REMEMBERED_MAX]))
         )

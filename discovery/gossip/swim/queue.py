@@ -1,8 +1,9 @@
-"""The rumours that this node still passes on: each a limited number of times, the freshest first.
+"""The broadcast queue, like memberlist's TransmitLimitedQueue: each broadcast ("rumour") is sent a limited number of
+times.
 
-A rumour has a name, and a newer one of the same name replaces it: only the newest one about a node is worth a place in
-a packet. What fits into a packet is chosen by fewest transmits, then newest; the limit grows with the mesh's size.
-Bounded by `rumours_max`: when it is full, the rumour that was sent most often, and is oldest, goes.
+A broadcast replaces an older one with the same name, since only the newest message about a node matters. Packets are
+filled with the least transmitted broadcasts first, and among those with the newest. The transmit limit grows with the
+cluster size. A full queue drops the oldest of the most transmitted broadcasts.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import NamedTuple
 from kvmesh.discovery.gossip.wire.messages import Message
 
 _MISFITS_MAX = 8
-"""Rumours that did not fit: after so many it is not worth a look at all the others."""
+"""Stop filling a packet after this many broadcasts did not fit."""
 
 
 class _Rumour(NamedTuple):
@@ -22,24 +23,24 @@ class _Rumour(NamedTuple):
 
 
 class RumourQueue:
-    """Rumours by name."""
+    """At most `rumours_max` pending broadcasts, by name."""
 
     def __init__(self, rumours_max: int) -> None:
         assert rumours_max >= 1
         self.dropped = 0
-        """Rumours that went before their time, for want of room."""
+        """Broadcasts dropped early because the queue was full."""
         self._max = rumours_max
         self._tiers: list[dict[str, _Rumour]] = []
-        """By the number of transmits so far; in each, by name, the newest last."""
+        """Indexed by transmit count. Each tier maps names to broadcasts, the newest last."""
         self._tier_of: dict[str, int] = {}
         self._smallest_bytes = 1 << 30
-        """Of all rumours so far: with less room than that, there is no point in looking further."""
+        """The size of the smallest broadcast ever queued. With less space left, a packet is full."""
 
     def __len__(self) -> int:
         return len(self._tier_of)
 
     def put(self, name: str, message: Message, size_bytes: int) -> None:
-        """A new rumour, which takes `size_bytes` of a packet. It replaces an older one of that name."""
+        """Queue a broadcast that takes `size_bytes` of a packet. It replaces an older one with that name."""
         self.discard(name)
         if len(self._tier_of) >= self._max:
             self._drop_one()
@@ -47,37 +48,41 @@ class RumourQueue:
         self._insert(_Rumour(name, message, size_bytes), 0)
 
     def discard(self, name: str) -> None:
-        """Forget the rumour of that name, if there is one."""
+        """Remove the broadcast with that name, if there is one."""
         tier = self._tier_of.pop(name, None)
         if tier is not None:
             del self._tiers[tier][name]
 
     def take(self, budget_bytes: int, transmit_limit: int) -> tuple[list[Message], int]:
-        """Rumours for one packet, together at most `budget_bytes`, and the rest of that budget. They count as sent once
-        more; those that reach `transmit_limit` are removed."""
+        """Choose broadcasts of at most `budget_bytes` in total for one packet. Also returns the unused budget.
+
+        Each counts as transmitted once more, and is removed when it reaches `transmit_limit`.
+        """
         if not self._tier_of:
             return [], budget_bytes
+
         taken: list[tuple[int, _Rumour]] = []
         misfits = 0
-        for number, tier in enumerate(self._tiers):
+        for transmits, tier in enumerate(self._tiers):
             if budget_bytes < self._smallest_bytes or misfits >= _MISFITS_MAX:
                 break
             for rumour in reversed(tier.values()):
                 if rumour.size_bytes <= budget_bytes:
                     budget_bytes -= rumour.size_bytes
-                    taken.append((number, rumour))
+                    taken.append((transmits, rumour))
                     if budget_bytes < self._smallest_bytes:
                         break
                 else:
                     misfits += 1
                     if misfits == _MISFITS_MAX:
                         break
+
         messages = [rumour.message for _, rumour in taken]
-        taken.reverse()  # so that the newest is the newest in its next tier, too
-        for number, rumour in taken:
-            del self._tiers[number][rumour.name]
-            if number + 1 < transmit_limit:
-                self._insert(rumour, number + 1)
+        taken.reverse()  # keeps the newest last in the next tier, too
+        for transmits, rumour in taken:
+            del self._tiers[transmits][rumour.name]
+            if transmits + 1 < transmit_limit:
+                self._insert(rumour, transmits + 1)
             else:
                 del self._tier_of[rumour.name]
         return messages, budget_bytes

@@ -1,7 +1,7 @@
-"""One suspicion: who shares it, and when it becomes a verdict.
+"""The timeout of one suspicion, and the peers that have confirmed it.
 
-The more nodes suspect the same one independently, the sooner it is over (`formulas.suspicion_after_s`). A thin shell:
-it owns no timer; whoever holds it asks for `deadline` after each change.
+Independent confirmations shorten the timeout (`formulas.suspicion_after_s`). This module owns no timer: the caller
+reads `deadline` after each change.
 """
 
 from __future__ import annotations
@@ -11,32 +11,33 @@ from kvmesh.discovery.gossip.swim.formulas import suspicion_after_s
 
 
 class Suspicion:
-    """Of one node, by this one."""
+    """This node's suspicion of one peer."""
 
     def __init__(self, accuser: str, *, wanted: int, min_s: float, max_s: float, now: float) -> None:
         self.confirmations = 0
-        """Independent accusers after the first."""
+        """The number of independent accusers after the first."""
         self.deadline = 0.0
-        """When the suspect is held for dead."""
-        self.fetched_at = -NEVER
-        """When the suspect was last asked for all that it knows."""
+        """When the suspect is declared dead."""
+        self.synced_at = -NEVER
+        """When the last push/pull with the suspect was started."""
         self._wanted = wanted
-        self._min_s, self._max_s = min_s, max_s
+        self._min_s = min_s
+        self._max_s = max_s
         self._accusers = {accuser}
         self.restart(now)
 
     @property
     def half_time(self) -> float:
-        """Half of the time that it lasts when all others confirm it."""
+        """The time at which half of the minimum timeout has passed."""
         return self._started_at + self._min_s / 2
 
     def restart(self, now: float) -> None:
-        """The time until now does not count: this process did not run in it."""
+        """Restart the timeout from `now`, keeping the confirmations."""
         self._started_at = now
         self._set_deadline()
 
     def confirm(self, accuser: str) -> bool:
-        """Another node suspects it too. True when that is news, and brought the deadline nearer."""
+        """Record that `accuser` also suspects the node. Returns whether this counted as a new confirmation."""
         if self.confirmations >= self._wanted or accuser in self._accusers:
             return False
         self._accusers.add(accuser)

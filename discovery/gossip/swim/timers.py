@@ -1,4 +1,4 @@
-"""Things to do later, in the order of their times. A heap; no clock."""
+"""A heap of scheduled callbacks. The caller supplies the time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from kvmesh.discovery.events import NEVER
 
 
 class Timers:
-    """Callbacks get the time at which they run. None can be taken back: each looks whether it is still wanted."""
+    """Each callback receives the current time. Timers cannot be cancelled: a callback checks whether it still
+    applies."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Callable[[float], None]]] = []
@@ -22,21 +23,22 @@ class Timers:
         heapq.heappush(self._heap, (when, next(self._numbers), call))
 
     def next_at(self) -> float:
-        """The time of the earliest; `NEVER` when there is none."""
+        """When the earliest timer is due; `NEVER` if there is none."""
         return self._heap[0][0] if self._heap else NEVER
 
     def run(self, now: float) -> None:
-        """Run what is due, but nothing that is set meanwhile for now: a timer that sets itself cannot hang this."""
+        """Run the due callbacks. Those that they schedule wait for the next call, so a timer cannot loop forever."""
         due: deque[Callable[[float], None]] = deque()
         while self._heap and self._heap[0][0] <= now:
             due.append(heapq.heappop(self._heap)[2])
+
         try:
             while due:
                 due.popleft()(now)
         finally:
-            for call in due:  # after an error of one: it is not that of the others
+            for call in due:  # if a callback raised, keep the remaining ones
                 self.call_at(now, call)
 
     def delay(self, by_s: float) -> None:
-        """Put everything off: the process did not run for so long."""
+        """Postpone all timers by `by_s`, after a pause of this process."""
         self._heap = [(when + by_s, number, call) for when, number, call in self._heap]

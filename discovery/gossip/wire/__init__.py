@@ -1,6 +1,6 @@
 """Encodes, encrypts and validates memberlist's messages.
 
-This is version 5 of its wire protocol: messages as values, and as the bytes of packets and streams. Sans-IO, and
-without state but the keyring and two counters: bytes and `Message`s come in and go out. Everything that a peer may send
-instead is a `WireError` with a `Cause` to count by.
+This package implements version 5 of the wire protocol: it converts between `Message`s and the bytes of packets and
+streams. It is sans-IO, and its only state is the keyring and two counters. Any invalid input raises a `WireError`,
+whose `Cause` is used for counting.
 """

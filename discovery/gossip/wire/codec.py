@@ -1,11 +1,11 @@
-"""Messages as bytes: the kind, then a map whose fields have memberlist's names; a user message: the kind, its bytes.
+"""Encodes and decodes single messages: a type byte (`Kind`), then a msgpack map with memberlist's field names.
 
-Owns the table of kinds and fields. `encode` and `decode` are for what packets carry. Over a stream most of these look
-the same; push/pull and user messages have more than one part there, and `streams` puts those together. Knows no
-wrapping, no socket and no clock. Runs wherever it is called.
+A user message has its raw payload instead of the map. This module owns the table of types and fields. `encode` and
+`decode` handle the messages of packets. Most messages look the same on a stream, but push/pulls and user messages have
+several parts there, which `stream_codec` assembles. No envelopes, no I/O, no clock.
 
-Names and types: hashicorp/memberlist, net.go. In the order of the table, with nil for no bytes, and without the source
-when there is none, they are the very bytes that Go sends; any order is read.
+Field names and types: hashicorp/memberlist, net.go. The output is byte-identical to Go's: fields in the table's order,
+nil for empty bytes, and no source fields if they are empty. Decoding accepts any field order.
 """
 
 from __future__ import annotations
@@ -50,29 +50,32 @@ from kvmesh.discovery.limits import NODE_META_BYTES_MAX
 from kvmesh.transport.limits import KIB, REFUSAL_CHARS_MAX
 
 ACK_PAYLOAD_BYTES_MAX: Final = 1 * KIB
-"""Bytes of the application in an ack. Serf's coordinates are some 150."""
+"""The limit on an ack's application payload. Serf's network coordinates take about 150 bytes."""
 
 
 M = TypeVar("M", bound="Message | PushedNode")
 
 
 class Field(NamedTuple):
-    """One field of a map, and the attribute of the message that it is."""
+    """Maps one key of the msgpack map to an attribute of the message."""
 
     key: bytes
     attribute: str
     check: Check
     zero: Any = None
-    """What stands for a field that is missing; None: it must be there."""
+    """The default for a missing field; None if the field is required."""
     is_optional: bool = False
-    """It is left out when it is empty."""
+    """Whether the field is omitted when it is empty."""
 
 
-_NODE, _SEQ = Field(b"Node", "node", name), Field(b"SeqNo", "seq", number(0, UINT32_MAX))
+_NODE = Field(b"Node", "node", name)
+_SEQ = Field(b"SeqNo", "seq", number(0, UINT32_MAX))
 _PINGED = Field(b"Node", "node", name_or_none, "")
-_ADDRESS, _PORT = Field(b"Addr", "ip", ip), Field(b"Port", "port", number(1, UINT16_MAX))
+_ADDRESS = Field(b"Addr", "ip", ip)
+_PORT = Field(b"Port", "port", number(1, UINT16_MAX))
 _INCARNATION = Field(b"Incarnation", "incarnation", number(0, UINT32_MAX))
-_META, _VERSIONS = Field(b"Meta", "meta", octets(NODE_META_BYTES_MAX), b""), Field(b"Vsn", "versions", versions, b"")
+_META = Field(b"Meta", "meta", octets(NODE_META_BYTES_MAX), b"")
+_VERSIONS = Field(b"Vsn", "versions", versions, b"")
 _SOURCE = (
     Field(b"SourceAddr", "source_ip", ip_or_none, b"", True),
     Field(b"SourceNode", "source_node", name_or_none, "", True),
@@ -103,15 +106,15 @@ PACKET_KINDS: Final[dict[int, type[Message]]] = {
     Kind.DEAD: Dead,
     Kind.NACK: Nack,
 }
-"""What packets carry beside user messages."""
+"""The message types of packets, other than user messages."""
 STREAM_KINDS: Final[dict[int, type[Message]]] = {Kind.PING: Ping, Kind.ACK: Ack, Kind.ERROR: ErrorReply}
-"""What streams carry beside push/pull and user messages, which have more than one map."""
+"""The message types of streams, other than push/pulls and user messages, which have several parts."""
 _KIND_OF: Final = {message: bytes([kind]) for kind, message in (PACKET_KINDS | STREAM_KINDS).items()}
 _USER: Final = bytes([Kind.USER])
 
 
 def encode(message: Message) -> bytes:
-    """The message as a packet carries it, or a stream an error. A push/pull is no such message."""
+    """Encode a packet's message or a stream's error reply. Push/pulls are encoded in `stream_codec`."""
     if type(message) is UserMessage:
         return _USER + message.payload
     if type(message) is ErrorReply:
@@ -120,9 +123,9 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """The message that a packet carried. Raises `WireError` for anything else."""
+    """Decode one message of a packet. Raises `WireError` if it is invalid."""
     if not data:
-        raise WireError(Cause.MALFORMED, "a message of no bytes")
+        raise WireError(Cause.MALFORMED, "an empty message")
     if data[0] == Kind.USER:
         return UserMessage(data[1:])
     kind = PACKET_KINDS.get(data[0])
@@ -132,7 +135,7 @@ def decode(data: bytes) -> Message:
 
 
 def pack_one(message: Message | PushedNode) -> bytes:
-    """The map of a message, or of one node of a push/pull."""
+    """Encode the msgpack map of a message, or of one node in a push/pull."""
     fields: Fields = {}
     for key, attribute, _, _, is_optional in _FIELDS[type(message)]:
         value = getattr(message, attribute)
@@ -142,5 +145,5 @@ def pack_one(message: Message | PushedNode) -> bytes:
 
 
 def read_one(kind: type[M], fields: Fields) -> M:
-    """The message of this kind, or node, that has this map."""
+    """Validate a decoded map, and build a message or a push/pull node of type `kind` from it."""
     return kind(**{attribute: take(fields, key, check, zero) for key, attribute, check, zero, _ in _FIELDS[kind]})

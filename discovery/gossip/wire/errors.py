@@ -1,4 +1,4 @@
-"""Why the bytes of a peer were refused: one error, and the causes that whoever reads packets and streams counts by."""
+"""`WireError`, raised for invalid input from a peer, and the causes by which it is counted."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from kvmesh.transport.errors import ProtocolError
 
 
 class Cause(enum.StrEnum):
-    """What came."""
+    """Why a packet, stream or message was rejected."""
 
-    MALFORMED = "malformed"  # bytes that do not parse: cut short, too many, or no message at all
-    FIELD = "field"  # a message with a value that is missing, of a wrong type, or out of its bounds
-    UNKNOWN_KIND = "unknown_kind"  # a message that has no meaning where it came
-    TOO_LARGE = "too_large"  # more bytes, nodes or fields than are accepted
-    TOO_DEEP = "too_deep"  # wrappings in wrappings
-    COMPRESSION = "compression"  # bytes that do not decompress
-    BAD_CRC = "bad_crc"  # a packet that was damaged on its way
-    WRONG_LABEL = "wrong_label"  # a packet or stream of another cluster on the same network
-    PLAINTEXT = "plaintext"  # a peer without a key, and this node has one
-    ENCRYPTED = "encrypted"  # a peer with a key, and this node has none
-    UNDECRYPTABLE = "undecryptable"  # a peer with a key that this node has not, or bytes that somebody changed
+    MALFORMED = "malformed"  # truncated, followed by extra bytes, or not a message at all
+    FIELD = "field"  # a field is missing, has the wrong type, or is out of range
+    UNKNOWN_KIND = "unknown_kind"  # a message type that is unknown, or not valid on this transport
+    TOO_LARGE = "too_large"  # too many bytes, nodes or fields
+    TOO_DEEP = "too_deep"  # envelopes nested too deeply
+    COMPRESSION = "compression"  # decompression failed
+    BAD_CRC = "bad_crc"  # the packet was corrupted in transit
+    WRONG_LABEL = "wrong_label"  # from another cluster on the same network
+    PLAINTEXT = "plaintext"  # not encrypted, but this node has a cluster key
+    ENCRYPTED = "encrypted"  # encrypted, but this node has no cluster key
+    UNDECRYPTABLE = "undecryptable"  # encrypted with an unknown key, or tampered with
 
 
 class WireError(ProtocolError):
-    """A packet, a stream, or one message in it was refused. Count it by `cause`, drop it, go on."""
+    """A packet, a stream, or one message in it was rejected. Count it by `cause`, drop it, and continue."""
 
     def __init__(self, cause: Cause, text: str) -> None:
         super().__init__(text)

@@ -1,8 +1,9 @@
-"""The label: a cluster's name in front of everything that its nodes send, so that two on one network stay apart.
+"""The label: a cluster name that prefixes packets and streams, to keep clusters on one network apart.
 
     244 | length u8, not 0 | the label
 
-It goes outermost, in the clear, and is authenticated where there is encryption. It keeps nobody out: a key does.
+The label is the outermost layer and is sent in plaintext. With encryption, it is also authenticated. It provides no
+access control: only a cluster key does.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ HEADER_BYTES: Final = 2
 
 
 def header(label: str) -> bytes:
-    """What goes in front of packets, and of what the one that opens a stream sends. Empty without a label."""
+    """The header that prefixes packets and stream requests. Empty if there is no label."""
     if not label:
         return b""
     raw = label.encode()
@@ -28,25 +29,25 @@ def header(label: str) -> bytes:
 
 
 def strip(data: bytes, expected: bytes) -> bytes:
-    """The packet behind its label, which must be as `header` gave it."""
-    if data[:1] != _FIRST:
+    """Check a packet's label against `expected`, the result of `header`, and return the rest of the packet."""
+    if data[:1] != _LABEL_KIND:
         if expected:
             raise WireError(Cause.WRONG_LABEL, "a packet without a label")
         return data
     if not expected or not data.startswith(expected):
-        raise WireError(Cause.WRONG_LABEL, "a packet with another label")
+        raise WireError(Cause.WRONG_LABEL, "a packet with a different label")
     return data[len(expected) :]
 
 
 def header_bytes(data: bytes | bytearray, expected: bytes) -> int | None:
-    """How many bytes the label takes at the begin of a stream; nothing as long as that cannot be said."""
+    """The length of the label header at the start of a stream; None if more bytes are needed."""
     if not data:
         return None
-    if data[:1] != _FIRST and not expected:
+    if data[:1] != _LABEL_KIND and not expected:
         return 0
     if not expected or not data.startswith(expected[: len(data)]):
-        raise WireError(Cause.WRONG_LABEL, "a stream with another label than ours")
+        raise WireError(Cause.WRONG_LABEL, "a stream with a different label")
     return len(expected) if len(data) >= len(expected) else None
 
 
-_FIRST: Final = bytes([Kind.LABEL])
+_LABEL_KIND: Final = bytes([Kind.LABEL])

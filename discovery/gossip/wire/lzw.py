@@ -1,10 +1,11 @@
-"""LZW as Go's compress/lzw writes it with least significant bits first and 8-bit literals: what memberlist compresses
-with. Only the way back: kvmesh sends uncompressed.
+"""Decompresses memberlist's LZW: Go's compress/lzw, least significant bits first, with 8-bit literals.
 
-Codes begin at 9 bits and grow to 12. 256 clears the table, 257 ends the data. Each code after the first adds an entry:
-what the code before stands for, and the first byte of what this one stands for. A full table stays as it is until it is
-cleared. What comes out is bounded while it is made, and with it the table: an entry is one byte longer than something
-that came out.
+There is no compressor, since kvmesh sends everything uncompressed.
+
+Codes start at 9 bits and grow to 12. Code 256 clears the table, and 257 ends the data. Each code after the first adds
+an entry: the previous code's bytes plus the first byte of the current code's. A full table stays unchanged until it is
+cleared. The output limit is checked during decoding. It also bounds the table, since each entry is one byte longer than
+some earlier output.
 """
 
 from __future__ import annotations
@@ -18,48 +19,59 @@ _WIDTH: Final = 9
 _WIDTH_MAX: Final = 12
 _TABLE_MAX: Final = 1 << _WIDTH_MAX
 _LITERALS: Final[list[bytes]] = [bytes([value]) for value in range(256)] + [b"", b""]
-"""The table as a clear leaves it. The two last stand for nothing: they are the clear and the end."""
+"""The table after a clear. The last two entries are placeholders for the clear and end codes."""
 
 
 def decompress(data: bytes, limit: int) -> bytes:
-    """What `data` stands for, at most `limit` bytes. Bytes behind the end are not looked at, as in Go."""
+    """Decompress `data` to at most `limit` bytes. As in Go, bytes after the end code are ignored."""
     table = _LITERALS.copy()
-    size, width, mask, full_at = _END + 1, _WIDTH, (1 << _WIDTH) - 1, 1 << _WIDTH
+    size = _END + 1
+    width = _WIDTH
+    mask = (1 << _WIDTH) - 1
+    full_at = 1 << _WIDTH
     out = bytearray()
-    bits = held = 0
-    before = b""
+    bits = bit_count = 0
+    previous = b""
+
     for byte in data:
-        bits |= byte << held
-        held += 8
-        if held < width:
+        bits |= byte << bit_count
+        bit_count += 8
+        if bit_count < width:
             continue
+
         code = bits & mask
         bits >>= width
-        held -= width
+        bit_count -= width
+
         if code < size:
-            piece = table[code]
-            if not piece:
+            entry = table[code]
+            if not entry:
                 if code == _END:
                     return bytes(out)
                 table = _LITERALS.copy()
-                size, width, mask, full_at = _END + 1, _WIDTH, (1 << _WIDTH) - 1, 1 << _WIDTH
-                before = b""
+                size = _END + 1
+                width = _WIDTH
+                mask = (1 << _WIDTH) - 1
+                full_at = 1 << _WIDTH
+                previous = b""
                 continue
-            if before and size < _TABLE_MAX:
-                table.append(before + piece[:1])
+            if previous and size < _TABLE_MAX:
+                table.append(previous + entry[:1])
                 size += 1
-        elif code == size and before:
-            piece = before + before[:1]
-            table.append(piece)
+        elif code == size and previous:
+            entry = previous + previous[:1]
+            table.append(entry)
             size += 1
         else:
-            raise WireError(Cause.COMPRESSION, f"code {code} of LZW when there are {size}")
-        out += piece
+            raise WireError(Cause.COMPRESSION, f"invalid LZW code {code}: the table has {size} entries")
+
+        out += entry
         if len(out) > limit:
             raise WireError(Cause.TOO_LARGE, f"more than {limit} bytes once decompressed")
-        before = piece
+
+        previous = entry
         if size == full_at and width < _WIDTH_MAX:
             width += 1
             mask = (1 << width) - 1
             full_at = 1 << width
-    raise WireError(Cause.COMPRESSION, "compressed bytes without an end")
+    raise WireError(Cause.COMPRESSION, "truncated LZW stream")

@@ -1,19 +1,19 @@
-"""The messages of memberlist's protocol, version 5, as plain frozen values.
+"""The messages of memberlist's protocol, version 5, as frozen values.
 
-    number  message        carried by          says
-    0       Ping           packet, stream      are you there? (SWIM's direct probe; over a stream: its fallback)
-    1       IndirectPing   packet              ask that node for me
-    2       Ack            packet, stream      I am here
-    3       Suspect        packet              that node does not answer me
-    4       Alive          packet              this node is there, at this address, with this meta
-    5       Dead           packet              that node is dead; told by itself: it left
-    6       PushPull       stream              all that I know; tell me all that you know
-    8       User           packet, stream      bytes of the application
-    11      Nack           packet              I asked that node for you; it has not answered
-    13      ErrorReply     stream              I could not read what you sent
+    type  message        transport        meaning
+    0     Ping           packet, stream   SWIM's direct probe; over a stream, the fallback probe
+    1     IndirectPing   packet           asks the receiver to ping another node
+    2     Ack            packet, stream   the response to a ping
+    3     Suspect        packet           a node failed a probe
+    4     Alive          packet           a node is alive, with this address and metadata
+    5     Dead           packet           a node is dead or, if it sent this itself, has left
+    6     PushPull       stream           the sender's full state, as a request or a response
+    8     UserMessage    packet, stream   an application payload
+    11    Nack           packet           the target of an indirect ping did not respond
+    13    ErrorReply     stream           the request was rejected
 
-Compound (7), compress (9), encrypt (10), CRC (12) and label (244) are wrappings, taken off before a message is seen.
-Numbers and meanings: hashicorp/memberlist, net.go. Values only; what the bytes look like is `codec`'s business.
+Compound (7), compress (9), encrypt (10), CRC (12) and label (244) are envelopes, which are removed before a message is
+decoded. Types and meanings: hashicorp/memberlist, net.go. The encoding is in `codec`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import msgspec
 
 
 class Kind(enum.IntEnum):
-    """The first byte of a message, or of a wrapping."""
+    """The type byte that begins a message or an envelope."""
 
     PING = 0
     INDIRECT_PING = 1
@@ -56,8 +56,8 @@ class NodeState(enum.IntEnum):
 
 
 class Endpoint(NamedTuple):
-    """Where a node's packets and streams go: 4 or 16 raw bytes, as they travel, and a port. They are kept as they came:
-    peers compare them byte by byte."""
+    """A node's gossip address: an IP of 4 or 16 bytes, and a port. The IP is kept as received, because peers compare it
+    byte by byte."""
 
     ip: bytes
     port: int
@@ -65,7 +65,7 @@ class Endpoint(NamedTuple):
 
 @lru_cache(maxsize=8192)
 def format_endpoint(endpoint: Endpoint) -> str:
-    """``HOST:PORT``, an IPv6 address in brackets. An IPv4 address may have come in the form of IPv6."""
+    """Format as ``HOST:PORT``, with an IPv6 address in brackets. An IPv4-mapped address is shown as IPv4."""
     address = ip_address(endpoint.ip)
     if isinstance(address, IPv6Address):
         address = address.ipv4_mapped or address
@@ -73,12 +73,14 @@ def format_endpoint(endpoint: Endpoint) -> str:
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
-    """Any of the messages below."""
+    """The base class of all messages."""
 
 
 class Ping(Message, frozen=True, gc=False):
-    """`node` must be the receiver's name: another process may have its address by now. The source is where the answer
-    goes; an empty one stands for where the packet came from."""
+    """A direct probe. `node` must be the receiver's name, since another process may have taken over the address.
+
+    The ack goes to the source fields' address or, if they are empty, to the packet's sender.
+    """
 
     seq: int
     node: str
@@ -88,7 +90,7 @@ class Ping(Message, frozen=True, gc=False):
 
 
 class IndirectPing(Message, frozen=True, gc=False):
-    """Ping `node` at (`ip`, `port`) for the source. With `nack`: say so when it does not answer."""
+    """Asks the receiver to ping `node` at (`ip`, `port`) for the source. `nack` requests a `Nack` on timeout."""
 
     seq: int
     ip: bytes
@@ -101,20 +103,20 @@ class IndirectPing(Message, frozen=True, gc=False):
 
 
 class Ack(Message, frozen=True, gc=False):
-    """The answer to the ping, or indirect ping, with this number."""
+    """The response to the ping or indirect ping with this sequence number."""
 
     seq: int
     payload: bytes = b""
 
 
 class Nack(Message, frozen=True, gc=False):
-    """The target of the indirect ping with this number has not answered in time."""
+    """The target of the indirect ping with this sequence number did not respond in time."""
 
     seq: int
 
 
 class Suspect(Message, frozen=True, gc=False):
-    """`accuser` got no answer from `node`."""
+    """`accuser` suspects `node` after a failed probe."""
 
     incarnation: int
     node: str
@@ -122,7 +124,11 @@ class Suspect(Message, frozen=True, gc=False):
 
 
 class Alive(Message, frozen=True, gc=False):
-    """`versions` are six bytes: protocol min, max, current, then the same of the application's protocol; or none."""
+    """Announces that `node` is alive, with its address and metadata.
+
+    `versions` is empty or has six bytes: the minimum, maximum and current protocol version, then the same three for the
+    application's protocol.
+    """
 
     incarnation: int
     node: str
@@ -133,12 +139,12 @@ class Alive(Message, frozen=True, gc=False):
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where the node is reached."""
+        """The node's gossip address."""
         return Endpoint(self.ip, self.port)
 
 
 class Dead(Message, frozen=True, gc=False):
-    """`accuser` holds `node` for dead. The node itself: it left."""
+    """`accuser` declares `node` dead. If both are the same, the node has left."""
 
     incarnation: int
     node: str
@@ -146,7 +152,7 @@ class Dead(Message, frozen=True, gc=False):
 
 
 class UserMessage(Message, frozen=True, gc=False):
-    """Bytes that the layer above understands."""
+    """An opaque payload of the application."""
 
     payload: bytes
 
@@ -165,7 +171,7 @@ class PushedNode(msgspec.Struct, frozen=True, gc=False):
 
 
 class PushPull(Message, frozen=True, gc=False):
-    """All nodes that the sender knows, and the state of its application. `join`: the sender is new here."""
+    """All nodes that the sender knows, and its application state. `join` is set if the sender is joining."""
 
     join: bool
     nodes: tuple[PushedNode, ...]
@@ -173,7 +179,7 @@ class PushPull(Message, frozen=True, gc=False):
 
 
 class ErrorReply(Message, frozen=True, gc=False):
-    """The other end of a stream could not read what it got."""
+    """The peer could not decode a stream's request, or refused it."""
 
     text: str
 
@@ -181,11 +187,11 @@ class ErrorReply(Message, frozen=True, gc=False):
 PROTOCOL_MIN: Final = 1
 PROTOCOL_MAX: Final = 5
 PROTOCOL_CURRENT: Final = 5
-"""5: a receiver checks a CRC. What Serf, Consul and Nomad of the last ten years understand."""
+"""Version 5 adds packet CRCs. Serf, Consul and Nomad have supported it for ten years."""
 APPLICATION_MIN: Final = 2
 APPLICATION_MAX: Final = 5
 APPLICATION_CURRENT: Final = 5
-"""Serf's: with any other, a Serf agent refuses to share a cluster."""
+"""Serf's protocol version. With any other, a Serf agent refuses to share a cluster."""
 VERSIONS: Final = bytes(
     [PROTOCOL_MIN, PROTOCOL_MAX, PROTOCOL_CURRENT, APPLICATION_MIN, APPLICATION_MAX, APPLICATION_CURRENT]
 )

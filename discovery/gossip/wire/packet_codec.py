@@ -1,12 +1,11 @@
-"""One packet: its messages, and all that is wrapped around them.
+"""Encodes and decodes UDP packets: their messages, and the envelopes around them.
 
-    out     messages → compound, if there are several → CRC, if the receiver checks it → encrypted → label
-    in      label → decrypted → CRC → compounds and compressions, in whatever order → messages
+    encode  messages → compound, if there are several → CRC, if the receiver supports it → encryption → label
+    decode  label → decryption → CRC → compound and compress envelopes, in any order → messages
 
-`PacketCodec` owns the order, and what is refused and why: a wrapping that does not come off refuses the packet. A
-message that cannot be read is left out, and counted in `left_out`, as long as the packet has others that can: they may
-be acks, and one node with a strange name must not make others look dead. Never compresses. Knows no address, no socket
-and no clock; runs on the loop that has the socket.
+An invalid envelope rejects the packet. An invalid message is skipped and counted in `left_out`, provided that the
+packet has valid ones too: those may be acks, and one node with an invalid name must not make others look dead. Packets
+are never compressed. No addresses, no I/O, no clock; runs on the socket's event loop.
 """
 
 from __future__ import annotations
@@ -23,123 +22,136 @@ from kvmesh.discovery.gossip.wire.messages import Kind, Message
 from kvmesh.discovery.limits import PACKET_BYTES_MAX
 
 PACKET_MESSAGES_MAX: Final = 255
-"""Messages in one packet, over all compounds in compounds: one compound has no more."""
+"""The limit on messages in one packet, including nested compounds. It equals the limit of a single compound."""
 WRAPPINGS_MAX: Final = 4
-"""Compounds and compressions around a message. A peer sends two: a compound, compressed."""
+"""The nesting limit for compound and compress envelopes. Peers send two: a compressed compound."""
 
 
 CRC_HEADER_BYTES: Final = 5
 
 
 def overhead_bytes(encrypted: bool, name: str) -> int:
-    """What sealing adds to a message, or to a compound, at most: CRC, encryption and the label `name`."""
-    return CRC_HEADER_BYTES + (security.OVERHEAD_BYTES if encrypted else 0) + len(label.header(name))
+    """The most bytes that CRC, encryption and the label `name` add to a message or a compound."""
+    encryption_bytes = security.OVERHEAD_BYTES if encrypted else 0
+    return CRC_HEADER_BYTES + encryption_bytes + len(label.header(name))
 
 
 class PacketCodec:
-    """Seals and opens the packets of one node. The keyring may change meanwhile."""
+    """Encodes and decodes one node's packets. The keyring may change between calls."""
 
     def __init__(self, keyring: Keyring | None, label: str = "") -> None:
         self._keyring = keyring
         self._label = _label_header(label)
-        self._authenticated = label.encode()
+        self._associated_data = label.encode()
         self.left_out: Counter[Cause] = Counter()
-        """Messages that were left out of packets whose others were read, by cause."""
+        """Invalid messages that were skipped in otherwise valid packets, by cause."""
 
     def seal(self, messages: Sequence[Message], *, crc: bool) -> bytes:
-        """The packet with these messages: one or more. `crc`: the receiver speaks protocol version 5."""
+        """Encode one or more messages as a packet. Set `crc` if the receiver supports protocol version 5."""
         parts = [codec.encode(message) for message in messages]
         data = parts[0] if len(parts) == 1 else compound.wrap(parts)
         if crc:
             data = _CRC + zlib.crc32(data).to_bytes(4, "big") + data
         if self._keyring is not None:
-            data = security.seal(self._keyring, data, self._authenticated)
+            data = security.seal(self._keyring, data, self._associated_data)
         return self._label + data
 
     def open(self, packet: bytes) -> list[Message]:
-        """The messages of a packet, at least one. Raises `WireError` when there is none to be had."""
+        """Decode a packet into its messages. Raises `WireError` if it has no valid message."""
         if len(packet) > PACKET_BYTES_MAX:
-            raise WireError(Cause.TOO_LARGE, f"a packet of {len(packet)} bytes: {PACKET_BYTES_MAX} are accepted")
+            raise WireError(Cause.TOO_LARGE, f"a packet of {len(packet)} bytes: the limit is {PACKET_BYTES_MAX}")
+
         data = label.strip(packet, self._label)
         if self._keyring is not None:
-            data = self._decrypted(self._keyring, data)
+            data = self._decrypt(self._keyring, data)
         if data[:1] == _CRC:
-            data = _checked(data)
-        opening = _Opening()
+            data = _strip_crc(data)
+
+        unwrapper = _Unwrapper()
         try:
-            opening.take(data, WRAPPINGS_MAX)
+            unwrapper.collect(data, WRAPPINGS_MAX)
         except WireError as error:
             if self._keyring is None and error.cause is Cause.MALFORMED and _looks_encrypted(data):
                 raise WireError(Cause.ENCRYPTED, "it looks encrypted, and this node has no key") from None
             raise
-        if not opening.messages:
-            raise opening.defect or WireError(Cause.MALFORMED, "a packet without a message")
-        self.left_out.update(opening.left_out)
-        return opening.messages
 
-    def _decrypted(self, keyring: Keyring, data: bytes) -> bytes:
+        if not unwrapper.messages:
+            raise unwrapper.first_error or WireError(Cause.MALFORMED, "a packet without a message")
+        self.left_out.update(unwrapper.left_out)
+        return unwrapper.messages
+
+    def _decrypt(self, keyring: Keyring, data: bytes) -> bytes:
         try:
-            return security.open_sealed(keyring, data, self._authenticated)
+            return security.open_sealed(keyring, data, self._associated_data)
         except WireError:
             if _looks_plain(data):
                 raise WireError(Cause.PLAINTEXT, "it is not encrypted, and this node has a key") from None
             raise
 
 
-class _Opening:
-    """Takes wrappings off, down to the messages. How many these are, and what decompresses, is bounded for the whole
-    packet together."""
+class _Unwrapper:
+    """Removes the envelopes of one packet. The limits on messages and decompressed bytes apply to the whole packet."""
 
     def __init__(self) -> None:
         self.messages: list[Message] = []
         self.left_out: Counter[Cause] = Counter()
-        self.defect: WireError | None = None
-        """Of the first message that was left out."""
-        self._left_messages = PACKET_MESSAGES_MAX
-        self._left_bytes = PACKET_BYTES_MAX
+        self.first_error: WireError | None = None
+        """The error of the first message that was skipped."""
+        self._messages_left = PACKET_MESSAGES_MAX
+        self._bytes_left = PACKET_BYTES_MAX
 
-    def take(self, data: bytes, wrappings_left: int) -> None:
-        """What `data` holds. Raises `WireError` when that is nothing."""
+    def collect(self, data: bytes, depth_left: int) -> None:
+        """Collect the messages in `data`. Raises `WireError` if `data` itself is invalid; skips invalid compound
+        parts."""
         kind = data[0] if data else None
         if kind != Kind.COMPOUND and kind != Kind.COMPRESS:
             self.messages.append(codec.decode(data))
             return
-        if not wrappings_left:
-            raise WireError(Cause.TOO_DEEP, f"more than {WRAPPINGS_MAX} wrappings, one in another")
+
+        if not depth_left:
+            raise WireError(Cause.TOO_DEEP, f"more than {WRAPPINGS_MAX} nested envelopes")
         if kind == Kind.COMPRESS:
-            inner = compression.unwrap(data[1:], self._left_bytes)
-            self._left_bytes -= len(inner)
-            self.take(inner, wrappings_left - 1)
+            inner = compression.unwrap(data[1:], self._bytes_left)
+            self._bytes_left -= len(inner)
+            self.collect(inner, depth_left - 1)
             return
+
         parts = compound.unwrap(data[1:])
-        self._left_messages -= len(parts)
-        if self._left_messages < 0:
+        self._messages_left -= len(parts)
+        if self._messages_left < 0:
             raise WireError(Cause.TOO_LARGE, f"a packet of more than {PACKET_MESSAGES_MAX} messages")
+
         for part in parts:
             try:
-                self.take(part, wrappings_left - 1)
+                self.collect(part, depth_left - 1)
             except WireError as error:
                 self.left_out[error.cause] += 1
-                self.defect = self.defect or error
+                self.first_error = self.first_error or error
 
 
-def _checked(data: bytes) -> bytes:
+def _strip_crc(data: bytes) -> bytes:
     if len(data) < CRC_HEADER_BYTES:
-        raise WireError(Cause.MALFORMED, "a CRC that is cut short")
+        raise WireError(Cause.MALFORMED, "a truncated CRC header")
     inner = data[CRC_HEADER_BYTES:]
     if zlib.crc32(inner) != int.from_bytes(data[1:CRC_HEADER_BYTES], "big"):
-        raise WireError(Cause.BAD_CRC, "the packet is not what its CRC says")
+        raise WireError(Cause.BAD_CRC, "the packet's CRC does not match")
     return inner
 
 
 def _looks_plain(data: bytes) -> bool:
-    """Whether a packet that did not decrypt is none that was encrypted. 0 and 1 are the kinds of pings as well as the
-    versions of encryption, but only a ping has its first field's name in it."""
-    return bool(data) and (_SEQ_NO in data if data[0] <= security.VERSION else data[0] <= Kind.ERROR)
+    """Whether a packet that failed to decrypt looks like plaintext.
+
+    A first byte of 0 or 1 is either a ping's type or an encryption version, but only a ping contains "SeqNo".
+    """
+    if not data:
+        return False
+    if data[0] <= security.VERSION:
+        return _SEQ_NO in data
+    return data[0] <= Kind.ERROR
 
 
 def _looks_encrypted(data: bytes) -> bool:
-    """Whether a packet that could not be read may have been encrypted."""
+    """Whether a packet that failed to decode may be encrypted."""
     return len(data) >= security.OVERHEAD_BYTES and data[0] <= security.VERSION and _SEQ_NO not in data
 
 

@@ -1,18 +1,17 @@
-"""One message over a stream, and all that is wrapped around it.
+"""Encodes and decodes the one message of a TCP stream, and the envelopes around it.
 
     [label] | 10 | length u32 big-endian | encrypted(…)        with a keyring
     [label] | …                                                without
 
-where … is the message, maybe compressed: its kind and a map (ping, ack, error); or
+Here … is the message, possibly compressed. A ping, ack or error is a type byte and a map. The other two are:
 
     6 | Join Nodes UserStateLen | a map for each node | state      push/pull
-    8 | UserMsgLen | payload                                       user
+    8 | UserMsgLen | payload                                       user message
 
-The one that opens a stream says the label; the answer is without one. `StreamCodec` owns both directions of that, and
-`StreamReader` reads a message from bytes that come in pieces. Counts and lengths are bounded before
-anything is taken for them. A node of a push/pull whose values are not accepted is left out, and counted in `left_out`:
-the others are worth having. Never compresses. Knows no socket and no clock: whoever reads a stream bounds its time, and
-knows what an end before the message means.
+Only the request has the label, not the response. `StreamCodec` handles both directions, and `StreamReader` decodes a
+message incrementally. Counts and lengths are checked before memory is allocated for them. An invalid node in a
+push/pull is skipped and counted in `left_out`, so that the other nodes are still merged. Messages are never compressed.
+No I/O, no clock: the caller enforces timeouts, and handles an early end of the stream.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ from kvmesh.discovery.limits import LABEL_BYTES_MAX
 from kvmesh.transport.limits import MIB, PEERS_MAX
 
 STREAM_BYTES_MAX: Final = 8 * MIB
-"""One message over a stream, and what a compressed one may hold. memberlist's bound is 20 MiB; the state of `PEERS_MAX`
-nodes with the longest names and metas is 3 MiB, and decompressing takes the loop's time."""
+"""The limit on a stream's message, before and after decompression. memberlist allows 20 MiB, but decompression blocks
+the event loop, and the state of `PEERS_MAX` nodes with the longest names and metadata is only 3 MiB."""
 PUSHED_NODES_MAX: Final = 2 * PEERS_MAX
-"""Nodes in one push/pull: the dead are told for a while beside the living."""
+"""The limit on nodes in one push/pull, which lists recently dead nodes as well as live ones."""
 
 
 T = TypeVar("T")
@@ -43,155 +42,164 @@ _WIRE_BYTES_MAX: Final = STREAM_BYTES_MAX + _ENCRYPT_HEADER_BYTES + label.HEADER
 
 
 class StreamCodec:
-    """Seals and reads what one node's streams carry. The keyring may change meanwhile."""
+    """Encodes and decodes one node's stream messages. The keyring may change between calls."""
 
     def __init__(self, keyring: Keyring | None, label: str = "") -> None:
         self._keyring = keyring
         self._label = _label_header(label)
-        self._authenticated = label.encode()
+        self._associated_data = label.encode()
         self.left_out: Counter[Cause] = Counter()
-        """Nodes that were left out of push/pulls whose others were read, by cause."""
+        """Invalid nodes that were skipped in otherwise valid push/pulls, by cause."""
 
     def seal(self, message: Message, *, answer: bool) -> bytes:
-        """The message as it goes over a stream: one that we opened, or as the `answer` over one that a peer opened."""
+        """Encode a request or, with `answer`, a response."""
         data = _encode(message)
         if self._keyring is not None:
             header = bytes([Kind.ENCRYPT]) + (len(data) + security.OVERHEAD_BYTES).to_bytes(4, "big")
-            data = header + security.seal(self._keyring, data, header + self._authenticated)
+            data = header + security.seal(self._keyring, data, header + self._associated_data)
         return data if answer else self._label + data
 
     def reader(self, *, answer: bool) -> StreamReader:
-        """Reads what comes over a stream that a peer opened, or the `answer` over one that we opened."""
-        came = bytearray()
+        """Create a reader for a request or, with `answer`, for a response."""
+        buffer = bytearray()
         label_header = b"" if answer else self._label
-        return StreamReader(came, _read(came, self._keyring, label_header, self._authenticated, self.left_out))
+        return StreamReader(buffer, _read(buffer, self._keyring, label_header, self._associated_data, self.left_out))
 
 
 class StreamReader:
-    """Reads one message. What is fed after it, or after an error, is not looked at."""
+    """Decodes one message incrementally. Bytes fed after the message, or after an error, are ignored."""
 
-    def __init__(self, came: bytearray, reading: Reading[Message]) -> None:
-        self._came = came
+    def __init__(self, buffer: bytearray, reading: Reading[Message]) -> None:
+        self._buffer = buffer
         self._reading = reading
-        self._fed = 0
+        self._fed_bytes = 0
 
     def feed(self, data: bytes) -> Message | None:
-        """More bytes. The message, once all of it came. Raises `WireError`."""
-        self._came += data
-        self._fed += len(data)
+        """Add received bytes. Returns the message once it is complete. Raises `WireError`."""
+        self._buffer += data
+        self._fed_bytes += len(data)
+
         try:
             next(self._reading)
         except StopIteration as stop:
             message: Message | None = stop.value
             return message
-        if self._fed > _WIRE_BYTES_MAX:
+
+        if self._fed_bytes > _WIRE_BYTES_MAX:
             self._reading.close()
             raise WireError(Cause.TOO_LARGE, f"a stream of more than {STREAM_BYTES_MAX} bytes")
         return None
 
 
-# --- reading: each takes what it needs from the front of `came`, and yields until that is there ----------------------
+# --- parsers: each consumes the start of `buffer`, and yields until enough bytes have arrived ------------------------
 
 
 def _read(
-    came: bytearray, keyring: Keyring | None, label_header: bytes, authenticated: bytes, left_out: Counter[Cause]
+    buffer: bytearray, keyring: Keyring | None, label_header: bytes, associated_data: bytes, left_out: Counter[Cause]
 ) -> Reading[Message]:
-    while not came:
+    while not buffer:
         yield
-    if came[0] == _ZMTP:
+    if buffer[0] == _ZMTP:
         raise WireError(Cause.UNKNOWN_KIND, "a ZeroMQ greeting")
-    while (begins := label.header_bytes(came, label_header)) is None:
+
+    while (label_bytes := label.header_bytes(buffer, label_header)) is None:
         yield
-    del came[:begins]
-    while not came:
+    del buffer[:label_bytes]
+
+    while not buffer:
         yield
-    if came[0] == Kind.ENCRYPT:
+    if buffer[0] == Kind.ENCRYPT:
         if keyring is None:
             raise WireError(Cause.ENCRYPTED, "a stream that is encrypted, and this node has no key")
-        header = yield from _exactly(came, _ENCRYPT_HEADER_BYTES)
-        sealed = yield from _exactly(came, _accepted(int.from_bytes(header[1:], "big")))
-        plain = security.open_sealed(keyring, sealed, header + authenticated)
+        header = yield from _read_exactly(buffer, _ENCRYPT_HEADER_BYTES)
+        sealed = yield from _read_exactly(buffer, _checked_length(int.from_bytes(header[1:], "big")))
+        plain = security.open_sealed(keyring, sealed, header + associated_data)
         if plain[:1] == _COMPRESS:
             plain = compression.unwrap(plain[1:], STREAM_BYTES_MAX)
-        return _whole(plain, left_out)
+        return _decode_complete(plain, left_out)
+
     if keyring is not None:
         raise WireError(Cause.PLAINTEXT, "a stream that is not encrypted, and this node has a key")
-    if came[0] == Kind.COMPRESS:
-        del came[0]
-        while (found := compression.header(bytes(came[: compression.HEADER_BYTES_MAX]))) is None:
+    if buffer[0] == Kind.COMPRESS:
+        del buffer[0]
+        while (extent := compression.header(bytes(buffer[: compression.HEADER_BYTES_MAX]))) is None:
             yield
-        wrapped = yield from _exactly(came, found[0] + _accepted(found[1]))
-        return _whole(compression.unwrap(wrapped, STREAM_BYTES_MAX), left_out)
-    return (yield from _message(came, left_out))
+        offset, length = extent
+        wrapped = yield from _read_exactly(buffer, offset + _checked_length(length))
+        return _decode_complete(compression.unwrap(wrapped, STREAM_BYTES_MAX), left_out)
+    return (yield from _read_message(buffer, left_out))
 
 
-def _whole(data: bytes, left_out: Counter[Cause]) -> Message:
-    """The message that `data` is, all of it."""
-    came = bytearray(data)
+def _decode_complete(data: bytes, left_out: Counter[Cause]) -> Message:
+    """Decode `data`, which must be exactly one message."""
+    buffer = bytearray(data)
     try:
-        next(_message(came, left_out))
+        next(_read_message(buffer, left_out))
     except StopIteration as stop:
-        if not came:
+        if not buffer:
             message: Message = stop.value
             return message
-    raise WireError(Cause.MALFORMED, "a message that is shorter or longer than what was wrapped")
+    raise WireError(Cause.MALFORMED, "a message's length does not match its envelope")
 
 
-def _message(came: bytearray, left_out: Counter[Cause]) -> Reading[Message]:
-    """A message without a wrapping, from its kind on."""
-    kind = (yield from _exactly(came, 1))[0]
+def _read_message(buffer: bytearray, left_out: Counter[Cause]) -> Reading[Message]:
+    """Parse a message without envelopes, starting at its type byte."""
+    kind = (yield from _read_exactly(buffer, 1))[0]
     if kind == Kind.PUSH_PULL:
-        return (yield from _push_pull(came, left_out))
+        return (yield from _read_push_pull(buffer, left_out))
     if kind == Kind.USER:
-        fields = yield from _map(came)
+        fields = yield from _read_map(buffer)
         size_bytes = take(fields, b"UserMsgLen", number(0, STREAM_BYTES_MAX), 0)
-        return UserMessage((yield from _exactly(came, size_bytes)))
-    message = codec.STREAM_KINDS.get(kind)
-    if message is None:
+        return UserMessage((yield from _read_exactly(buffer, size_bytes)))
+
+    message_type = codec.STREAM_KINDS.get(kind)
+    if message_type is None:
         raise WireError(Cause.UNKNOWN_KIND, f"a message of kind {kind} over a stream")
-    return codec.read_one(message, (yield from _map(came)))
+    return codec.read_one(message_type, (yield from _read_map(buffer)))
 
 
-def _push_pull(came: bytearray, left_out: Counter[Cause]) -> Reading[PushPull]:
-    fields = yield from _map(came)
+def _read_push_pull(buffer: bytearray, left_out: Counter[Cause]) -> Reading[PushPull]:
+    fields = yield from _read_map(buffer)
     count = take(fields, b"Nodes", number(0, UINT32_MAX), 0)
     if count > PUSHED_NODES_MAX:
-        raise WireError(Cause.TOO_LARGE, f"a push/pull of {count} nodes: {PUSHED_NODES_MAX} are accepted")
-    state_bytes = _accepted(take(fields, b"UserStateLen", number(0, UINT32_MAX), 0))
+        raise WireError(Cause.TOO_LARGE, f"a push/pull of {count} nodes: the limit is {PUSHED_NODES_MAX}")
+    state_bytes = _checked_length(take(fields, b"UserStateLen", number(0, UINT32_MAX), 0))
     join = take(fields, b"Join", flag, False)
+
     nodes: list[PushedNode] = []
     for _ in range(count):
-        fields = yield from _map(came)
+        fields = yield from _read_map(buffer)
         try:
             nodes.append(codec.read_one(PushedNode, fields))
         except WireError as error:
             left_out[error.cause] += 1
-    return PushPull(join, tuple(nodes), (yield from _exactly(came, state_bytes)))
+    return PushPull(join, tuple(nodes), (yield from _read_exactly(buffer, state_bytes)))
 
 
-def _map(came: bytearray) -> Reading[Fields]:
-    while (found := first_map(came)) is None:
+def _read_map(buffer: bytearray) -> Reading[Fields]:
+    while (parsed := first_map(buffer)) is None:
         yield
-    del came[: found[1]]
-    return found[0]
+    fields, size_bytes = parsed
+    del buffer[:size_bytes]
+    return fields
 
 
-def _exactly(came: bytearray, count: int) -> Reading[bytes]:
-    while len(came) < count:
+def _read_exactly(buffer: bytearray, count: int) -> Reading[bytes]:
+    while len(buffer) < count:
         yield
-    data = bytes(came[:count])
-    del came[:count]
+    data = bytes(buffer[:count])
+    del buffer[:count]
     return data
 
 
-def _accepted(length: int) -> int:
+def _checked_length(length: int) -> int:
     if length > STREAM_BYTES_MAX:
-        raise WireError(Cause.TOO_LARGE, f"a stream of {length} bytes: {STREAM_BYTES_MAX} are accepted")
+        raise WireError(Cause.TOO_LARGE, f"a stream of {length} bytes: the limit is {STREAM_BYTES_MAX}")
     return length
 
 
 def _encode(message: Message) -> bytes:
-    """The message as a stream carries it, without any wrapping."""
+    """Encode a stream's message, without envelopes."""
     if type(message) is PushPull:
         header = {b"Join": message.join, b"Nodes": len(message.nodes), b"UserStateLen": len(message.user_state)}
         nodes = [codec.pack_one(node) for node in message.nodes]
@@ -204,6 +212,6 @@ def _encode(message: Message) -> bytes:
 _PUSH_PULL: Final = bytes([Kind.PUSH_PULL])
 _USER: Final = bytes([Kind.USER])
 _ZMTP: Final = 0xFF
-"""The first byte that a mesh port sends."""
+"""The first byte of a ZeroMQ greeting, which a mesh port sends."""
 _COMPRESS: Final = bytes([Kind.COMPRESS])
 _label_header: Final = label.header

@@ -76,7 +76,7 @@ def knowing_all() -> Lone:
 
 
 @given(st.lists(CLAIM, max_size=12).flatmap(lambda claims: st.tuples(st.just(claims), st.permutations(claims))))
-def test_views_that_heard_the_same_are_the_same(orders: tuple[list[tuple[str, NodeState, int]], ...]):
+def test_views_converge_regardless_of_claim_order(orders: tuple[list[tuple[str, NodeState, int]], ...]):
     views = []
     for claims in orders:
         lone = knowing_all()
@@ -154,7 +154,7 @@ def happen(lone: Lone, what: tuple[Message, ...] | PushPull | float | str) -> No
 
 @pytest.mark.slow  # long streams of messages, a hundred times
 @given(st.lists(HAPPENING, max_size=20))
-def test_incarnations_never_go_back(happenings: list[object]):
+def test_incarnations_never_decrease(happenings: list[object]):
     lone = knowing_all()
     for what in happenings:
         before = {node.name: node.incarnation for node in lone.swim.table}
@@ -399,9 +399,9 @@ class Attacked:
         assert sum(map(len, shared.rumours._tiers)) == len(shared.rumours)
         assert len(shared.rumours._tiers) <= 64
         assert len(prober._relays) <= relays_max
-        assert len(prober._insisted) <= relays_max
-        assert len(exchanger._under_way) <= JOIN_DIALS_MAX * 3 + nodes_max
-        assert len(exchanger._reasons) <= 4 * JOIN_DIALS_MAX
+        assert len(prober._suspect_pings) <= relays_max
+        assert len(exchanger._pending) <= JOIN_DIALS_MAX * 3 + nodes_max
+        assert len(exchanger._join_failures) <= 4 * JOIN_DIALS_MAX
         assert len(exchanger._resolving) <= 1
         for node in swim.table:
             if node.suspicion is not None:
@@ -427,11 +427,11 @@ def test_arbitrary_input_keeps_swim_tables_bounded(happenings: list[object]):
             assert attacked.swim.own.state is ALIVE
         attacked.run(12.0)
         assert not attacked.swim._prober._relays
-        assert len(attacked.swim._prober._insisted) <= 4
+        assert len(attacked.swim._prober._suspect_pings) <= 4
         assert len(attacked.swim._context.timers._heap) <= 12 + 60 * len(attacked.swim.table)
 
 
-def test_a_flood_reaches_every_bound():
+def test_message_flood_fills_every_bounded_table():
     """The test above would show nothing if its bounds were never reached."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(context, "GOSSIP_NODES_MAX", 6)

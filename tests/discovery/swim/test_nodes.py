@@ -41,7 +41,7 @@ def test_each_peer_is_probed_once_per_shuffled_round():
     assert len(set(map(tuple, orders))) == 5, "each round has an order of its own"
 
 
-def test_suspects_are_probed_and_the_gone_are_not():
+def test_suspects_are_probed_but_dead_and_left_nodes_are_not():
     suspect = node(2, SUSPECT)
     table = table_of(node(1), suspect, node(3, DEAD), node(4, LEFT))
     assert names_of_a_round(table, 5) == ["n2"] * 5
@@ -53,7 +53,7 @@ def test_lone_node_has_no_probe_target():
     assert table_of(node(1)).next_to_probe(0.0) is None
 
 
-def test_a_new_node_comes_at_a_random_place_of_the_order():
+def test_new_node_gets_random_position_in_probe_order():
     """At the end, its crash would be seen only after all others were probed."""
     places = Counter[int]()
     for seed in range(600):
@@ -85,7 +85,7 @@ def test_live_count_excludes_dead_and_left_nodes():
         assert (table.live_count, other.state, other.changed_at) == (there, state, 5.0)
 
 
-def test_only_a_suspect_is_suspected():
+def test_leaving_suspect_state_clears_suspicion():
     table, suspect = table_of(node(1)), node(2, SUSPECT)
     table.add(suspect)
     for state in (ALIVE, DEAD, LEFT):
@@ -97,7 +97,7 @@ def test_only_a_suspect_is_suspected():
     assert suspect.suspicion is not None
 
 
-def test_the_gone_are_forgotten_after_a_day():
+def test_dead_and_left_nodes_are_reaped_after_a_day():
     table = table_of(node(1), node(2), node(3, DEAD, changed_at=10.0), node(4, LEFT, changed_at=20.0))
     for now, names in [
         (10.0 + FAILED_FORGOTTEN_S - 1, ["n1", "n2", "n3", "n4"]),
@@ -150,11 +150,11 @@ def test_protocol_versions_determine_crc_and_nack_support():
     assert (old.reads_crc, old.sends_nack) == (False, False)
 
 
-def test_a_round_trip_is_smoothed():
+def test_rtt_samples_are_smoothed():
     one = node(1)
-    one.measured(0.1)
+    one.record_rtt(0.1)
     assert one.rtt_s == 0.1
-    one.measured(0.2)
+    one.record_rtt(0.2)
     assert one.rtt_s == pytest.approx(0.12)
 
 

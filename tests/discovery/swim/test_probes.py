@@ -30,7 +30,7 @@ from tests.discovery.swim.support import (
 # --- a probe of ours -------------------------------------------------------------------------------------------------
 
 
-def test_a_probe_asks_one_node_whether_it_is_there():
+def test_probe_pings_one_node():
     lone = Lone(others=3)
     ping = lone.next_ping()
     target, first = only(sent([action for _, action in lone.done], Ping)[-1:])
@@ -39,7 +39,7 @@ def test_a_probe_asks_one_node_whether_it_is_there():
     assert (ping.source_ip, ping.source_port, ping.source_node) == (*ME, "n1")
 
 
-def test_every_node_is_probed_once_a_round_at_the_interval():
+def test_each_node_is_probed_once_per_round_at_probe_interval():
     lone = Lone(others=5)
     lone.answer(only(of(lone.run(1.0), SendPacket)))
     pings = []
@@ -52,7 +52,7 @@ def test_every_node_is_probed_once_a_round_at_the_interval():
     assert max(pings.count(name) for name in pings) <= 3
 
 
-def test_an_ack_ends_the_probe_and_measures_the_round_trip():
+def test_ack_ends_probe_and_records_rtt():
     lone = Lone(others=3)
     ping = lone.next_ping()
     node, asked_at = lone.node(ping.node), lone.done[-1][0]
@@ -64,7 +64,7 @@ def test_an_ack_ends_the_probe_and_measures_the_round_trip():
     assert lone.swim.counters.probes_indirect == 0
 
 
-def test_silence_asks_others_then_a_stream_then_suspects_then_buries():
+def test_unanswered_probe_escalates_to_indirect_tcp_suspect_and_dead():
     lone = Lone(others=5)
     ping = lone.next_ping("n3")
     began_at = lone.now
@@ -108,7 +108,7 @@ def test_failed_probe_gossips_suspicion():
 
 
 @pytest.mark.parametrize("late_s", [0.6, 0.9])
-def test_an_ack_may_come_late(late_s: float):
+def test_late_ack_completes_probe_without_rtt_sample(late_s: float):
     """Directly, or through one of those that were asked: the number is the same."""
     lone = Lone(others=4)
     ping = lone.next_ping()
@@ -121,7 +121,7 @@ def test_an_ack_may_come_late(late_s: float):
     assert lone.node(ping.node).rtt_s is None, "nobody knows which of the questions it answers"
 
 
-def test_an_ack_with_another_number_saves_nobody():
+def test_ack_with_wrong_sequence_number_is_ignored():
     lone = Lone(others=2)
     ping = lone.next_ping()
     lone.hear(Ack(ping.seq + 1), Ack(ping.seq - 1))
@@ -129,7 +129,7 @@ def test_an_ack_with_another_number_saves_nobody():
     assert lone.view(ping.node) == (1, "SUSPECT")
 
 
-def test_an_answer_over_the_stream_saves_the_target_at_the_end():
+def test_tcp_fallback_ack_prevents_suspicion():
     lone = Lone(others=4)
     ping = lone.next_ping()
     stream = only(of(lone.run(0.55), SendStreamPing))
@@ -140,7 +140,7 @@ def test_an_answer_over_the_stream_saves_the_target_at_the_end():
     assert lone.view(ping.node) == (1, "ALIVE")
 
 
-def test_an_answer_over_the_stream_of_another_probe_saves_nobody():
+def test_tcp_fallback_ack_of_other_probe_is_ignored():
     lone = Lone(others=4)
     ping = lone.next_ping()
     only(of(lone.run(0.55), SendStreamPing))
@@ -156,7 +156,7 @@ def test_indirect_probes_use_only_live_third_parties():
     assert {target for target, _ in sent(lone.run(0.55), IndirectPing)} == {at(2), at(4)}
 
 
-def test_only_one_probe_is_under_way():
+def test_probes_do_not_overlap():
     lone = Lone(others=5)
     pings = sent(lone.run(30.0), Ping)
     numbers = [ping.seq for _, ping in pings]
@@ -202,7 +202,7 @@ def failed_probe(lone: Lone, nacks: int) -> int:
 
 
 @pytest.mark.parametrize(("nacks", "delta"), [(0, 3), (1, 2), (2, 1), (3, 0), (9, 0)])
-def test_each_nack_that_is_missing_counts_against_this_node(nacks: int, delta: int):
+def test_each_missing_nack_worsens_health(nacks: int, delta: int):
     assert failed_probe(Lone(others=6), nacks) == delta
 
 
@@ -236,7 +236,7 @@ def test_probe_saved_by_stream_improves_health():
     assert lone.swim.health == 0
 
 
-def test_bad_health_makes_the_interval_longer_but_not_the_first_timeout():
+def test_bad_health_scales_probe_interval_but_not_probe_timeout():
     lone = Lone(others=6)
     assert failed_probe(lone, 0) == 3
     ping = lone.next_ping()
@@ -257,7 +257,7 @@ def test_refutation_worsens_health():
 # --- suspects --------------------------------------------------------------------------------------------------------
 
 
-def test_a_suspect_that_is_probed_hears_of_it():
+def test_probe_of_suspect_carries_suspect_message():
     lone = Lone(others=2)
     lone.hear(accusation("n3", 4))
     lone.quiet()
@@ -275,7 +275,7 @@ def test_kvmesh_profile_repings_suspect_after_half_time():
     insisted = []
     while lone.now < 106 and lone.node("n3").suspicion is suspicion:
         packets = [packet for packet in of(lone.run(0.05), SendPacket) if packet.target == at(3)]
-        asked = lone.swim._prober._insisted  # and not rounds of gossip, nor the probe whose turn it is
+        asked = lone.swim._prober._suspect_pings  # and not rounds of gossip, nor the probe whose turn it is
         for packet in packets:
             if isinstance(ping := packet.messages[0], Ping) and ping.seq in asked:
                 assert Suspect(1, "n3", "n1") in packet.messages
@@ -303,7 +303,7 @@ def test_kvmesh_profile_asks_more_helpers_without_nacks():
     assert not any(later)
 
 
-def test_a_name_at_two_addresses_is_a_conflict_once_both_are_seen_to_run():
+def test_one_name_active_at_two_addresses_is_a_conflict():
     lone = Lone(others=2)
     elsewhere = Ping(9, "n1", *at(50), "n3")
     lone.hear(elsewhere, source=at(50))
@@ -332,7 +332,7 @@ def test_an_ack_relayed_from_a_new_address_is_no_conflict():
     assert (lone.view("n3"), lone.app.conflicts) == ((1, "ALIVE"), [])
 
 
-def test_late_pings_of_an_earlier_start_are_no_conflict():
+def test_late_pings_from_previous_run_are_not_a_conflict():
     """n3 has started again at another address, and packets of its earlier start are still on their way."""
     lone = Lone(others=2)
     late = Ping(9, "n1", *at(50), "n3")
@@ -351,13 +351,13 @@ def insisting(lone: Lone) -> Ping:
         for action in lone.run(0.05):
             if isinstance(action, SendPacket) and any(type(one) is Suspect for one in action.messages):
                 ping = action.messages[0]
-                if isinstance(ping, Ping) and ping.seq in lone.swim._prober._insisted:
+                if isinstance(ping, Ping) and ping.seq in lone.swim._prober._suspect_pings:
                     return ping
             lone.answer(action)
     raise AssertionError("nobody asked")
 
 
-def test_a_suspect_of_another_kind_that_answers_is_asked_for_everything():
+def test_suspect_ack_without_refutation_triggers_push_pull():
     """It does not refute in its ack. So a push/pull tells it what is said of it, and brings its answer."""
     lone = Lone(KVMESH_LAN, others=10)
     lone.hear(accusation("n3"))
@@ -380,28 +380,28 @@ def test_suspect_refuting_in_ack_triggers_no_push_pull():
     assert lone.view("n3") == (2, "ALIVE")
 
 
-def test_memberlists_profile_does_not_insist():
+def test_memberlist_profile_does_not_reping_suspects():
     lone = Lone(LAN, others=10)
     lone.hear(accusation("n3"))
     lone.run(10.0)
-    assert not lone.swim._prober._insisted
+    assert not lone.swim._prober._suspect_pings
 
 
 # --- the probes of others --------------------------------------------------------------------------------------------
 
 
-def test_a_ping_is_answered():
+def test_ping_is_acked():
     lone = Lone(others=3)
     assert sent(lone.hear(Ping(77, "n1", *at(2), "n2")), Ack) == [(at(2), Ack(77))]
     assert lone.node("n2").seen_at == lone.now
 
 
-def test_a_ping_without_a_name_is_for_whoever_gets_it():
+def test_ping_without_node_name_is_acked():
     lone = Lone(others=3)
     assert sent(lone.hear(Ping(77, "")), Ack) == [(STRANGER, Ack(77))]
 
 
-def test_a_ping_for_another_name_is_not_answered():
+def test_ping_for_other_node_name_is_not_acked():
     """Another node had this address before; its peers shall not take this one for it."""
     lone = Lone(others=3)
     assert lone.hear(Ping(77, "n9", *at(2), "n2")) == []
@@ -418,9 +418,7 @@ def test_a_ping_for_another_name_is_not_answered():
         ((b"", 0, ""), STRANGER),
     ],
 )
-def test_the_answer_goes_to_the_source_that_is_known_else_to_the_packets(
-    source: tuple[bytes, int, str], answered_to: Endpoint
-):
+def test_ack_goes_to_claimed_address_only_if_it_is_known(source: tuple[bytes, int, str], answered_to: Endpoint):
     lone = Lone(others=3)
     ip, port, name = source
     assert sent(lone.hear(Ping(77, "n1", ip, port, name)), Ack) == [(answered_to, Ack(77))]
@@ -448,14 +446,14 @@ def test_stale_accusation_gets_existing_refutation():
     assert lone.swim.counters.refutations == 1
 
 
-def test_an_answer_carries_rumours():
+def test_ack_piggybacks_broadcasts():
     lone = Lone(others=3)
     lone.hear(alive("n9"))
     packet = only(of(lone.hear(Ping(77, "n1", *at(2), "n2")), SendPacket))
     assert packet.messages == (Ack(77), alive("n9"))
 
 
-def test_a_node_is_pinged_for_another_and_its_ack_passed_on():
+def test_indirect_ping_is_relayed_and_ack_forwarded():
     lone = Lone(others=3)
     target, ping = only(sent(lone.hear(IndirectPing(78, *at(3), "n3", True, *at(2), "n2")), Ping))
     assert target == at(3)
@@ -476,7 +474,7 @@ def test_relay_sends_nack_on_timeout_only_if_requested(wanted: bool):
     assert sent(lone.hear(Ack(ping.seq)), Ack) == [], "too late"
 
 
-def test_a_node_is_pinged_for_another_only_where_it_is_known_to_be():
+def test_indirect_ping_is_relayed_only_to_known_address():
     lone = Lone(others=3)
     assert lone.hear(IndirectPing(78, *at(9), "n9", True, *at(2), "n2")) == []
     assert lone.swim.counters.refused == 1
@@ -491,7 +489,7 @@ def test_node_never_sends_packets_to_itself():
     assert [packet.target for packet in of(lone.hear(Ping(1, "n1", *ME, "n1")), SendPacket)] == [STRANGER]
 
 
-def test_probes_for_others_are_bounded():
+def test_concurrent_indirect_pings_are_bounded():
     lone = Lone(others=3)
     for number in range(RELAYS_MAX + 10):
         lone.hear(IndirectPing(number, *at(3), "n3", True, *at(2), "n2"))
