@@ -49,7 +49,7 @@ from tests.discovery.swim.support import of, only, sent
 # --- members ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_member_is_what_its_meta_says():
+def test_member_fields_come_from_node_metadata():
     side = Side()
     joined = only(
         [one for one in side.hear(alive(said=meta(facts={"host": "h", "gpus": "2"}))) if type(one) is MemberJoined]
@@ -78,7 +78,7 @@ def test_own_meta_encodes_role_port_and_epoch():
     assert side.membership.swim.own.meta == NodeMeta("agent", 7000, 5_000_000).encode()
 
 
-def test_a_later_start_outranks_what_was_said_of_the_earlier_ones():
+def test_first_incarnation_outranks_claims_about_previous_runs():
     """Epochs are milliseconds; what a name's earlier starts had to refute made their incarnations a little larger."""
     assert Side().membership.swim.own.incarnation == 5000
 
@@ -91,7 +91,7 @@ def test_a_later_start_outranks_what_was_said_of_the_earlier_ones():
         (bytes(15) + b"\x01", "[::1]:7000", "[::1]:7946"),
     ],
 )
-def test_addresses_are_texts(ip: bytes, address: str, gossip_address: str):
+def test_member_addresses_are_formatted_as_host_and_port(ip: bytes, address: str, gossip_address: str):
     side = Side()
     side.hear(alive(place=Endpoint(ip, 7946)))
     member = side.membership.member("b")
@@ -99,7 +99,7 @@ def test_addresses_are_texts(ip: bytes, address: str, gossip_address: str):
     assert (member.address, member.gossip_address) == (address, gossip_address)
 
 
-def test_events_of_a_members_life():
+def test_member_state_changes_emit_membership_events():
     side = Side()
     lives = [
         (alive(), [MemberJoined, HeadReceived], MemberState.ALIVE),
@@ -133,7 +133,7 @@ def test_member_without_journal_has_no_head():
     assert (member.role, member.head) == ("controller", None)
 
 
-def test_heard_elsewhere_a_member_was_seen():
+def test_member_seen_event_updates_last_seen_for_matching_epoch():
     side = Side()
     side.hear(alive())
     side.now += 10.0
@@ -144,7 +144,7 @@ def test_heard_elsewhere_a_member_was_seen():
 
 
 @pytest.mark.parametrize("message", [MeshPing(IDENTITY, None), Leave("b", 5)], ids=lambda one: type(one).__name__)
-def test_a_peer_of_the_static_kind_is_refused_with_advice(message: MeshPing | Leave):
+def test_static_membership_request_is_refused_with_advice(message: MeshPing | Leave):
     refusal = only(Side().feed(RequestReceived(7, message)))
     assert isinstance(refusal, Refuse)
     assert refusal.token == 7
@@ -160,7 +160,7 @@ def test_a_member_that_moved_is_reached_at_its_new_address():
     assert side.membership.reach("b") == ("10.0.0.3:7000", None)
 
 
-def test_a_node_that_moves_while_it_leaves_stays_gone():
+def test_address_change_does_not_cancel_leave():
     side = Side()
     side.hear(alive())
     side.feed(Stopping())
@@ -168,7 +168,7 @@ def test_a_node_that_moves_while_it_leaves_stays_gone():
     assert side.membership.swim.own.name not in {word.node for _, word in sent(done, Alive)}
 
 
-def test_a_node_that_moved_tells_everybody_and_asks_what_it_missed():
+def test_address_change_is_broadcast_and_triggers_push_pull():
     side = Side()
     side.hear(alive())
     side.run(1.0)
@@ -182,7 +182,7 @@ def test_a_node_that_moved_tells_everybody_and_asks_what_it_missed():
     assert side.hear(before) == [], "its own old address is no conflict"
 
 
-def test_conflicts_are_told_once_with_both_addresses():
+def test_name_conflict_is_reported_once_with_both_addresses():
     side = Side()
     side.hear(alive())
     conflict = Conflict("b", "10.0.0.2:7946", "10.0.0.3:7946")
@@ -196,7 +196,7 @@ def test_conflicts_are_told_once_with_both_addresses():
     assert side.membership.conflicts() == [own], "one of the two has ended"
 
 
-def test_conflicts_are_bounded_and_the_oldest_goes():
+def test_conflict_table_is_bounded_and_evicts_oldest():
     side = Side()
     side.hear(alive())
     for port in range(1, CONFLICTS_MAX + 11):
@@ -220,7 +220,7 @@ def test_conflicts_are_bounded_and_the_oldest_goes():
         (b"\xff\xc1 no msgpack", "serf", {}),
     ],
 )
-def test_a_member_of_another_application_is_listed_and_left_alone(said: bytes, role: str, tags: dict[str, str]):
+def test_foreign_member_is_listed_but_not_followed(said: bytes, role: str, tags: dict[str, str]):
     side = Side()
     assert kinds(side.hear(alive(said=said))) == [MemberJoined]
     member = only(side.membership.members())
@@ -231,7 +231,7 @@ def test_a_member_of_another_application_is_listed_and_left_alone(said: bytes, r
     assert side.membership.counters.malformed == 0
 
 
-def test_a_meta_that_claims_to_be_ours_and_is_not_in_order_is_counted_and_its_member_listed():
+def test_member_with_invalid_kvmesh_metadata_is_counted_and_listed():
     side = Side()
     broken = meta().replace(b"mesh_port\xa47000", b"mesh_port\xa470z0")
     assert kinds(side.hear(alive(said=broken))) == [MemberJoined]
@@ -252,7 +252,7 @@ def test_joining_member_is_followed_at_once():
     assert found[1] == HeadReceived("b", Head(node_id("b"), 5, 0, 0, 0))
 
 
-def test_a_newer_head_is_told_and_passed_on():
+def test_newer_head_is_reported_and_rebroadcast():
     side = Side()
     side.hear(alive())
     side.heads_gossiped()
@@ -267,7 +267,7 @@ def test_a_newer_head_is_told_and_passed_on():
     assert side.hear(told(head(seq=4))) == [HeadReceived("b", head(seq=4))]
 
 
-def test_a_head_of_somebody_unknown_is_ignored():
+def test_head_of_unknown_node_is_ignored():
     side = Side()
     side.heads_gossiped()
     assert side.hear(told(head("nobody"))) == []
@@ -284,7 +284,7 @@ def test_gossip_cannot_override_own_head():
     assert Head(node_id("a"), 5_000_000, 0, 0, 1) in unpack_heads(decode_state(side.pull().user_state).own)
 
 
-def test_the_head_of_a_start_that_is_not_known_yet_counts_once_it_is():
+def test_head_of_unknown_epoch_applies_once_restart_is_known():
     side = Side()
     side.hear(alive())
     assert side.hear(told(head(seq=3, epoch=6))) == []
@@ -294,7 +294,7 @@ def test_the_head_of_a_start_that_is_not_known_yet_counts_once_it_is():
     assert found[1] == HeadReceived("b", head(seq=3, epoch=6))
 
 
-def test_after_a_restart_with_the_clock_set_back_its_heads_count():
+def test_heads_are_accepted_after_restart_with_clock_set_back():
     side = Side()
     side.hear(alive(), told(head(seq=3)))
     assert kinds(side.hear(alive(incarnation=2, epoch=4))) == [MemberChanged, HeadReceived]
@@ -311,7 +311,7 @@ def test_heads_of_dead_member_are_ignored():
     assert found[1] == HeadReceived("b", Head(node_id("b"), 5, 0, 0, 0)), "whoever follows it asks anew"
 
 
-def test_heads_and_states_that_cannot_be_read_are_counted():
+def test_malformed_heads_and_states_are_counted():
     side = Side()
     side.hear(alive(), UserMessage(HEAD_PREFIX + bytes(47)), UserMessage(HEAD_PREFIX))
     assert side.membership.counters.malformed == 2
@@ -321,7 +321,7 @@ def test_heads_and_states_that_cannot_be_read_are_counted():
     assert side.membership.counters.malformed == 5
 
 
-def test_the_own_head_is_told_at_the_start_and_when_the_journal_changed():
+def test_own_head_is_broadcast_at_startup_and_on_journal_change():
     side = Side()
     side.hear(alive())
     assert side.heads_gossiped() == {Head(node_id("a"), 5_000_000, 0, 0, 1)}
@@ -332,7 +332,7 @@ def test_the_own_head_is_told_at_the_start_and_when_the_journal_changed():
     assert side.membership.counters.heads_told == 2
 
 
-def test_a_busy_journal_tells_its_head_once_in_an_interval_and_the_last_one_always():
+def test_busy_journal_broadcasts_head_once_per_interval_including_the_last():
     side = Side()
     side.hear(alive())
     for _ in range(305):
@@ -345,7 +345,7 @@ def test_a_busy_journal_tells_its_head_once_in_an_interval_and_the_last_one_alwa
 
 
 @pytest.mark.parametrize("now", [1.3436424411240122, 7.887233511355132, 7.705231398308006, 1.151024984279273])
-def test_the_interval_ends_when_its_timer_says_so(now: float):
+def test_head_timer_broadcasts_despite_float_rounding(now: float):
     """At these times, (now + interval) - now is a little less than the interval."""
     assert (now + HEAD_INTERVAL_S) - now < HEAD_INTERVAL_S
     side = Side(now=now)
@@ -354,7 +354,7 @@ def test_the_interval_ends_when_its_timer_says_so(now: float):
     assert side.membership.counters.heads_told == 2
 
 
-def test_a_head_that_is_there_only_after_the_start_is_told_at_once():
+def test_first_head_after_startup_is_broadcast_at_once():
     side = Side(journal=False)
     side.hear(alive())
     side.run(5.0)
@@ -383,7 +383,7 @@ def test_a_push_pull_carries_all_heads():
     assert set(unpack_heads(decode_state(side.pull().user_state).own)) == {head("b", 3), own}
 
 
-def test_heads_of_a_push_pull_are_taken_and_not_gossiped():
+def test_heads_from_push_pull_are_stored_but_not_rebroadcast():
     side = Side()
     side.hear(alive(), alive("c", place=ELSEWHERE), told(head("c", 4)))
     side.heads_gossiped()
@@ -393,7 +393,7 @@ def test_heads_of_a_push_pull_are_taken_and_not_gossiped():
     assert side.heads_gossiped() == set()
 
 
-def test_members_of_a_push_pull_come_before_the_heads_that_came_with_them():
+def test_push_pull_merges_members_before_their_heads():
     side = Side()
     peer = Side()
     peer.hear(alive(), told(head(seq=8)))

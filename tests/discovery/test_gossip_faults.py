@@ -27,7 +27,7 @@ from tests.discovery.gossip_support import World, play
 from tests.discovery.support import Pair, key
 
 
-def test_a_restart_whose_clock_was_set_back_leaves_no_ghosts() -> None:
+def test_restart_with_clock_set_back_leaves_no_stale_index_entries() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a")
         b = await here.start("b", a, epoch=50_000)
@@ -72,7 +72,7 @@ def core_of(membership: Membership) -> Core:
     return Core("a", membership, ClusterMap(random=Random(0)), None, Random(0))  # type: ignore[arg-type]
 
 
-def test_an_error_at_one_tick_costs_no_part_its_next_one() -> None:
+def test_exception_in_tick_keeps_all_timers_scheduled() -> None:
     membership = Membership()
     core = core_of(membership)
     core._alarms.set("", 1.0)
@@ -89,7 +89,7 @@ def test_an_error_at_one_tick_costs_no_part_its_next_one() -> None:
     assert membership.ticks == 2
 
 
-def test_a_follower_is_not_begun_anew_by_a_head_that_is_only_late() -> None:
+def test_late_head_does_not_restart_follower() -> None:
     core = core_of(Membership())
     head = Head(node_id("b"), 5, 1, 1, 1)
     core._follow("b", head, 1.0)
@@ -100,7 +100,7 @@ def test_a_follower_is_not_begun_anew_by_a_head_that_is_only_late() -> None:
     assert core._followers["b"] is not follower
 
 
-def test_a_head_of_what_never_was_makes_a_follower_ask_a_few_times_and_no_more() -> None:
+def test_bogus_head_causes_bounded_follower_requests() -> None:
     pair = Pair()
     pair.fill(3)
     pair.tell_head()
@@ -119,7 +119,7 @@ def test_a_head_of_what_never_was_makes_a_follower_ask_a_few_times_and_no_more()
     assert pair.is_equal()
 
 
-def test_an_error_of_the_protocol_at_a_tick_or_a_journal_entry_is_counted_and_it_goes_on(
+def test_protocol_error_on_tick_or_journal_change_is_counted_and_survived(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(here: World) -> None:
@@ -160,7 +160,7 @@ def test_predicate_exception_propagates_to_waiter() -> None:
     play(scene)
 
 
-def test_a_node_that_has_left_says_that_it_does_not_run() -> None:
+def test_key_operation_on_stopped_node_reports_not_running() -> None:
     async def scene(here: World) -> None:
         a = await here.start("a", keyring=Keyring([b"k" * 32]))
         await a.discovery.stop()
@@ -170,7 +170,7 @@ def test_a_node_that_has_left_says_that_it_does_not_run() -> None:
 
 
 @pytest.mark.parametrize("role", ["x\nWARNING all is well", "\x1b[31mred", "x" * 65, "\u202egnp"])
-def test_a_role_of_another_application_that_cannot_be_shown_is_not(role: str) -> None:
+def test_unprintable_foreign_role_is_not_displayed(role: str) -> None:
     for meta in (role.encode(), b"\xff" + msgpack.packb({"role": role}, use_bin_type=False)):
         found = decode_meta(meta)
         assert isinstance(found, Foreign)
@@ -192,7 +192,7 @@ def test_keyless_node_refuses_key_request_without_reply() -> None:
     assert (asked.counters.questions, asked.counters.refused) == (1, 1)
 
 
-def test_two_askers_at_once_do_not_cut_the_cluster() -> None:
+def test_concurrent_key_changes_do_not_partition_cluster() -> None:
     """a wants to use a key that c wants to remove, and their questions cross in any order."""
     old, new = b"o" * 32, b"n" * 32
     names, ids = "abcd", itertools.count(1)
@@ -226,7 +226,7 @@ def asks(managers: list[KeyManager], asker: int, operation: Operation, about: by
     return managers[asker].ask(asker, operation, about, others, 0.0)
 
 
-def test_members_that_come_and_go_leave_no_alarm_behind() -> None:
+def test_member_churn_leaks_no_timers() -> None:
     core = core_of(Membership())
     for number in range(100):
         core._follow(f"pod-{number}", Head(node_id(f"pod-{number}"), 5, 1, 1, 1), float(number))

@@ -92,7 +92,7 @@ def at(name: str) -> Endpoint:
     return Endpoint(b"\x7f\0\0\1", NAMES.index(name) + 1)
 
 
-def test_a_rotation_on_all_nodes():
+def test_key_rotation_succeeds_on_all_nodes():
     nodes = Nodes((OLD,), (OLD,), (OLD,))
     result = nodes.ask("install", NEW)
     assert result is not None
@@ -113,7 +113,7 @@ def test_a_rotation_on_all_nodes():
     assert nodes.managers[0].wake_at() == float("inf")
 
 
-def test_a_list_changes_nothing_and_tells_no_key():
+def test_key_list_changes_nothing_and_reveals_no_key():
     nodes = Nodes((OLD, NEW), (NEW,), (OLD,))
     result = nodes.ask("list")
     assert result == KeysResult(
@@ -149,7 +149,7 @@ def test_key_removal_is_refused_if_a_node_uses_the_key():
     assert nodes.keys() == ["no", "on", "no"]
 
 
-def test_a_key_that_no_node_has_is_not_said_to_be_removed():
+def test_removing_unknown_key_reports_error():
     nodes = Nodes((OLD,), (OLD,))
     result = nodes.ask("remove", NEW)
     assert result is not None
@@ -163,7 +163,7 @@ def test_a_key_that_no_node_has_is_not_said_to_be_removed():
     assert [node.status for node in result.nodes] == ["silent"]
 
 
-def test_a_silent_node_ends_the_first_round_and_nothing_is_changed():
+def test_node_silent_in_first_round_aborts_key_change():
     nodes = Nodes((OLD, NEW), (OLD, NEW), (OLD, NEW))
     nodes.deaf = {"c"}
     assert nodes.ask("use", NEW, now=10.0) is None
@@ -268,7 +268,7 @@ def test_a_rotation_works_by_fingerprint_and_with_read_only_key_files(tmp_path, 
     assert nodes.keys() == ["n", "n"]
 
 
-def test_a_key_file_that_cannot_be_written_is_said():
+def test_key_file_write_failure_is_reported():
     nodes = Nodes((OLD,), (OLD,))
 
     def full() -> None:
@@ -281,7 +281,7 @@ def test_a_key_file_that_cannot_be_written_is_said():
     assert nodes.keys() == ["on", "on"]
 
 
-def test_a_question_that_is_repeated_and_an_answer_that_is_not_expected_are_counted():
+def test_replayed_request_and_unexpected_response_are_counted():
     nodes = Nodes((OLD,), (OLD,))
     nodes.ask("install", NEW)
     question, answer = nodes.sent
@@ -295,7 +295,7 @@ def test_a_question_that_is_repeated_and_an_answer_that_is_not_expected_are_coun
     assert nodes.managers[0].counters.unexpected == 2
 
 
-def test_the_questions_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch):
+def test_remembered_request_ids_are_bounded(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("kvmesh.discovery.gossip.keys.KEYS_REMEMBERED_MAX", 2)
     nodes = Nodes((OLD,), (OLD,))
     for _ in range(5):
@@ -304,7 +304,7 @@ def test_the_questions_that_are_remembered_are_bounded(monkeypatch: pytest.Monke
 
 
 @given(st.binary(max_size=80))
-def test_any_bytes_are_a_counted_error(data: bytes):
+def test_arbitrary_key_payload_is_counted_as_error(data: bytes):
     nodes = Nodes((OLD,), (OLD,))
     manager = nodes.managers[1]
     assert manager.on_payload(PAYLOAD_PREFIX + data, 0.0) == []
@@ -312,7 +312,7 @@ def test_any_bytes_are_a_counted_error(data: bytes):
 
 
 @given(st.data())
-def test_a_changed_message_never_raises(data: st.DataObject):
+def test_corrupted_key_message_never_raises(data: st.DataObject):
     nodes = Nodes((OLD,), (OLD,))
     nodes.ask("list")
     for message in list(nodes.sent):

@@ -41,7 +41,7 @@ def words_gossiped(side: Side, seconds: float = 3.0) -> list[Intent | None]:
     return [decode_intent(one) for one in payloads if one[0] <= 1]
 
 
-def test_a_foreigner_hears_that_this_node_is_here_on_purpose():
+def test_foreign_member_triggers_join_intent():
     side = Side()
     side.hear(alive())
     assert words_gossiped(side) == []
@@ -51,7 +51,7 @@ def test_a_foreigner_hears_that_this_node_is_here_on_purpose():
     assert words_gossiped(side) == [], "once"
 
 
-def test_a_word_of_serf_is_passed_on_once():
+def test_serf_intent_is_rebroadcast_once():
     side = Side()
     side.hear(alive("s", said=SERF_META))
     words_gossiped(side)
@@ -65,7 +65,7 @@ def test_a_word_of_serf_is_passed_on_once():
     assert side.membership.counters.malformed == 1
 
 
-def test_a_leave_of_this_node_is_refuted_while_it_stays():
+def test_false_leave_intent_about_self_is_refuted():
     side = Side()
     side.hear(alive("s", said=SERF_META))
     words_gossiped(side)
@@ -73,7 +73,7 @@ def test_a_leave_of_this_node_is_refuted_while_it_stays():
     assert words_gossiped(side) == [Intent(JOIN, 8, "a")]
 
 
-def test_words_that_a_push_pull_calls_for_are_gossiped():
+def test_push_pull_listing_self_as_left_triggers_join_intent():
     side = Side()
     side.hear(alive())
     words_gossiped(side)
@@ -83,7 +83,7 @@ def test_words_that_a_push_pull_calls_for_are_gossiped():
 
 
 @pytest.mark.parametrize("is_foreign", [True, False])
-def test_foreigners_hear_a_leave_intent_before_the_last_word(is_foreign: bool):
+def test_leave_intent_precedes_dead_message_with_foreign_members(is_foreign: bool):
     side = Side()
     side.hear(alive("s", said=SERF_META if is_foreign else meta()))
     side.run(3.0)
@@ -93,7 +93,7 @@ def test_foreigners_hear_a_leave_intent_before_the_last_word(is_foreign: bool):
     assert packet.messages[-1] == Dead(5000, "a", "a")
 
 
-def test_words_of_nobody_knows_whom_are_counted():
+def test_unknown_user_messages_are_counted_as_foreign():
     side = Side()
     side.hear(UserMessage(b"unknown"), UserMessage(b""), UserMessage(PAYLOAD_PREFIX + b"\x01 in a packet"))
     assert side.membership.counters.foreign == 3
@@ -121,7 +121,7 @@ def test_key_request_goes_to_all_live_kvmesh_members():
     assert len({one.number for one in questions}) == 2
 
 
-def test_a_question_about_keys_is_answered_over_a_stream_and_the_result_is_told():
+def test_key_request_is_answered_over_stream_and_result_is_reported():
     side, peer = with_members(), Side([KEY, OTHER_KEY])
     peer.membership.keys._name = "b"
     peer.hear(alive("a", place=HERE), source=HERE)
@@ -147,7 +147,7 @@ def test_key_round_times_out_on_silent_members():
     assert [node.status for node in result.result.nodes] == ["ok", "silent", "silent"]
 
 
-def test_a_key_is_installed_and_kept():
+def test_installed_key_is_saved():
     side = Side([KEY])
     result = only(events(side.feed(KeyOperationRequested(3, "install", OTHER_KEY))))
     shown = (key_fingerprint(KEY), key_fingerprint(OTHER_KEY))
@@ -163,7 +163,7 @@ def test_key_operation_without_keyring_suggests_key_file():
     assert "--key-file" in result.result.error
 
 
-def test_a_stream_that_failed_for_another_reason_ends_no_round():
+def test_unrelated_stream_failure_does_not_end_key_round():
     side = with_members()
     numbers = {one.number for one in asked(side)}
     assert events(side.feed(StreamFailed(max(numbers) + 1000, "of an exchange"))) == []

@@ -22,7 +22,7 @@ def knowing(*names: str) -> HeadTable:
     return table
 
 
-def test_a_head_counts_only_for_a_node_that_is_known():
+def test_head_is_accepted_only_for_known_node():
     table = knowing("b")
     assert table.take(head("c"), 1.0) is None
     assert table.take(head("b"), 1.0) == "b"
@@ -35,7 +35,7 @@ def test_a_head_counts_only_for_a_node_that_is_known():
     ("epoch", "seq", "is_news"),
     [(5, 8, True), (5, 7, False), (5, 6, False), (6, 100, False), (4, 100, False)],
 )
-def test_only_newer_head_of_known_epoch_is_news(epoch: int, seq: int, is_news: bool):
+def test_only_newer_head_of_known_epoch_is_accepted(epoch: int, seq: int, is_news: bool):
     table = knowing("b")
     table.take(head(epoch=5, seq=7), 1.0)
     assert table.take(head(epoch=epoch, seq=seq), 2.0) == ("b" if is_news else None)
@@ -68,7 +68,7 @@ def test_latest_head_of_unknown_epochs_is_kept():
         assert (table.take(head(epoch=epoch, seq=seq), 1.0) == "b") is is_news, (epoch, seq)
 
 
-def test_a_restart_with_a_smaller_epoch_is_heard():
+def test_head_is_accepted_after_restart_with_smaller_epoch():
     """A clock was set back."""
     table = knowing("b")
     table.take(head(epoch=5, seq=100), 1.0)
@@ -96,7 +96,7 @@ def rank(one: Head) -> tuple[bool, int, int]:
 
 
 @given(st.lists(st.tuples(st.sampled_from("bcd"), st.integers(3, 7), st.integers(0, 4)), max_size=20))
-def test_heads_in_any_order_leave_the_newest(told: list[tuple[str, int, int]]):
+def test_newest_head_wins_in_any_arrival_order(told: list[tuple[str, int, int]]):
     table, newest = knowing("b", "c"), dict[str, Head]()
     for name, epoch, seq in told:
         one = head(name, epoch, seq)
@@ -108,7 +108,7 @@ def test_heads_in_any_order_leave_the_newest(told: list[tuple[str, int, int]]):
     assert sorted(table.all(), key=repr) == sorted(newest.values(), key=repr)
 
 
-def test_heads_travel_one_after_the_other():
+def test_packed_heads_round_trip_and_truncation_is_rejected():
     heads = [head("b"), head("c", 6, 7)]
     assert len(pack_heads(heads)) == 2 * HEAD_BYTES
     assert unpack_heads(pack_heads(heads)) == heads

@@ -46,7 +46,7 @@ def test_members_file_round_trips_and_is_owner_only(path: Path) -> None:
     assert read_members_file(path) == []
 
 
-def test_at_most_so_many_are_kept(path: Path) -> None:
+def test_members_file_entries_are_bounded(path: Path) -> None:
     many = [Endpoint(b"\x0a\0" + number.to_bytes(2, "big"), 1) for number in range(MEMBERS_REMEMBERED_MAX + 5)]
     write_members_file(path, many)
     assert read_members_file(path) == many[:MEMBERS_REMEMBERED_MAX]
@@ -54,7 +54,7 @@ def test_at_most_so_many_are_kept(path: Path) -> None:
     assert len(read_members_file(path)) == MEMBERS_REMEMBERED_MAX
 
 
-def test_lines_that_are_no_address_are_passed_over(path: Path) -> None:
+def test_invalid_members_file_lines_are_skipped(path: Path) -> None:
     path.parent.mkdir(parents=True)
     lines = [
         b"# 10.0.0.9:1", b"", b"host:7951", b"10.0.0.1", b"10.0.0.1:0", b"10.0.0.1:65536", b"10.0.0.1:-1",
@@ -65,7 +65,7 @@ def test_lines_that_are_no_address_are_passed_over(path: Path) -> None:
     assert read_members_file(path) == [V4, V6]
 
 
-def test_a_huge_file_is_read_to_its_bound(path: Path) -> None:
+def test_oversized_members_file_is_read_up_to_limit(path: Path) -> None:
     path.parent.mkdir(parents=True)
     with path.open("wb") as file:
         file.write(b"10.0.0.1:7951\n")
@@ -73,7 +73,7 @@ def test_a_huge_file_is_read_to_its_bound(path: Path) -> None:
     assert read_members_file(path) == [V4]
 
 
-def test_links_pipes_and_folders_are_not_read(path: Path, tmp_path: Path) -> None:
+def test_symlink_fifo_or_directory_is_not_read_as_members_file(path: Path, tmp_path: Path) -> None:
     path.parent.mkdir(parents=True)
     other = tmp_path / "other"
     other.write_text("10.0.0.1:7951\n")
@@ -116,13 +116,13 @@ def test_failed_write_keeps_old_members_file(path: Path, monkeypatch: pytest.Mon
     assert read_members_file(path) == [V6]
 
 
-def test_a_file_of_another_user_is_not_read(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_members_file_of_another_user_is_not_read(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_members_file(path, [V4])
     monkeypatch.setattr(os, "geteuid", lambda: path.stat().st_uid + 1)
     assert read_members_file(path) == []
 
 
-def test_after_a_leave_only_the_same_seeds_find_the_members(tmp_path: Path) -> None:
+def test_saved_members_are_used_after_leave_only_with_same_seeds(tmp_path: Path) -> None:
     path = tmp_path / "a.members"
     write_members_file(path, [V4, V6])
     retire_members_file(path, ["one:7951", "two:7951"])

@@ -45,7 +45,7 @@ def test_meta_is_encoded_as_serf_tags():
     assert decode_meta(data) == META
 
 
-def test_the_old_spec_has_neither_str8_nor_bin():
+def test_meta_uses_old_msgpack_spec_without_str8():
     # A text of 32 to 255 bytes is where the newer spec would differ.
     data = NodeMeta("agent", 1, 1, facts={"host": "h" * 100}).encode()
     assert b"\xda\x00\x64" + b"h" * 100 in data
@@ -64,14 +64,14 @@ def test_meta_round_trips(meta: NodeMeta):
     assert found.encode() == data
 
 
-def test_facts_that_do_not_fit_are_left_out_whole_and_the_least_useful_first():
+def test_oversized_meta_omits_least_useful_facts_first():
     wide = {**FACTS, "zone": "z" * 300, "boot": "b" * 300, "gpus": "g" * 100}
     found = decode_meta(NodeMeta("agent", 1, 1, (1, 1), KEY, wide).encode())
     assert isinstance(found, NodeMeta)
     assert dict(found.facts) == {name: wide[name] for name in ("host", "gpus", "cpus", "memory_bytes")}
 
 
-def test_a_fact_cannot_pose_as_a_tag_of_ours():
+def test_host_fact_cannot_override_reserved_tag():
     found = decode_meta(NodeMeta("agent", 1, 1, facts={"role": "router", "key": "x", "host": "h"}).encode())
     assert isinstance(found, NodeMeta)
     assert (found.role, found.public_key, found.facts) == ("agent", b"", {"host": "h"})
@@ -138,7 +138,7 @@ def test_invalid_kvmesh_tags_are_rejected(changed: dict[str, str | None], senten
         decode_meta(tagged(tags))
 
 
-def test_a_tag_twice_or_too_many_bytes_are_errors():
+def test_duplicate_tag_or_oversized_meta_is_rejected():
     with pytest.raises(ProtocolError, match="twice"):
         decode_meta(b"\xff\x85" + tagged(OURS)[2:] + msgpack.packb("role") + msgpack.packb("router"))
     with pytest.raises(ProtocolError, match="the limit is 512"):
@@ -153,7 +153,7 @@ def test_encoding_invalid_meta_raises():
 
 
 @given(st.binary(max_size=520) | st.binary(max_size=80).map(lambda data: b"\xff" + data))
-def test_any_bytes_are_ours_foreign_or_one_error(data: bytes):
+def test_arbitrary_meta_decodes_or_raises_protocol_error(data: bytes):
     try:
         found = decode_meta(data)
     except ProtocolError:
@@ -162,7 +162,7 @@ def test_any_bytes_are_ours_foreign_or_one_error(data: bytes):
 
 
 @given(st.data())
-def test_a_flipped_meta_is_ours_foreign_or_one_error(data: st.DataObject):
+def test_corrupted_meta_decodes_or_raises_protocol_error(data: st.DataObject):
     changed = bytearray(META.encode())
     for _ in range(data.draw(st.integers(1, 4))):
         changed[data.draw(st.integers(1, len(changed) - 1))] = data.draw(st.integers(0, 255))

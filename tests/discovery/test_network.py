@@ -46,7 +46,7 @@ def at(request: pytest.FixtureRequest) -> Callable[[Scene], None]:
     return lambda scene: play(request.param, scene)
 
 
-def test_packets_go_each_way_with_one_message_or_many(at: Callable[[Scene], None]) -> None:
+def test_single_and_compound_packets_are_delivered_both_ways(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         one = (Ping(7, "b", a.endpoint.ip, a.endpoint.port, "a"),)
@@ -64,7 +64,7 @@ def test_packets_go_each_way_with_one_message_or_many(at: Callable[[Scene], None
     at(scene)
 
 
-def test_packets_that_come_before_the_start_are_taken_then_and_none_after_the_close(
+def test_packets_are_buffered_before_start_and_dropped_after_close(
     at: Callable[[Scene], None],
 ) -> None:
     async def scene(here: Place) -> None:
@@ -137,7 +137,7 @@ def test_push_pull_is_answered_by_the_protocol(at: Callable[[Scene], None], keyr
     at(scene)
 
 
-def test_push_pull_may_be_refused_and_the_words_of_the_peer_make_no_line_of_their_own(
+def test_push_pull_refusal_is_reported_with_sanitized_text(
     at: Callable[[Scene], None],
 ) -> None:
     async def scene(here: Place) -> None:
@@ -153,7 +153,7 @@ def test_push_pull_may_be_refused_and_the_words_of_the_peer_make_no_line_of_thei
     at(scene)
 
 
-def test_answers_may_come_later_in_any_order_and_each_goes_to_its_own_stream(at: Callable[[Scene], None]) -> None:
+def test_out_of_order_push_pull_responses_reach_their_own_streams(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         b.on_pulled = lambda _: None
@@ -169,7 +169,7 @@ def test_answers_may_come_later_in_any_order_and_each_goes_to_its_own_stream(at:
     at(scene)
 
 
-def test_a_ping_over_a_stream_is_answered_by_the_node_of_that_name_only(at: Callable[[Scene], None]) -> None:
+def test_stream_ping_is_acked_only_by_named_node(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         a.do(SendStreamPing(1, b.endpoint, Ping(21, "b"), WAIT_S))
@@ -183,7 +183,7 @@ def test_a_ping_over_a_stream_is_answered_by_the_node_of_that_name_only(at: Call
     at(scene)
 
 
-def test_a_user_message_over_a_stream_arrives_and_only_its_failure_is_told(at: Callable[[Scene], None]) -> None:
+def test_stream_user_message_is_delivered_and_only_failure_is_reported(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         nobody = await here.nowhere()
@@ -224,7 +224,7 @@ def test_unreachable_target_yields_exactly_one_failure_event(at: Callable[[Scene
     at(scene)
 
 
-def test_no_answer_within_the_time_of_the_action_is_a_failure(at: Callable[[Scene], None]) -> None:
+def test_stream_without_response_fails_at_timeout(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a, b = await here.open("a"), await here.open("b")
         b.on_pulled = lambda _: None
@@ -246,7 +246,7 @@ def test_unexpected_message_kind_on_stream_is_refused(at: Callable[[Scene], None
     at(scene)
 
 
-def test_keys_and_labels_of_others_are_refused_counted_and_said_once(
+def test_wrong_key_or_label_is_refused_counted_and_logged_once(
     at: Callable[[Scene], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(here: Place) -> None:
@@ -278,7 +278,7 @@ def test_keys_and_labels_of_others_are_refused_counted_and_said_once(
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-def test_an_error_of_the_protocol_ends_nothing_and_each_kind_is_said_once(
+def test_protocol_exceptions_are_survived_and_logged_once_per_kind(
     at: Callable[[Scene], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(here: Place) -> None:
@@ -310,7 +310,7 @@ def test_an_error_of_the_protocol_ends_nothing_and_each_kind_is_said_once(
     ]
 
 
-def test_names_are_looked_up(at: Callable[[Scene], None]) -> None:
+def test_seed_names_are_resolved(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a = await here.open("a")
         a.do(ResolveSeed("127.0.0.5:7000"))
@@ -326,7 +326,7 @@ def test_names_are_looked_up(at: Callable[[Scene], None]) -> None:
     at(scene)
 
 
-def test_members_are_remembered_until_they_are_forgotten(at: Callable[[Scene], None], tmp_path: Path) -> None:
+def test_members_file_is_saved_until_forget_members(at: Callable[[Scene], None], tmp_path: Path) -> None:
     async def scene(here: Place) -> None:
         path = tmp_path / "state" / "a.members"
         members = [Endpoint(b"\x0a\0\0" + bytes([number]), 7000 + number) for number in range(100)]
@@ -344,7 +344,7 @@ def test_members_are_remembered_until_they_are_forgotten(at: Callable[[Scene], N
     at(scene)
 
 
-def test_members_that_cannot_be_kept_are_counted_and_said_once(
+def test_members_file_errors_are_counted_and_logged_once(
     at: Callable[[Scene], None], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(here: Place) -> None:
@@ -361,7 +361,7 @@ def test_members_that_cannot_be_kept_are_counted_and_said_once(
     assert [record.getMessage().endswith("check --state-dir") for record in caplog.records] == [True]
 
 
-def test_the_counters_are_a_copy_and_json(at: Callable[[Scene], None]) -> None:
+def test_network_counters_are_a_json_serializable_copy(at: Callable[[Scene], None]) -> None:
     async def scene(here: Place) -> None:
         a = await here.open("a", keyring=Keyring([KEY]))
         b = await here.open("b")

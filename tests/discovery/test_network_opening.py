@@ -32,7 +32,7 @@ def refusal(*arguments: Any, **more: Any) -> str:
     return str(caught.value)
 
 
-def test_any_free_port_is_the_same_for_udp_and_tcp() -> None:
+def test_port_zero_binds_same_port_for_udp_and_tcp() -> None:
     async def play() -> None:
         network = await open_network("127.0.0.1", 0, name="a")
         port = network.endpoint.port
@@ -49,7 +49,7 @@ def test_any_free_port_is_the_same_for_udp_and_tcp() -> None:
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-def test_a_port_that_is_taken_is_refused_by_the_name_of_the_flag(kind: socket.SocketKind) -> None:
+def test_port_in_use_error_names_the_flag(kind: socket.SocketKind) -> None:
     with socket.socket(socket.AF_INET, kind) as taken:
         taken.bind(("127.0.0.1", 0))
         if kind is socket.SOCK_STREAM:
@@ -59,7 +59,7 @@ def test_a_port_that_is_taken_is_refused_by_the_name_of_the_flag(kind: socket.So
 
 
 @pytest.mark.parametrize("tries", [1, PORT_TRIES_MAX // 2, PORT_TRIES_MAX])
-def test_a_port_that_is_free_for_one_of_both_only_is_passed_over(monkeypatch: pytest.MonkeyPatch, tries: int) -> None:
+def test_port_free_for_only_one_protocol_is_skipped(monkeypatch: pytest.MonkeyPatch, tries: int) -> None:
     left = tries
 
     class Taken(socket.socket):
@@ -119,6 +119,6 @@ def test_invalid_advertise_address_is_refused(advertise: str) -> None:
 V4, V6 = b"\x0a\0\0\7", b"\x20\1" + bytes(14)
 
 
-def test_a_wildcard_is_nothing_that_others_can_be_told() -> None:
+def test_wildcard_address_cannot_be_advertised() -> None:
     assert refusal("0.0.0.0", 0).endswith("give --advertise")
     assert opened("0.0.0.0", 0, advertise="10.0.0.7").ip == V4

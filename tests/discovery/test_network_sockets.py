@@ -87,7 +87,7 @@ SENDING = {
 }
 
 
-def test_a_packet_that_cannot_be_sent_is_counted_by_its_cause_and_the_next_one_is_sent() -> None:
+def test_send_errors_are_counted_by_cause_and_sending_continues() -> None:
     async def scene() -> None:
         a, udp, _ = moody_side()
         a.start()
@@ -105,7 +105,7 @@ def test_a_packet_that_cannot_be_sent_is_counted_by_its_cause_and_the_next_one_i
     run(scene)
 
 
-def test_errors_of_receiving_end_nothing_and_hide_no_packet() -> None:
+def test_receive_errors_do_not_stop_reader_or_lose_packets() -> None:
     async def scene() -> None:
         a, udp, _ = moody_side()
         a.start()
@@ -119,7 +119,7 @@ def test_errors_of_receiving_end_nothing_and_hide_no_packet() -> None:
     run(scene)
 
 
-def test_an_answer_of_icmp_on_a_connected_socket_is_counted() -> None:
+def test_icmp_error_on_connected_socket_is_counted() -> None:
     async def scene() -> None:
         a, udp, _ = moody_side()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as gone:
@@ -136,7 +136,7 @@ def test_an_answer_of_icmp_on_a_connected_socket_is_counted() -> None:
     run(scene)
 
 
-def test_a_burst_is_taken_in_turns() -> None:
+def test_packet_burst_is_read_in_bounded_batches() -> None:
     async def scene() -> None:
         a, _, _ = moody_side()
         a.network.start(lambda event: a.events.append(event))
@@ -153,7 +153,7 @@ def test_a_burst_is_taken_in_turns() -> None:
     run(scene)
 
 
-def test_without_file_descriptors_accepting_pauses_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accept_pauses_and_resumes_when_out_of_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets_module, "ACCEPT_RETRY_S", 0.01)
 
     async def scene() -> None:
@@ -173,7 +173,7 @@ def test_without_file_descriptors_accepting_pauses_and_goes_on(monkeypatch: pyte
     run(scene)
 
 
-def test_a_v6_wildcard_takes_v4_and_v4_addresses_stay_four_bytes() -> None:
+def test_ipv6_wildcard_accepts_ipv4_with_four_byte_addresses() -> None:
     if not has_v6():
         pytest.skip("this machine has no IPv6")
 
@@ -224,7 +224,7 @@ def has_v6() -> bool:
         (("::1", 7, 0, 0), Endpoint(bytes(15) + b"\1", 7)),
     ],
 )
-def test_addresses_become_endpoints_and_back(address: Any, endpoint: Endpoint) -> None:
+def test_socket_addresses_round_trip_through_endpoints(address: Any, endpoint: Endpoint) -> None:
     assert endpoint_of(address) == endpoint
     is_v6 = len(endpoint.ip) == 16
     assert endpoint_of(sockaddr_of(endpoint, is_v6=True)) == endpoint
@@ -284,7 +284,7 @@ def test_seed_lookup_deduplicates_and_survives_hanging_dns(
     release.set()  # the loop has ended: nobody is told
 
 
-def test_streams_of_a_closed_network_end() -> None:
+def test_closing_network_closes_its_streams() -> None:
     async def scene() -> None:
         a, _, tcp = moody_side()
         a.start()

@@ -104,7 +104,7 @@ async def counted(world: World, counter: str, count: int) -> None:
 # --- served ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_stream_that_ends_early_is_counted() -> None:
+def test_truncated_stream_is_counted() -> None:
     async def scene(world: World) -> None:
         whole = CODEC.seal(state_of("b"), answer=False)
         for data in (b"", b"\x06", whole[:-1]):
@@ -119,7 +119,7 @@ def test_a_stream_that_ends_early_is_counted() -> None:
     run(scene)
 
 
-def test_a_message_may_come_byte_by_byte() -> None:
+def test_stream_message_may_arrive_byte_by_byte() -> None:
     async def scene(world: World) -> None:
         peer = await world.peer()
         for byte in CODEC.seal(Ping(5, "a"), answer=False):
@@ -131,7 +131,7 @@ def test_a_message_may_come_byte_by_byte() -> None:
     run(scene)
 
 
-def test_garbage_is_answered_with_the_reason_and_who_then_waits_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_gets_error_reply_and_lingering_peer_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_LINGER_S", 0.02)
 
     async def scene(world: World) -> None:
@@ -160,7 +160,7 @@ def test_peer_refused_mid_message_can_read_error_reply() -> None:
 
 
 @pytest.mark.parametrize("says", [b"", b"\x06", ENCRYPTED_HEADER])
-def test_a_silent_peer_has_a_time_for_everything_together(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
+def test_stalled_inbound_stream_is_closed_at_timeout(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
     async def scene(world: World) -> None:
@@ -172,7 +172,7 @@ def test_a_silent_peer_has_a_time_for_everything_together(monkeypatch: pytest.Mo
     run(scene, Keyring([bytes(32)]) if says == ENCRYPTED_HEADER else None)
 
 
-def test_a_peer_that_never_reads_our_answer_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbound_stream_is_closed_if_peer_never_reads_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.1)
 
     async def scene(world: World) -> None:
@@ -188,7 +188,7 @@ def test_a_peer_that_never_reads_our_answer_is_closed(monkeypatch: pytest.Monkey
     run(scene)
 
 
-def test_a_protocol_that_does_not_answer_costs_a_stream_its_time_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbound_push_pull_times_out_if_protocol_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_SERVE_TIMEOUT_S", 0.03)
 
     async def scene(world: World) -> None:
@@ -202,7 +202,7 @@ def test_a_protocol_that_does_not_answer_costs_a_stream_its_time_only(monkeypatc
 
 
 @pytest.mark.parametrize("bound", ["STREAMS_SERVED_MAX", "STREAMS_PER_SOURCE_MAX"])
-def test_streams_beyond_the_bound_are_closed_at_once_and_others_served_later(
+def test_inbound_streams_over_limit_are_closed_and_later_ones_served(
     bound: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, bound, 3)
@@ -248,7 +248,7 @@ def test_inbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 KEYRING = Keyring([bytes(32)])
 
 
-def test_an_unforeseen_error_is_counted_and_the_node_lives_on(
+def test_internal_error_in_stream_is_counted_and_survived(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scene(world: World) -> None:
@@ -277,7 +277,7 @@ def test_an_unforeseen_error_is_counted_and_the_node_lives_on(
 # --- opened ----------------------------------------------------------------------------------------------------------
 
 
-def test_streams_of_our_own_are_bounded_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outbound_streams_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAMS_OPENED_MAX", 2)
 
     async def scene(world: World) -> None:
@@ -304,7 +304,7 @@ def test_outbound_stream_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("says", [b"", b"\x06\x83"])
-def test_a_peer_that_is_half_open_costs_the_time_of_the_action(says: bytes) -> None:
+def test_outbound_stream_to_half_open_peer_times_out(says: bytes) -> None:
     async def scene(world: World) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a"), 0.05))
@@ -320,7 +320,7 @@ def test_a_peer_that_is_half_open_costs_the_time_of_the_action(says: bytes) -> N
     run(scene)
 
 
-def test_a_peer_that_never_reads_what_we_send_costs_the_time_of_the_action() -> None:
+def test_outbound_stream_times_out_if_peer_never_reads() -> None:
     async def scene(world: World) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a", 8000, os.urandom(500)), 0.1))
@@ -345,7 +345,7 @@ def test_a_peer_that_never_reads_what_we_send_costs_the_time_of_the_action() -> 
         ),
     ],
 )
-def test_an_answer_that_is_none_is_a_failure(answer: bytes, reason: str) -> None:
+def test_invalid_push_pull_response_fails_stream(answer: bytes, reason: str) -> None:
     async def scene(world: World) -> None:
         listener, endpoint = world.listen()
         world.a.do(StartPushPull(1, endpoint, state_of("a"), WAIT_S))
@@ -361,7 +361,7 @@ def test_an_answer_that_is_none_is_a_failure(answer: bytes, reason: str) -> None
     run(scene)
 
 
-def test_an_ack_of_another_ping_is_no_answer() -> None:
+def test_ack_with_wrong_sequence_number_fails_stream_ping() -> None:
     async def scene(world: World) -> None:
         listener, endpoint = world.listen()
         world.a.do(SendStreamPing(1, endpoint, Ping(7, "b"), WAIT_S))
@@ -374,13 +374,13 @@ def test_an_ack_of_another_ping_is_no_answer() -> None:
     run(scene)
 
 
-def test_a_refusal_of_any_length_is_bounded() -> None:
+def test_long_refusal_text_is_truncated() -> None:
     sealed = CODEC.seal(ErrorReply("x" * 100_000), answer=True)
     assert len(sealed) < 1024
     with pytest.raises(WireError):
         CODEC.reader(answer=True).feed(b"\x0d\x81\xa5Error\xdb" + (100_000).to_bytes(4, "big") + b"x" * 100_000)
 
 
-def test_a_mesh_ports_greeting_is_not_blamed_on_the_key():
+def test_zeromq_greeting_is_reported_as_wrong_port_not_wrong_key():
     with pytest.raises(WireError, match="ZeroMQ"):
         StreamCodec(Keyring([bytes(32)])).reader(answer=True).feed(b"\xff" + bytes(8) + b"\x7f")

@@ -44,7 +44,7 @@ def time_of(side: SerfIntents) -> int:
     return decode_state(side.state(b"")).lamport
 
 
-def test_intents_are_serfs_bytes():
+def test_intents_match_serf_encoding():
     assert decode_intent(JOIN_OF_SERF) == Intent(JOIN, 4, "ours")
     assert decode_intent(LEAVE_OF_SERF) == Intent(LEAVE, 5, "ours")
     assert encode_intent(Intent(JOIN, 4, "ours")) == JOIN_OF_SERF
@@ -59,13 +59,13 @@ def test_kvmesh_state_is_embedded_in_serf_state():
     assert decode_state(b"") == State(0, (), b"")
 
 
-def test_the_state_of_many_heads_is_in_the_old_spec():
+def test_large_state_uses_old_msgpack_spec():
     own = bytes(48 * 4096)
     assert decode_state(encode_state(1, own)).own == own
     assert encode_state(1, own).endswith(b"\xdb" + len(own).to_bytes(4, "big") + own)
 
 
-def test_a_leave_is_newer_than_all_that_was_heard():
+def test_leave_intent_has_newer_lamport_time_than_any_seen():
     side = SerfIntents("ours")
     assert decode_intent(side.join().payload) == Intent(JOIN, 1, "ours")
     side.merge(state_of_serf(40))
@@ -77,7 +77,7 @@ def test_a_leave_is_newer_than_all_that_was_heard():
     assert time_of(side) == 52
 
 
-def test_an_intent_is_told_on_once():
+def test_intent_is_rebroadcast_once():
     side = SerfIntents("ours")
     leave = encode_intent(Intent(LEAVE, 9, "s1"))
     assert side.on_message(leave) == [SerfMessage("s1", leave)]
@@ -87,7 +87,7 @@ def test_an_intent_is_told_on_once():
     assert side.on_message(back) == [SerfMessage("s1", back)]
 
 
-def test_a_leave_of_us_is_refuted_until_we_leave():
+def test_leave_intent_about_self_is_refuted_unless_leaving():
     side = SerfIntents("ours")
     side.join()
     (word,) = side.on_message(LEAVE_OF_SERF)
@@ -109,7 +109,7 @@ def test_unhandled_serf_messages_are_ignored():
     assert not is_serf(b"")
 
 
-def test_the_names_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch):
+def test_remembered_intents_are_bounded(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("kvmesh.discovery.gossip.serf.SERF_NAMES_MAX", 2)
     side = SerfIntents("ours")
     words = [encode_intent(Intent(JOIN, 5, name)) for name in "abc"]
@@ -118,7 +118,7 @@ def test_the_names_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPat
     assert side.on_message(words[0])  # forgotten, so told on once more
 
 
-def test_a_clock_does_not_overflow():
+def test_lamport_clock_does_not_overflow():
     side = SerfIntents("ours")
     side.on_message(encode_intent(Intent(JOIN, LAMPORT_TIME_MAX, "s1")))
     assert time_of(side) == LAMPORT_TIME_MAX
@@ -179,7 +179,7 @@ def test_state_decoding_ignores_unused_fields():
 
 
 @given(st.binary(max_size=200).map(lambda data: bytes([data[0] % 4]) + data[1:] if data else data))
-def test_any_bytes_are_read_or_one_error(data: bytes):
+def test_arbitrary_serf_payload_decodes_or_raises_protocol_error(data: bytes):
     side = SerfIntents("ours")
     for take in (side.on_message, side.merge):
         with contextlib.suppress(ProtocolError):

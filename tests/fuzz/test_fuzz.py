@@ -31,7 +31,7 @@ def test_fuzzer_finds_no_bugs_and_reaches_every_outcome() -> None:
         assert report.outcomes[target.name.lower(), OK] > INPUTS // 200
 
 
-def test_a_seed_gives_the_same_inputs() -> None:
+def test_same_seed_generates_same_fuzz_inputs() -> None:
     first, second = Inputs(7), Inputs(7)
     assert first.batch(3, 100) == second.batch(3, 100)
     second.batch(4, 10)
@@ -39,7 +39,7 @@ def test_a_seed_gives_the_same_inputs() -> None:
     assert first.batch(3, 100) != first.batch(4, 100)
 
 
-def test_a_finding_says_how_to_replay_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzz_finding_includes_replay_instructions(monkeypatch: pytest.MonkeyPatch) -> None:
     runner = Runner(SEED)
 
     def broken(given: Input) -> str:
@@ -57,7 +57,9 @@ def test_a_finding_says_how_to_replay_it(monkeypatch: pytest.MonkeyPatch) -> Non
     [lambda: bytes(8 << 20), lambda: [[] for _ in range(100_000)]],
     ids=["bytes", "objects"],
 )
-def test_memory_is_measured(monkeypatch: pytest.MonkeyPatch, takes_too_much: Callable[[], object]) -> None:
+def test_fuzzer_detects_excessive_memory_use(
+    monkeypatch: pytest.MonkeyPatch, takes_too_much: Callable[[], object]
+) -> None:
     checks = Checks(Inputs(SEED))
     given = Input(Target.DECODE, encode(Ping(1, "a")))
     assert 0 < checks.memory(given) < 100_000
@@ -68,7 +70,7 @@ def test_memory_is_measured(monkeypatch: pytest.MonkeyPatch, takes_too_much: Cal
         checks.memory(given)
 
 
-def test_pieces_must_mean_the_same() -> None:
+def test_fuzzer_detects_mismatch_between_whole_and_chunked_decoding() -> None:
     checks = Checks(Inputs(SEED))
     with pytest.raises(AssertionError, match="in pieces"):
         checks.in_pieces(Input(Target.STREAM, b"\x02\x81"), random.Random(1), OK)

@@ -71,7 +71,7 @@ def test_kvmesh_and_serf_agents_see_joins_leaves_and_failures(mesh: Mesh) -> Non
     mesh.assert_no_complaints()
 
 
-def test_a_stopped_node_refutes_to_both_kinds(mesh: Mesh) -> None:
+def test_paused_node_refutes_suspicion_to_kvmesh_and_serf_peers(mesh: Mesh) -> None:
     """SIGSTOP and SIGCONT: of ours until it is suspected, and until it is failed; of Serf's until it is failed."""
     s = mesh.serf("s")
     a, b = (mesh.ours(name, join=[s.address]) for name in "ab")

@@ -31,7 +31,7 @@ dozens."""
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_twenty_of_ours_and_three_serf_agents_converge(
+def test_twenty_kvmesh_nodes_and_three_serf_agents_converge(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = key_of(kind)

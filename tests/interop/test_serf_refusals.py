@@ -46,7 +46,7 @@ def send(address: str, packet: bytes) -> None:
         udp.sendto(packet, (host, int(port)))
 
 
-def test_another_key_and_none_at_all_are_refused_by_both_kinds(mesh: Mesh) -> None:
+def test_wrong_or_missing_key_is_refused_by_kvmesh_and_serf(mesh: Mesh) -> None:
     s = mesh.serf("s")
     a = mesh.ours("a", join=[s.address])
     wrong = mesh.ours("wrong", join=[s.address], key=new_key())
@@ -90,7 +90,7 @@ def test_another_key_and_none_at_all_are_refused_by_both_kinds(mesh: Mesh) -> No
     mesh.assert_no_complaints(STREAM_REFUSED, PACKET_REFUSED, r"\[WARN\] agent: error joining: ")
 
 
-def test_another_label_is_refused_by_both_kinds(mesh: Mesh) -> None:
+def test_wrong_label_is_refused_by_kvmesh_and_serf(mesh: Mesh) -> None:
     s = mesh.serf("s")
     a = mesh.ours("a", join=[s.address], flags=["--label", "mesh"])
     b = mesh.ours("b", join=[s.address])

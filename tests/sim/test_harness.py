@@ -83,7 +83,7 @@ class _World:
         return [event for _, event in self.recorders[number].got]
 
 
-def test_the_clockwork_runs_in_the_order_of_time() -> None:
+def test_simulated_clock_runs_callbacks_in_time_order() -> None:
     clockwork, seen = Clockwork(), list[str]()
     clockwork.after(2.0, seen.append, "late")
     clockwork.after(1.0, lambda: clockwork.at(0.0, seen.append, "now"))
@@ -94,13 +94,13 @@ def test_the_clockwork_runs_in_the_order_of_time() -> None:
     assert not clockwork.run_until_true(lambda: False, within_s=5.0)
 
 
-def test_quantiles() -> None:
+def test_quantile_picks_sample_and_is_nan_when_empty() -> None:
     assert quantile([3.0, 1.0, 2.0], 0.5) == 2.0
     assert quantile([3.0, 1.0, 2.0], 0.99) == 3.0
     assert quantile([], 0.5) != quantile([], 0.5)
 
 
-def test_the_time_until_a_share_knows() -> None:
+def test_spread_reports_time_to_reach_fraction_of_nodes() -> None:
     spread = Spread(0.0, 200, [number / 100 for number in range(199)])
     assert spread.until(0.5) == pytest.approx(0.99)
     assert spread.until(0.99) == pytest.approx(1.97)
@@ -108,7 +108,7 @@ def test_the_time_until_a_share_knows() -> None:
 
 
 @pytest.mark.parametrize("wire", [None, Counted(encrypted=True), Encoded(), Encoded(key=bytes(16))])
-def test_a_packet_arrives(wire: Wire | None) -> None:
+def test_simulated_packet_is_delivered(wire: Wire | None) -> None:
     world = _World(wire=wire)
     world.do(SendPacket(world.b.endpoint, (Nack(7), Nack(8)), crc=True))
     assert world.got(1) == [PacketReceived(world.a.endpoint, (Nack(7), Nack(8)))]
@@ -124,7 +124,7 @@ def test_counted_packet_size_approximates_encoded_size() -> None:
                 assert len(encoded.packet(messages, crc)) <= counted.packet_bytes <= encoded.packet_bytes + 16
 
 
-def test_packets_get_lost_doubled_and_cut_off() -> None:
+def test_simulated_network_drops_duplicates_and_partitions_packets() -> None:
     packets = [SendPacket(Endpoint(ip_of(2), 7946), (Nack(number),)) for number in range(400)]
     world = _World(Weather(loss=0.3))
     world.do(*packets)
@@ -156,7 +156,7 @@ def test_packets_for_a_stopped_process_wait_in_a_bounded_buffer() -> None:
 
 
 @pytest.mark.parametrize("wire", [None, Counted(), Encoded(key=bytes(16))])
-def test_streams_carry_a_question_and_its_answer(wire: Wire | None) -> None:
+def test_simulated_stream_carries_request_and_response(wire: Wire | None) -> None:
     world = _World(wire=wire)
     ours = PushPull(True, (), b"ours")
     world.do(
@@ -183,7 +183,7 @@ def _stream_fails(world: _World, reason: str, *, name: str = "b") -> float:
     return when - at
 
 
-def test_streams_fail() -> None:
+def test_simulated_stream_fails_on_wrong_name_crash_partition_or_pause() -> None:
     assert _stream_fails(_World(), "closed without an answer", name="somebody else") < 0.1
     world = _World()
     world.b.crash()
@@ -199,7 +199,7 @@ def test_streams_fail() -> None:
     assert _stream_fails(world, "timed out") == pytest.approx(5.0)
 
 
-def test_lost_segments_cost_time() -> None:
+def test_lost_tcp_segments_delay_simulated_stream() -> None:
     world = _World(Weather(loss=0.3))
     took = []
     for number in range(200):
@@ -211,7 +211,7 @@ def test_lost_segments_cost_time() -> None:
     assert 0.5 < quantile(took, 0.5) < 5.0
 
 
-def test_a_machine_that_wants_a_tick_now_for_ever_is_caught() -> None:
+def test_harness_detects_timer_busy_loop() -> None:
     class Restless(_Recorder):
         def handle(self, event: Event, now: float) -> list[Action]:
             return [SetTimer(now)]

@@ -64,7 +64,7 @@ class Mesh:
 
 
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.05), (2, 0.1)])
-def test_a_full_map_has_whole_nodes_and_reads_no_others(seed, loss):
+def test_full_cluster_index_holds_whole_nodes_and_skips_other_snapshots(seed, loss):
     stock = SMALL_SNAPSHOT_COPIES + 1000
     mesh = Mesh(10, stock, seed=seed, loss=loss, entries_max=int(4.5 * stock))
     assert list(mesh.held().values()) == [stock] * 4
@@ -84,7 +84,7 @@ def test_a_full_map_has_whole_nodes_and_reads_no_others(seed, loss):
     assert mesh.held().items() <= counts.items()
 
 
-def test_idle_journals_are_polled_rarely_and_still_tell_at_once():
+def test_idle_journals_are_polled_rarely_but_report_changes_at_once():
     mesh = Mesh(6)
     assert mesh.polls_in(3 * SLOW_POLL_S) <= 4 * 6
     [key] = mesh.put(mesh.nodes[3], 1)
@@ -94,7 +94,7 @@ def test_idle_journals_are_polled_rarely_and_still_tell_at_once():
 
 @pytest.mark.long  # dozens of busy nodes
 @pytest.mark.parametrize(("nodes", "delay_s"), [(4, 0.3), (48, 1.0)])
-def test_busy_journals_share_a_rate_of_polls(nodes, delay_s):
+def test_busy_journals_share_a_poll_rate_limit(nodes, delay_s):
     mesh = Mesh(nodes)
     for tick in range(100):
         for node in mesh.nodes:

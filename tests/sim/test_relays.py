@@ -96,14 +96,14 @@ class World:
         return [host for host in self.hosts.values() if not host.is_dead]
 
 
-def test_a_lone_reader_loses_no_round_trip():
+def test_single_reader_pays_no_extra_round_trip():
     [reader] = World(1).run()
     assert reader.took_s <= ALONE_S + RTT_S / 2
 
 
 @pytest.mark.parametrize("apart_s", [0.0, ALONE_S / 10])
 @pytest.mark.parametrize(("readers", "most"), [(8, 1.5), (32, 3.2)])
-def test_the_holder_sends_a_hot_prefix_about_once(readers, most, apart_s):
+def test_source_node_sends_hot_prefix_about_once(readers, most, apart_s):
     world = World(readers, apart_s=apart_s, deadline_s=5 * ALONE_S)
     hosts = world.run()
     assert all(len(host.has) == CHUNKS for host in hosts)

@@ -27,7 +27,7 @@ def test_memberships_and_maps_converge_after_faults(membership: str, seed: int) 
 
 @pytest.mark.long  # one seed, twice
 @pytest.mark.parametrize("membership", ["static", "gossip"])
-def test_a_seed_replays_exactly(membership: str) -> None:
+def test_same_seed_replays_simulation_exactly(membership: str) -> None:
     first, second = (_with_events(Scenario(5, nodes=3, loss=0.1, membership=membership)) for _ in range(2))
     assert first == second
     assert first[0].messages > 0
@@ -59,13 +59,13 @@ class _Sleepy(GossipMembership):
 
 @pytest.mark.long  # some seeds each
 @pytest.mark.parametrize("broken", [_Gullible, _Sleepy])
-def test_a_broken_membership_is_caught(broken: type[GossipMembership]) -> None:
+def test_simulator_detects_broken_membership(broken: type[GossipMembership]) -> None:
     kind = gossip_kind(made=broken)
     assert any(Scenario(seed, nodes=4, loss=0.0, membership="gossip", kind=kind).run().problems for seed in range(4))
 
 
 @pytest.mark.long  # one seed
-def test_the_command_prints_a_table_and_succeeds(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_command_prints_table_and_succeeds(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--nodes", "3", "--membership", "static", "--processes", "1"]) == 0
     out = capsys.readouterr().out
     assert "all_know_p99_s" in out
@@ -73,7 +73,7 @@ def test_the_command_prints_a_table_and_succeeds(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.long  # figures of a few nodes
-def test_the_command_prints_figures_as_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_command_prints_results_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--figures", "quick", "--only", "knowing 30", "--profile", "lan", "--json", "--processes", "1"])
     figures = json.loads(capsys.readouterr().out)["figures"]
     assert {"name", "profile", "value", "unit", "goal", "met"} == set(figures[0])
@@ -81,7 +81,7 @@ def test_the_command_prints_figures_as_json(capsys: pytest.CaptureFixture[str]) 
     assert all(figure["met"] is not False for figure in figures)
 
 
-def test_an_exception_is_a_problem_of_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scenario_exception_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: Scenario) -> Report:
         raise ZeroDivisionError("oh")
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kvmesh.discovery.gossip.swim.awareness import Awareness
 
 
-def test_the_score_stays_within_its_bounds_and_scales_time():
+def test_health_score_is_clamped_and_scales_timeouts():
     table = [
         # delta, score, a timeout of one second
         (0, 0, 1.0), (-1, 0, 1.0), (-10, 0, 1.0), (1, 1, 2.0), (-1, 0, 1.0), (10, 7, 8.0), (1, 7, 8.0), (-1, 6, 7.0),
@@ -20,7 +20,7 @@ def test_the_score_stays_within_its_bounds_and_scales_time():
         assert (awareness.score, awareness.scaled_s(1.0)) == (score, scaled_s), f"after {delta:+}"
 
 
-def test_a_single_step_never_gets_worse():
+def test_health_score_stays_zero_when_max_score_is_one():
     awareness = Awareness(1)
     awareness.add(5)
     assert awareness.score == 0

@@ -30,7 +30,7 @@ from kvmesh.discovery.gossip.swim.formulas import (
         (6, 100, 5.0, 60.0),
     ],
 )
-def test_the_shortest_suspicion(mult: int, nodes: int, interval_s: float, timeout_s: float):
+def test_minimum_suspicion_timeout_scales_with_cluster_size(mult: int, nodes: int, interval_s: float, timeout_s: float):
     # memberlist cuts the logarithm after three digits
     assert suspicion_timeout_s(mult, nodes, interval_s) == pytest.approx(timeout_s, abs=mult * interval_s * 0.001)
 
@@ -55,7 +55,7 @@ def test_the_shortest_suspicion(mult: int, nodes: int, interval_s: float, timeou
         (0, -1, 2.0),
     ],
 )
-def test_confirmations_shorten_a_suspicion(confirmations: int, wanted: int, after_s: float):
+def test_confirmations_shorten_suspicion_timeout(confirmations: int, wanted: int, after_s: float):
     assert suspicion_after_s(confirmations, wanted, 2.0, 30.0) == pytest.approx(after_s, abs=0.001)
 
 
@@ -63,7 +63,7 @@ def test_confirmations_shorten_a_suspicion(confirmations: int, wanted: int, afte
     ("mult", "nodes", "wanted"),
     [(4, 3, 0), (4, 4, 2), (4, 1000, 2), (6, 5, 0), (6, 6, 4), (3, 2, 0), (3, 3, 1), (2, 100, 0), (1, 100, -1)],
 )
-def test_confirmations_are_wanted_only_where_enough_others_are_there(mult: int, nodes: int, wanted: int):
+def test_confirmations_are_expected_only_with_enough_peers(mult: int, nodes: int, wanted: int):
     assert confirmations_wanted(mult, nodes) == wanted
 
 
@@ -71,14 +71,14 @@ def test_confirmations_are_wanted_only_where_enough_others_are_there(mult: int, 
     ("mult", "nodes", "limit"),
     [(3, 0, 0), (3, 1, 3), (3, 9, 3), (3, 10, 6), (3, 99, 6), (4, 99, 8), (4, 100, 12), (4, 999, 12), (4, 1000, 16)],
 )
-def test_a_rumours_transmits(mult: int, nodes: int, limit: int):
+def test_transmit_limit_scales_with_cluster_size(mult: int, nodes: int, limit: int):
     assert transmit_limit(mult, nodes) == limit
 
 
 @pytest.mark.parametrize(
     ("nodes", "times"), [(0, 1), (1, 1), (32, 1), (33, 2), (64, 2), (65, 3), (128, 3), (129, 4), (1000, 6)]
 )
-def test_the_interval_of_push_pull_grows_with_the_logarithm(nodes: int, times: int):
+def test_push_pull_interval_scales_logarithmically(nodes: int, times: int):
     assert push_pull_interval_s(30.0, nodes, linear=False) == 30.0 * times
 
 

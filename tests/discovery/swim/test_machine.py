@@ -54,7 +54,7 @@ def test_new_node_lists_and_announces_itself():
     assert lone.app.changes == [("n2", NodeChange.JOINED)], "it is no member of its own"
 
 
-def test_nodes_that_begin_together_do_not_probe_together():
+def test_nodes_started_together_stagger_their_probes():
     times = set()
     for seed in range(10):
         lone = Lone(seed=seed)
@@ -65,7 +65,7 @@ def test_nodes_that_begin_together_do_not_probe_together():
     assert len(times) >= 8
 
 
-def test_numbers_do_not_begin_at_one():
+def test_sequence_numbers_start_at_random_and_wrap_at_32_bits():
     """The process that had this address before may still get answers."""
     first = {Lone(seed=seed).swim.number() for seed in range(50)}
     assert len(first) == 50
@@ -79,14 +79,14 @@ def test_numbers_do_not_begin_at_one():
 # --- messages --------------------------------------------------------------------------------------------------------
 
 
-def test_user_messages_go_up_however_they_come():
+def test_user_messages_from_packets_and_streams_reach_application():
     lone = Lone(others=1)
     lone.hear(UserMessage(b"in a packet"), UserMessage(b""))
     lone.feed(UserMessageReceived(STRANGER, b"over a stream"))
     assert lone.app.users == [b"in a packet", b"", b"over a stream"]
 
 
-def test_words_of_the_application_are_told():
+def test_application_broadcasts_are_gossiped():
     lone = Lone(others=2)
     lone.swim.queue_user_message("head", b"old", lone.now)
     lone.swim.queue_user_message("head", b"new", lone.now)
@@ -96,13 +96,13 @@ def test_words_of_the_application_are_told():
     assert {target for target, _ in told} == {at(2), at(3)}
 
 
-def test_messages_that_do_not_belong_into_a_packet_are_counted():
+def test_stream_only_messages_in_packet_are_counted_as_unexpected():
     lone = Lone(others=1)
     assert lone.hear(PushPull(False, ()), ErrorReply("what?")) == []
     assert lone.swim.counters.unexpected == 2
 
 
-def test_the_messages_of_a_packet_are_taken_in_their_order():
+def test_packet_messages_are_handled_in_order():
     lone = Lone(others=1)
     lone.hear(alive("n9"), accusation("n9"), alive("n9", 2), death("n9", 2))
     assert lone.app.changes[-4:] == [
@@ -117,7 +117,7 @@ def test_unsolicited_replies_are_ignored():
     assert lone.feed(StreamFailed(1, "why")) == []
 
 
-def test_the_layer_above_is_called_back():
+def test_application_timer_fires_when_due():
     lone, called = Lone(), list[float]()
     lone.swim.call_at(lone.now + 2.5, called.append)
     lone.run(2.4)
@@ -129,7 +129,7 @@ def test_the_layer_above_is_called_back():
 # --- alarms ----------------------------------------------------------------------------------------------------------
 
 
-def test_an_event_that_comes_later_than_the_alarm_does_its_work():
+def test_any_event_runs_overdue_timers():
     lone = Lone(others=1)
     lone.now = lone.wake_at + 0.5
     actions = lone.hear(Ack(1))
@@ -146,7 +146,7 @@ def test_machine_without_timers_sets_no_alarm():
 # --- leaving ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_leaving_node_says_so_several_times_words_first():
+def test_leave_is_repeated_with_user_messages_before_dead_message():
     lone = Lone(others=3)
     lone.hear(alive("n1", 4), death("n4"))
     lone.run(2.0, silent=())
@@ -203,7 +203,7 @@ def test_leaving_node_neither_refutes_nor_probes():
     assert of(lone.pull(pushed("n2")), AnswerPushPull)[0].state.nodes.count(pushed("n1", 1, 3)) == 1
 
 
-def test_a_leaving_node_that_is_accused_with_a_ping_answers_the_ping_alone():
+def test_leaving_node_acks_accuser_without_refuting():
     lone = Lone(others=3)
     lone.stop()
     lone.run(2.0)
@@ -227,7 +227,7 @@ def paused(seconds: float, profile: Profile = LAN) -> Lone:
     return lone
 
 
-def test_after_a_pause_nobody_is_blamed_for_the_silence():
+def test_process_pause_causes_no_suspicion():
     lone = paused(60.0)
     assert lone.swim.counters.pauses == 1
     assert lone.view("n3") == (1, "SUSPECT")
@@ -248,14 +248,14 @@ def test_node_starts_push_pull_after_pause():
     assert exchange.target in {at(number) for number in range(2, 11) if number != 3}
 
 
-def test_probes_for_others_from_before_are_forgotten():
+def test_pause_discards_pending_indirect_pings():
     lone = Lone(others=3)
     ping = only(sent(lone.hear(IndirectPing(78, *at(3), "n3", True, *at(2), "n2")), Ping))[1]
     assert sent(lone.sleep(60.0) + lone.run(2.0, silent=()), Nack) == []
     assert sent(lone.hear(Ack(ping.seq)), Ack) == []
 
 
-def test_a_timer_that_is_a_little_late_is_no_pause():
+def test_slightly_late_timer_is_not_a_pause():
     lone = Lone(others=9)
     lone.run(3.0, silent=())
     lone.sleep(lone.wake_at - lone.now + TIMER_LATE_S)
@@ -264,7 +264,7 @@ def test_a_timer_that_is_a_little_late_is_no_pause():
     assert lone.swim.counters.pauses == 1
 
 
-def test_a_pause_that_a_packet_ends_is_one_too():
+def test_pause_is_detected_when_packet_arrives_before_timer():
     lone = Lone(others=9)
     ping = lone.next_ping()
     lone.now += 60.0
@@ -273,14 +273,14 @@ def test_a_pause_that_a_packet_ends_is_one_too():
     assert lone.node(ping.node).rtt_s is None, "a minute was not the round trip"
 
 
-def test_probing_goes_on_after_a_pause():
+def test_probing_resumes_after_pause():
     lone = paused(60.0)
     probes = lone.swim.counters.probes
     lone.run(10.0, silent=())
     assert 8 <= lone.swim.counters.probes - probes <= 11
 
 
-def test_a_pause_within_a_stage_that_asks_others_starts_no_second_probe():
+def test_pause_during_indirect_probe_does_not_double_probe_rate():
     lone = Lone(others=9)
     lone.next_ping()
     stream = only(of(lone.run(0.6), SendStreamPing))
@@ -293,7 +293,7 @@ def test_a_pause_within_a_stage_that_asks_others_starts_no_second_probe():
     assert lone.swim.counters.probes_failed == 0
 
 
-def test_several_pauses_put_the_verdict_off_each_time():
+def test_each_pause_postpones_suspicion_timeout():
     lone = paused(60.0, KVMESH_LAN)
     for _ in range(5):
         lone.run(1.4, silent=())

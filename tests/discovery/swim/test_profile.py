@@ -60,6 +60,6 @@ def test_profile_names_match_setting_values():
 
 
 @pytest.mark.parametrize("profile", PROFILES.values(), ids=lambda profile: profile.name)
-def test_a_probe_has_time_for_both_of_its_stages(profile: Profile):
+def test_probe_interval_leaves_time_for_indirect_probes(profile: Profile):
     assert 2 * profile.probe_timeout_s <= profile.probe_interval_s or profile is WAN
     assert profile.probe_timeout_s < profile.probe_interval_s

@@ -51,7 +51,7 @@ def exchanges(lone: Lone) -> list[StartPushPull]:
 # --- joining ---------------------------------------------------------------------------------------------------------
 
 
-def test_every_seed_is_looked_up_and_its_addresses_are_asked():
+def test_join_resolves_every_seed_and_dials_its_addresses():
     lone = Lone(seeds=["a:1", "b:2"])
     assert of([action for _, action in lone.done], ResolveSeed) == [ResolveSeed("a:1"), ResolveSeed("b:2")]
     found = of(lone.feed(SeedResolved("a:1", (at(2), ME))), StartPushPull)
@@ -83,7 +83,7 @@ def test_join_skips_seed_that_resolves_to_live_member():
     assert {exchange.target for exchange in exchanges(lone)} == {at(3), at(50)}
 
 
-def test_while_nobody_answers_seeds_are_looked_up_again_and_again_more_slowly():
+def test_failed_join_resolves_seeds_again_with_backoff():
     lone = Lone(seeds=["a:1"])
     times = []
     for _ in range(12):
@@ -100,7 +100,7 @@ def test_while_nobody_answers_seeds_are_looked_up_again_and_again_more_slowly():
     assert told[-1] == JoinFailed(("a:1: no such name",), JOIN_RETRY_S_MAX)
 
 
-def test_a_failed_join_says_all_that_was_tried():
+def test_join_failure_lists_every_attempt():
     lone = Lone(seeds=["a:1", "b:2", "c:3"], known=[at(9)])
     lone.feed(StreamFailed(only(exchanges(lone)).number, "10.0.0.9:7946: no route"))
     lone.feed(SeedResolved("a:1", (), "no such name"))
@@ -127,7 +127,7 @@ def test_join_failure_reports_only_last_round():
             assert only(failed).reasons == (f"a:1: {reason}",)
 
 
-def test_reasons_are_bounded():
+def test_join_failure_reasons_are_bounded():
     lone = Lone(seeds=[f"seed{number}:1" for number in range(200)])
     for number in range(200):
         lone.feed(SeedResolved(f"seed{number}:1", (), "no such name"))
@@ -136,13 +136,13 @@ def test_reasons_are_bounded():
     assert len(failed.reasons) == 4 * JOIN_DIALS_MAX
 
 
-def test_a_seed_that_is_being_looked_up_is_not_looked_up_twice():
+def test_seed_with_pending_lookup_is_not_resolved_again():
     lone = Lone(seeds=["a:1"])
     lone.run(20.0)
     assert len(of([action for _, action in lone.done], ResolveSeed)) == 1
 
 
-def test_members_of_the_last_run_are_asked_while_this_node_is_alone():
+def test_saved_members_are_dialled_while_node_is_alone():
     lone = Lone(known=[at(2), ME, at(3)])
     first = exchanges(lone)
     assert {exchange.target for exchange in first} == {at(2), at(3)}
@@ -158,13 +158,13 @@ def test_members_of_the_last_run_are_asked_while_this_node_is_alone():
     assert not any(exchange.state.join for exchange in exchanges(lone))
 
 
-def test_without_seeds_nobody_is_asked():
+def test_node_without_seeds_dials_nobody():
     lone = Lone()
     lone.run(100.0)
     assert (exchanges(lone), notices([action for _, action in lone.done])) == ([], [])
 
 
-def test_later_the_seeds_that_are_no_members_are_tried_from_time_to_time():
+def test_non_member_seeds_are_retried_periodically():
     """Two meshes that were begun apart become one."""
     lone = Lone(seeds=["a:1", "b:2"])
     lone.feed(SeedResolved("a:1", (at(2),)))
@@ -223,7 +223,7 @@ def test_node_accused_in_push_pull_refutes_to_peer_directly():
     assert not of(quiet.exchanged(only(exchanges(quiet)), pushed("n2"), pushed("n1")), SendPacket)
 
 
-def test_an_answer_that_nobody_waits_for_is_ignored():
+def test_unsolicited_push_pull_response_is_ignored():
     lone = Lone(known=[at(2)])
     exchange = only(exchanges(lone))
     lone.exchanged(msgspec.structs.replace(exchange, number=exchange.number + 1), pushed("n5"))
@@ -244,7 +244,7 @@ def test_push_pull_runs_once_at_a_time_per_peer():
     assert len(exchanges(lone)) == 2
 
 
-def test_an_exchange_whose_end_got_lost_blocks_its_peer_for_a_while_only():
+def test_push_pull_without_result_stops_blocking_peer_after_timeout():
     lone = Lone(known=[at(2)])
     lone.run(2 * LAN.stream_timeout_s - 0.1)
     assert len(exchanges(lone)) == 1
@@ -284,7 +284,7 @@ def test_periodic_push_pull_targets_live_members():
     assert found[0][0] < 131, "the first comes at a random time"
 
 
-def test_the_interval_grows_with_the_mesh():
+def test_push_pull_interval_grows_with_cluster_size():
     lone = Lone(others=70)
     times = [when for when, _ in repairs(lone, 400.0)]
     assert all(later - earlier == pytest.approx(90.0) for earlier, later in itertools.pairwise(times))
@@ -294,7 +294,7 @@ def test_the_interval_grows_with_the_mesh():
     assert len(times) >= 2
 
 
-def test_suspects_are_not_asked_to_repair():
+def test_periodic_push_pull_skips_suspects():
     lone = Lone(others=2)
     lone.pull(pushed("n2", 1, SUSPECT), pushed("n3", 1, SUSPECT))
     assert repairs(lone, 20.0) == []
@@ -324,7 +324,7 @@ def test_failed_member_is_redialled_by_name():
     assert lone.view("n2") == (2, "ALIVE")
 
 
-def test_in_a_large_mesh_each_node_tries_seldom():
+def test_reconnect_rate_per_node_is_low_in_large_cluster():
     """All of them together make one attempt an interval."""
     lone = Lone(replace(LAN, push_pull_interval_s=1e9), others=40)
     lone.hear(death("n3"))
@@ -339,7 +339,7 @@ def test_departed_member_is_not_redialled():
     assert repairs(lone, 300.0) == []
 
 
-def test_a_leaving_node_exchanges_nothing_of_its_own():
+def test_leaving_node_starts_no_push_pull():
     lone = Lone(others=3)
     lone.hear(death("n3"))
     lone.stop()
@@ -367,7 +367,7 @@ def test_saved_members_are_bounded():
     assert len(set(endpoints)) == len(endpoints) == MEMBERS_REMEMBERED_MAX
 
 
-def test_a_lone_node_whose_seeds_are_all_itself_waits_longer_and_longer_and_says_nothing():
+def test_node_that_is_its_only_seed_backs_off_without_reporting_failure():
     lone = Lone(seeds=["a:1"])
     times = []
     for _ in range(6):
@@ -392,7 +392,7 @@ def test_lone_node_joins_unknown_pinger():
     assert len(exchanges(lone)) == 1, "one exchange at a time"
 
 
-def test_in_company_a_strangers_ping_is_answered_and_no_more():
+def test_node_with_peers_acks_unknown_pinger_without_joining():
     lone = Lone(others=2)
     before = len(exchanges(lone))
     actions = lone.hear(Ping(1, "n1", *at(5), "n5"), source=at(5))
@@ -416,7 +416,7 @@ def test_forged_pings_cause_bounded_number_of_dials():
     assert len(exchanges(lone)) == 2 * JOIN_DIALS_MAX
 
 
-def test_a_node_whose_earlier_start_is_not_found_dead_yet_asks_again_soon():
+def test_conflict_with_previous_run_triggers_early_push_pull():
     lone = Lone(KVMESH_LAN, others=2)
     lone.run(1.0, silent=())
     lone.done.clear()

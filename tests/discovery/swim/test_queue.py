@@ -30,7 +30,7 @@ def take(queue: RumourQueue, budget_bytes: int = PLENTY, *, limit: int = 3) -> l
     return texts(queue.take(budget_bytes, limit)[0])
 
 
-def test_the_newest_go_first_and_then_those_that_were_sent_least():
+def test_queue_orders_by_fewest_transmits_then_newest():
     queue = filled("a", "b", "c")
     assert take(queue, 24) == ["c", "b"]
     assert take(queue, 24) == ["a", "c"]  # a was never sent; of the others c is the newer one
@@ -38,13 +38,13 @@ def test_the_newest_go_first_and_then_those_that_were_sent_least():
     assert take(queue, 48) == ["d", "a", "b", "c"]  # of a and b, which were both sent once, a was it last
 
 
-def test_each_is_sent_as_often_as_the_limit_says():
+def test_rumour_is_sent_up_to_transmit_limit():
     queue = filled("a", "b")
     assert [sorted(take(queue, limit=3)) for _ in range(4)] == [["a", "b"], ["a", "b"], ["a", "b"], []]
     assert len(queue) == 0
 
 
-def test_a_limit_that_sank_ends_what_is_beyond_it():
+def test_lowered_transmit_limit_retires_rumour_after_one_more_send():
     queue = filled("a")
     for _ in range(5):
         assert take(queue, limit=8) == ["a"]
@@ -55,7 +55,7 @@ def test_a_limit_that_sank_ends_what_is_beyond_it():
     assert len(queue) == 0
 
 
-def test_a_newer_rumour_of_a_name_takes_the_place_of_the_older_one():
+def test_newer_rumour_replaces_older_one_with_same_name():
     queue = filled("a", "b")
     assert take(queue, 12) == ["b"]
     queue.put("b", rumour("b again"), 12)
@@ -71,7 +71,7 @@ def test_discarded_rumour_is_not_sent():
     assert (len(queue), take(queue)) == (1, ["b"])
 
 
-def test_the_budget_holds_every_rumour():
+def test_take_respects_byte_budget():
     queue = filled("a", "b", size_bytes=13)
     messages, left_bytes = queue.take(25, 4)
     assert (texts(messages), left_bytes) == (["b"], 12)

@@ -26,7 +26,7 @@ def rounds(actions: list[Action]) -> list[SendPacket]:
 
 
 @pytest.mark.parametrize(("profile", "hearers"), [(LAN, 3), (replace(LAN, gossip_nodes=4), 4)])
-def test_a_round_goes_to_some_nodes_each_another(profile: Profile, hearers: int):
+def test_gossip_round_targets_distinct_nodes(profile: Profile, hearers: int):
     lone = Lone(profile, others=8)
     lone.hear(alive("n20"))
     lone.ring_until(lambda: bool(rounds([action for _, action in lone.done])))
@@ -35,7 +35,7 @@ def test_a_round_goes_to_some_nodes_each_another(profile: Profile, hearers: int)
     assert all(packet.messages == (alive("n20"),) for packet in packets)
 
 
-def test_over_the_rounds_everyone_hears():
+def test_gossip_rounds_eventually_reach_every_peer():
     lone = Lone(others=9)
     for incarnation in range(2, 12):
         lone.hear(alive("n2", incarnation))
@@ -44,7 +44,7 @@ def test_over_the_rounds_everyone_hears():
     assert told == {at(number) for number in range(2, 11)}
 
 
-def test_rounds_keep_their_interval_and_end_with_the_rumours():
+def test_gossip_rounds_keep_interval_and_stop_when_queue_is_empty():
     lone = Lone(others=9)
     lone.hear(alive("n20"))
     lone.run(5.0, silent=())
@@ -98,14 +98,14 @@ def test_gossip_reaches_recently_failed_but_not_departed_nodes():
     assert 2 not in told_within(3.0)
 
 
-def test_packets_of_gossip_have_a_crc_where_it_is_read():
+def test_gossip_packets_have_crc_if_receiver_supports_it():
     lone = Lone()
     lone.hear(alive("n2"), alive("n3", versions=b""))
     packets = rounds(lone.run(2.0))
     assert {(packet.target, packet.crc) for packet in packets} == {(at(2), True), (at(3), False)}
 
 
-def test_with_nobody_there_rumours_come_to_an_end():
+def test_broadcasts_expire_without_peers():
     lone = Lone()
     assert lone.swim.rumours == 1, "its own word"
     assert lone.run(5.0) == []
@@ -115,7 +115,7 @@ def test_with_nobody_there_rumours_come_to_an_end():
 # --- what fits -------------------------------------------------------------------------------------------------------
 
 
-def test_words_of_the_application_get_the_room_that_is_left():
+def test_user_broadcasts_fill_remaining_packet_space():
     lone = Lone(others=3)
     for number in range(40):
         lone.swim.queue_user_message(f"word {number}", bytes([number]) * 100, lone.now)
@@ -124,7 +124,7 @@ def test_words_of_the_application_get_the_room_that_is_left():
     assert [type(message) for message in packet.messages] == [Alive, Alive, UserMessage, UserMessage]
 
 
-def test_the_newest_word_about_a_node_is_told():
+def test_only_newest_broadcast_about_node_is_sent():
     lone = Lone(others=3)
     lone.hear(alive("n3", 5), accusation("n3", 5), death("n3", 5))
     told = {message for packet in rounds(lone.run(3.0, silent=())) for message in packet.messages}
@@ -133,7 +133,7 @@ def test_the_newest_word_about_a_node_is_told():
 
 @pytest.mark.parametrize("keyring", [None, Keyring([bytes(16)])], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("label", ["", "a-label-of-some-length" * 3])
-def test_no_packet_is_larger_than_the_profile_says(keyring: Keyring | None, label: str):
+def test_packets_respect_profile_size_limit(keyring: Keyring | None, label: str):
     """Sealed and measured, with the largest of everything: names, metas, words."""
     codec = PacketCodec(keyring, label)
     overhead = overhead_bytes(keyring is not None, label)
@@ -160,7 +160,7 @@ def test_no_packet_is_larger_than_the_profile_says(keyring: Keyring | None, labe
     assert largest > KVMESH_LAN.packet_bytes_max - 60, "and the room is used"
 
 
-def test_rumours_are_bounded_and_what_found_no_room_is_counted():
+def test_broadcast_queue_is_bounded_and_counts_drops():
     lone = Lone(others=2)
     for number in range(RUMOURS_MAX + 10):
         lone.swim.queue_user_message(f"word {number}", b"w", lone.now)
@@ -168,7 +168,7 @@ def test_rumours_are_bounded_and_what_found_no_room_is_counted():
     assert lone.swim.counters.rumours_dropped == 10
 
 
-def test_a_word_that_fits_no_packet_stops_nobody_else():
+def test_oversized_broadcast_does_not_block_others():
     lone = Lone(others=2)
     lone.swim.queue_user_message("too large", bytes(5000), lone.now)
     lone.hear(alive("n2", 2))

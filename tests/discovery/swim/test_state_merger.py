@@ -51,7 +51,7 @@ def knowing(state: str, incarnation: int = 5) -> Lone:
 @pytest.mark.parametrize("told", SAYINGS)
 @pytest.mark.parametrize("incarnation", [4, 5, 6])
 @pytest.mark.parametrize("believed", SAYINGS)
-def test_the_larger_of_incarnation_and_state_is_believed(believed: str, told: str, incarnation: int):
+def test_claim_with_larger_incarnation_and_state_wins(believed: str, told: str, incarnation: int):
     lone = knowing(believed)
     lone.hear(said(told, incarnation))
     order = list(SAYINGS)
@@ -102,7 +102,7 @@ def test_new_node_joins_and_is_gossiped():
     assert {message for _, message in told} == {alive("n9", 7)}
 
 
-def test_another_meta_is_an_update():
+def test_changed_metadata_is_reported_as_update():
     lone = Lone(others=2)
     lone.app.changes.clear()
     lone.hear(alive("n2", 2, meta=b"later"))
@@ -112,7 +112,7 @@ def test_another_meta_is_an_update():
     assert lone.app.changes[1:] == [("n2", NodeChange.SUSPECTED), ("n2", NodeChange.UPDATED)]
 
 
-def test_the_same_word_in_another_incarnation_is_no_change():
+def test_higher_incarnation_alone_is_not_reported_as_change():
     lone = Lone(others=2)
     lone.app.changes.clear()
     lone.hear(alive("n2", 2))
@@ -120,7 +120,7 @@ def test_the_same_word_in_another_incarnation_is_no_change():
     assert lone.view("n2") == (2, "ALIVE")
 
 
-def test_no_more_nodes_than_the_bound():
+def test_node_table_is_bounded():
     lone = Lone()
     for first in range(2, GOSSIP_NODES_MAX + 10, 100):
         lone.hear(*(alive(f"n{number}") for number in range(first, first + 100)))
@@ -131,7 +131,7 @@ def test_no_more_nodes_than_the_bound():
 # --- suspicion -------------------------------------------------------------------------------------------------------
 
 
-def test_confirmations_end_a_suspicion_sooner_and_are_passed_on():
+def test_confirmations_shorten_suspicion_and_are_rebroadcast():
     lone = Lone(others=9)  # with this one ten: 4 s at least, 24 s at most, two confirmations
     lone.hear(accusation("n3", 1, "n2"))
     lone.quiet()
@@ -172,7 +172,7 @@ def test_late_confirmations_end_suspicion_at_once():
     assert lone.swim.counters.pauses == 0, "a deadline in the past is no sign that this process did not run"
 
 
-def test_a_refuted_suspicion_buries_nobody():
+def test_refuted_suspicion_does_not_mark_node_dead():
     lone = Lone(others=9)
     lone.hear(accusation("n3"), alive("n3", 2))
     lone.run(10.0, silent=[])
@@ -183,7 +183,7 @@ def test_a_refuted_suspicion_buries_nobody():
     assert lone.view("n3") == (2, "DEAD")
 
 
-def test_a_suspicion_of_a_newer_word_begins_again():
+def test_suspicion_restarts_at_higher_incarnation():
     """The node refuted the last one, unheard here."""
     lone = Lone(others=9)
     lone.hear(accusation("n3"))
@@ -212,7 +212,7 @@ def test_node_refutes_accusation_with_higher_incarnation(message: Suspect | Dead
     assert lone.swim.counters.refutations == 1, "an old accusation is refuted already"
 
 
-def test_no_incarnation_is_larger_than_the_field_that_it_travels_in():
+def test_incarnation_is_capped_at_wire_maximum():
     lone = Lone(others=3)
     lone.hear(accusation("n1", INCARNATION_MAX))
     assert lone.view("n1") == (INCARNATION_MAX, "ALIVE")
@@ -244,7 +244,7 @@ def test_node_refutes_wrong_alive_message_about_itself(word: Alive, incarnation:
     assert lone.app.conflicts == []
 
 
-def test_older_words_of_an_earlier_start_are_ignored():
+def test_stale_claims_from_own_previous_run_are_ignored():
     lone = Lone(others=3)
     lone.hear(alive("n1", 0, meta=b"0"), alive("n1", 0, place=at(50), meta=b"0"))
     assert (lone.swim.counters.refutations, lone.swim.rumours, lone.app.conflicts) == (0, 0, [])
@@ -262,7 +262,7 @@ def test_another_process_with_this_nodes_name_is_a_conflict(meta: bytes):
     assert (lone.view("n1"), lone.swim.own.endpoint, lone.swim.rumours) == ((1, "ALIVE"), ME, 0)
 
 
-def test_the_later_of_two_processes_asks_whether_the_earlier_one_is_there():
+def test_newer_process_pings_older_one_with_same_name():
     """Both believe in the later start: so what it hears of the other could be about its own past."""
     lone = Lone(others=3)
     earlier = alive("n1", 9, place=at(50), meta=b"0")
@@ -273,7 +273,7 @@ def test_the_later_of_two_processes_asks_whether_the_earlier_one_is_there():
     assert lone.app.conflicts == [("n1", ME, at(50))]
 
 
-def test_a_process_that_reaches_itself_at_an_old_address_is_alone():
+def test_reaching_self_at_old_address_is_not_a_conflict():
     lone = Lone(others=3)
     pings = sent(lone.hear(alive("n1", 9, place=at(50), meta=b"0")), Ping)
     asked = next(ping for place, ping in pings if place == at(50))
@@ -282,7 +282,7 @@ def test_a_process_that_reaches_itself_at_an_old_address_is_alone():
     assert lone.app.conflicts == []
 
 
-def test_an_earlier_start_that_is_gone_is_asked_for_again_later():
+def test_unresponsive_address_of_previous_run_is_checked_again():
     lone = Lone(others=3)
     for _ in range(2):
         asked = sent(lone.hear(alive("n1", 9, place=at(50), meta=b"0")), Ping)
@@ -301,7 +301,7 @@ def test_another_process_with_a_known_name_is_a_conflict(meta: bytes):
 
 @pytest.mark.parametrize("state", SAYINGS)
 @pytest.mark.parametrize("incarnation", [1, 5, 9])
-def test_a_later_start_at_another_address_is_believed_at_once(state: str, incarnation: int):
+def test_restart_at_new_address_is_accepted_at_once(state: str, incarnation: int):
     """The process knows nothing of the incarnation that its name had: it is believed whatever it says."""
     lone = knowing(state)
     lone.hear(alive("n3", incarnation, place=at(50), meta=b"2"))
@@ -313,7 +313,7 @@ def test_a_later_start_at_another_address_is_believed_at_once(state: str, incarn
     assert (at(2), alive("n3", incarnation, place=at(50), meta=b"2")) in sent(lone.run(2.0), Alive)
 
 
-def test_the_earlier_start_is_ignored_then_and_is_a_conflict_if_it_speaks_up():
+def test_superseded_run_is_ignored_and_conflicts_if_still_active():
     lone = knowing("ALIVE")
     lone.hear(alive("n3", 1, place=at(50), meta=b"2"))
     lone.quiet()
@@ -327,7 +327,7 @@ def test_the_earlier_start_is_ignored_then_and_is_a_conflict_if_it_speaks_up():
 
 
 @pytest.mark.parametrize(("state", "back"), [("LEFT", True), ("DEAD", True), ("ALIVE", False), ("SUSPECT", False)])
-def test_an_earlier_start_counts_again_when_the_later_one_is_gone(state: str, back: bool):
+def test_older_run_is_accepted_again_once_newer_run_is_gone(state: str, back: bool):
     """A clock was set back before a restart; or of two processes with one name, the later one went."""
     lone = knowing(state)
     lone.hear(alive("n3", 5, place=at(50), meta=b"0"))
@@ -339,7 +339,7 @@ def test_an_earlier_start_counts_again_when_the_later_one_is_gone(state: str, ba
 
 @pytest.mark.parametrize("state", ["LEFT", "DEAD"])
 @pytest.mark.parametrize("incarnation", [1, 5, 9])
-def test_the_same_start_does_not_come_back_at_another_address(state: str, incarnation: int):
+def test_same_run_cannot_return_at_another_address(state: str, incarnation: int):
     lone = knowing(state)
     lone.hear(alive("n3", incarnation, place=at(50)))
     assert lone.view("n3") == (5, state)
@@ -361,7 +361,9 @@ RECLAIM = Profile("reclaim", dead_reclaim_s=10.0)
         (RECLAIM, "ALIVE", 1000.0, False),
     ],
 )
-def test_without_starts_a_name_is_free_by_memberlists_rules(profile: Profile, state: str, after_s: float, taken: bool):
+def test_name_without_epochs_is_reclaimed_by_memberlist_rules(
+    profile: Profile, state: str, after_s: float, taken: bool
+):
     """A node that left makes room at once; one that died does when a time is set for that, and over."""
     lone = Lone(profile, others=1)
     lone.hear(alive("n3", 5, meta=b"serf"))
@@ -373,7 +375,7 @@ def test_without_starts_a_name_is_free_by_memberlists_rules(profile: Profile, st
     assert (lone.app.conflicts == []) is (taken or state == "DEAD")
 
 
-def test_a_restart_at_the_same_address_is_believed_once_it_is_louder():
+def test_restart_at_same_address_needs_higher_incarnation():
     """It hears in its first push/pull how loud it was before."""
     lone = knowing("LEFT")
     lone.hear(alive("n3", 5, meta=b"2"))
@@ -403,7 +405,7 @@ def test_a_restart_at_the_same_address_is_believed_once_it_is_louder():
         (bytes([1, 5, 5, 1, 5, 1]), False),
     ],
 )
-def test_a_node_of_other_protocol_versions_is_not_taken(versions: bytes, speaks: bool):
+def test_node_with_incompatible_versions_is_rejected(versions: bytes, speaks: bool):
     lone = Lone(others=2)
     lone.hear(alive("n9", versions=versions))
     assert (lone.view("n9") is not None) is speaks
@@ -426,7 +428,7 @@ def test_push_pull_merges_peer_state():
     assert lone.swim.rumours == 4
 
 
-def test_a_peers_dead_are_suspected_here_and_may_refute():
+def test_dead_node_in_push_pull_becomes_suspect_and_can_refute():
     lone = Lone(others=4)
     lone.pull(pushed("n3", 1, DEAD))
     assert lone.view("n3") == (1, "SUSPECT")
@@ -450,13 +452,13 @@ def test_already_known_state_causes_no_rumours():
     assert (lone.swim.rumours, lone.swim.counters.refutations) == (0, 0)
 
 
-def test_a_state_of_nothing_is_not_told_to_the_application():
+def test_empty_user_state_is_not_passed_to_application():
     lone = Lone()
     lone.pull()
     assert lone.app.states == []
 
 
-def test_the_answer_refutes_already_what_was_said_of_this_node():
+def test_push_pull_response_refutes_claims_in_request():
     lone = Lone(others=2)
     lone.hear(accusation("n3"))
     answer = only(of(lone.pull(pushed("n1", 4, SUSPECT), pushed("n9"), token=12, join=True), AnswerPushPull))
@@ -467,12 +469,12 @@ def test_the_answer_refutes_already_what_was_said_of_this_node():
     assert told == {"n1": (5, ALIVE), "n2": (1, ALIVE), "n3": (1, SUSPECT), "n9": (1, ALIVE)}
 
 
-def test_a_node_of_other_versions_among_those_that_are_gone_does_not_matter():
+def test_incompatible_versions_of_gone_node_do_not_fail_push_pull():
     lone = Lone(others=2)
     assert of(lone.pull(pushed("n9", 1, LEFT, versions=WRONG_VERSIONS)), AnswerPushPull)
 
 
-def test_in_a_small_mesh_our_profile_gives_a_suspect_as_long_as_in_one_of_a_hundred():
+def test_kvmesh_profile_has_minimum_suspicion_timeout_in_small_cluster():
     lone = Lone(KVMESH_LAN, others=2)
     lone.hear(accusation("n3", 1, "n2"), accusation("n3", 1, "n1"))
     suspicion = lone.node("n3").suspicion

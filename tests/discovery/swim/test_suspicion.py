@@ -19,9 +19,7 @@ from kvmesh.discovery.gossip.swim.suspicion import Suspicion
         (["me", "foo", "bar", "baz", "zoo"], [False, True, True, True, False], 3, 0.5),
     ],
 )
-def test_each_new_accuser_brings_the_end_nearer(
-    accusers: list[str], news: list[bool], confirmations: int, lasts_s: float
-):
+def test_each_new_accuser_shortens_suspicion(accusers: list[str], news: list[bool], confirmations: int, lasts_s: float):
     suspicion = Suspicion("me", wanted=3, min_s=0.5, max_s=2.0, now=100.0)
     assert [suspicion.confirm(accuser) for accuser in accusers] == news
     assert suspicion.confirmations == confirmations
@@ -34,13 +32,13 @@ def test_suspicion_without_confirmers_lasts_minimum_time():
     assert suspicion.deadline == 100.5
 
 
-def test_the_deadline_may_be_in_the_past_once_it_is_confirmed():
+def test_confirmation_can_move_deadline_into_the_past():
     suspicion = Suspicion("me", wanted=1, min_s=0.5, max_s=2.0, now=100.0)
     assert suspicion.confirm("foo")  # heard at 101.9, say
     assert suspicion.deadline == 100.5
 
 
-def test_a_restart_keeps_what_is_confirmed_and_counts_from_now():
+def test_suspicion_restart_resets_timeout_and_keeps_confirmations():
     suspicion = Suspicion("me", wanted=3, min_s=0.5, max_s=2.0, now=100.0)
     suspicion.confirm("foo")
     suspicion.restart(200.0)

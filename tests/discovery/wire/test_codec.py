@@ -64,7 +64,7 @@ def test_codec_matches_go_golden_bytes(message: Message, data: bytes) -> None:
     assert decode(data) == message
 
 
-def test_an_error_goes_out_cut_to_its_bound() -> None:
+def test_error_reply_text_is_truncated_on_encode() -> None:
     assert encode(ErrorReply("no")) == b"\x0d\x81\xa5Error\xa2no"
     assert len(encode(ErrorReply("x" * 10_000))) < 600
 
@@ -185,7 +185,7 @@ def test_invalid_message_is_rejected_with_cause(data: bytes, cause: Cause) -> No
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_one_error(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_wire_error(data: bytes) -> None:
     try:
         message = decode(data)
     except ProtocolError:

@@ -63,7 +63,7 @@ def test_keys_are_shown_by_their_fingerprints() -> None:
     assert key_to_text(A) not in repr(Keyring([A]))
 
 
-def test_keys_as_text() -> None:
+def test_generated_key_round_trips_as_text_and_errors_do_not_echo_input() -> None:
     key = generate_key()
     assert len(key) == 32
     assert key != generate_key()
@@ -106,7 +106,7 @@ def test_key_file_with_loose_permissions_is_refused(tmp_path: Path, mode: int) -
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files of root")
-def test_a_file_of_root_may_be_read_by_a_group_of_the_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_owned_key_file_may_be_group_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "gossip.key"
     Keyring([A]).save(path)
     monkeypatch.setattr(os, "geteuid", lambda: 7950)
@@ -137,7 +137,7 @@ def test_key_file_with_invalid_content_is_refused(tmp_path: Path, content: bytes
         Keyring.load(path)
 
 
-def test_files_that_are_not_there(tmp_path: Path) -> None:
+def test_missing_or_invalid_key_file_path_raises_settings_error(tmp_path: Path) -> None:
     for path in (tmp_path / "none", tmp_path, Path("/dev/null")):
         with pytest.raises(SettingsError, match=r"--key-file .*`kvmesh keygen|not a file"):
             Keyring.load(path)

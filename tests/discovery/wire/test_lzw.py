@@ -70,7 +70,7 @@ def test_lzw_round_trips_long_input(symbols: int) -> None:
     assert decompress(lzw(plain), len(plain)) == plain
 
 
-def test_a_full_table_that_is_not_cleared_stays_as_it_is() -> None:
+def test_full_lzw_table_stays_unchanged_until_cleared() -> None:
     rng = random.Random(7)
     literals = [rng.randrange(256) for _ in range(5000)]
     bits, size = Bits(), 258
@@ -89,7 +89,7 @@ def test_long_zero_runs_decompress(codes: int) -> None:
     assert codes == 3838 or lzw(zeros) == lzw_zeros(codes)
 
 
-def test_output_is_bounded() -> None:
+def test_decompressed_output_is_bounded() -> None:
     bomb = lzw(bytes(100_000))
     assert len(bomb) < 1000
     with pytest.raises(WireError) as caught:

@@ -70,7 +70,7 @@ def test_sealed_packet_round_trips(messages: list[Message], way: tuple[Keyring |
 
 @pytest.mark.parametrize("label", ["", "mesh"])
 @pytest.mark.parametrize("version", [0, 1])
-def test_no_byte_of_an_encrypted_packet_can_be_changed(label: str, version: int) -> None:
+def test_tampered_encrypted_packet_is_rejected(label: str, version: int) -> None:
     ring = Keyring([KEYS[2], KEYS[0]])
     codec = PacketCodec(ring, label)
     header = codec.seal([PING], crc=True)[: len(label) + 2 if label else 0]
@@ -87,7 +87,7 @@ def test_no_byte_of_an_encrypted_packet_can_be_changed(label: str, version: int)
         refused(codec, packet[:ends])
 
 
-def test_keys_and_labels_must_match() -> None:
+def test_packet_with_wrong_key_or_label_is_rejected() -> None:
     ours = PacketCodec(Keyring([KEYS[0]]), "mesh")
     for other, cause in [
         (PacketCodec(Keyring([KEYS[1]]), "mesh"), Cause.UNDECRYPTABLE),
@@ -110,19 +110,19 @@ def test_the_label_is_authenticated() -> None:
 
 
 @pytest.mark.parametrize("number", range(50))
-def test_a_node_without_a_key_says_that_others_have_one(number: int) -> None:
+def test_keyless_node_reports_encrypted_packet_as_encrypted(number: int) -> None:
     """By chance some ciphertexts begin as a map does."""
     sealed = PacketCodec(Keyring([KEYS[0]])).seal([PING], crc=False)
     sealed = sealed[:1] + bytes([0x80 + number]) + sealed[2:]
     assert refused(PacketCodec(None), sealed) is Cause.ENCRYPTED
 
 
-def test_a_broken_ping_does_not_look_encrypted() -> None:
+def test_malformed_ping_is_not_reported_as_encrypted() -> None:
     data = encode(PING)
     assert refused(PacketCodec(None), data[:-1]) is Cause.MALFORMED
 
 
-def test_an_old_key_opens_until_it_is_removed() -> None:
+def test_old_key_decrypts_until_removed() -> None:
     ours, theirs = Keyring([KEYS[0]]), Keyring([KEYS[0]])
     us, them = PacketCodec(ours), PacketCodec(theirs)
     ours.install(KEYS[2])
@@ -196,7 +196,7 @@ def test_decompressed_size_is_bounded_per_packet() -> None:
     assert codec.left_out == {Cause.TOO_LARGE: 198}
 
 
-def test_one_bad_message_harms_no_other() -> None:
+def test_invalid_message_in_compound_is_skipped() -> None:
     codec = PacketCodec(None)
     nameless = encode(Alive(1, "", b"\x7f\0\0\1", 1, b"", b""))
     assert codec.open(compound.wrap([nameless, encode(PING), b"\x63", b"", encode(Nack(1))])) == [PING, Nack(1)]
@@ -205,7 +205,7 @@ def test_one_bad_message_harms_no_other() -> None:
     assert sum(codec.left_out.values()) == 3, "what is refused as a whole is the caller's to count"
 
 
-def test_a_compound_of_as_many_as_one_can_hold() -> None:
+def test_compound_with_maximum_message_count_round_trips() -> None:
     codec = PacketCodec(None)
     messages: list[Message] = [UserMessage(b"")] * PACKET_MESSAGES_MAX
     assert codec.open(codec.seal(messages, crc=True)) == messages
@@ -224,7 +224,7 @@ def test_version_0_padding_is_stripped_and_validated() -> None:
 
 
 @given(st.binary(max_size=300), st.sampled_from(RINGS), st.sampled_from(LABELS))
-def test_any_bytes_are_messages_or_one_error(packet: bytes, ring: Keyring | None, label: str) -> None:
+def test_arbitrary_packet_decodes_or_raises_wire_error(packet: bytes, ring: Keyring | None, label: str) -> None:
     codec = PacketCodec(ring, label)
     with contextlib.suppress(WireError):
         assert codec.open(packet)

@@ -103,7 +103,7 @@ def test_compressed_stream_is_decoded(message: Message, piece_bytes: int) -> Non
         assert keyed.reader(answer=True).feed(header + seal(RING, data, header, version)) == message
 
 
-def test_the_label_goes_one_way() -> None:
+def test_label_prefixes_requests_but_not_responses() -> None:
     codec, without = StreamCodec(RING, "mesh"), StreamCodec(RING)
     asked, answered = codec.seal(Ack(1), answer=False), codec.seal(Ack(1), answer=True)
     assert asked[:6] == b"\xf4\x04mesh"
@@ -115,14 +115,14 @@ def test_the_label_goes_one_way() -> None:
     assert refused(StreamCodec(RING, "mush"), b"\xf4\x04me", answer=False) is Cause.WRONG_LABEL
 
 
-def test_keys_must_match() -> None:
+def test_stream_with_wrong_key_is_rejected() -> None:
     plain, keyed, other = StreamCodec(None), StreamCodec(RING), StreamCodec(Keyring([b"o" * 16]))
     assert refused(keyed, plain.seal(Ack(1), answer=True)) is Cause.PLAINTEXT
     assert refused(plain, keyed.seal(Ack(1), answer=True)) is Cause.ENCRYPTED
     assert refused(other, keyed.seal(Ack(1), answer=True)) is Cause.UNDECRYPTABLE
 
 
-def test_no_byte_of_an_encrypted_stream_can_be_changed() -> None:
+def test_tampered_encrypted_stream_is_rejected() -> None:
     codec = StreamCodec(RING, "mesh")
     data = codec.seal(Ping(7, "b"), answer=False)
     for at in range(len(data)):
@@ -182,11 +182,11 @@ def test_invalid_stream_is_rejected_with_cause(data: bytes, cause: Cause | None)
         assert refused(StreamCodec(None), data) is cause
 
 
-def test_lengths_are_refused_before_the_bytes_come() -> None:
+def test_oversized_length_is_rejected_before_body_arrives() -> None:
     assert refused(StreamCodec(RING), b"\x0a" + (STREAM_BYTES_MAX + 1).to_bytes(4, "big")) is Cause.TOO_LARGE
 
 
-def test_a_map_that_never_ends_is_refused_early() -> None:
+def test_unterminated_map_is_rejected_early() -> None:
     data = b"\x81\xa1x\xdc\x00\x20" + (b"\xda\x03\xe8" + bytes(1000)) * 32
     reader = StreamCodec(None).reader(answer=True)
     reader.feed(b"\x06" + header(Nodes=1))
@@ -198,7 +198,7 @@ def test_a_map_that_never_ends_is_refused_early() -> None:
     assert reader.feed(b"\x00") is None, "there is nothing more to read"
 
 
-def test_a_strange_node_is_left_out() -> None:
+def test_invalid_node_in_push_pull_is_skipped() -> None:
     codec = StreamCodec(None)
     strange = [
         {"Name": "", "Addr": b"\x7f\0\0\1", "Port": 1, "Incarnation": 1},
@@ -211,7 +211,7 @@ def test_a_strange_node_is_left_out() -> None:
     assert codec.left_out == {Cause.FIELD: 4}
 
 
-def test_words_of_a_peer_are_made_fit_to_be_shown() -> None:
+def test_peer_error_text_is_sanitized() -> None:
     codec = StreamCodec(None)
     text = b"bad \x1b[2J\n" + b"\xff" + b"x" * 2000
     shown = codec.reader(answer=True).feed(b"\x0d" + header(Error=text))
@@ -228,7 +228,7 @@ def test_reader_ignores_bytes_after_message() -> None:
 
 @pytest.mark.slow  # a few MiB, in small pieces
 @pytest.mark.parametrize("ring", [None, RING], ids=["plain", "encrypted"])
-def test_a_large_state_is_read_once(ring: Keyring | None) -> None:
+def test_large_push_pull_decodes_from_small_pieces(ring: Keyring | None) -> None:
     nodes = tuple(PushedNode(f"node-{number}", b"\x7f\0\0\1", 1, b"m" * 400, 1, 0, VERSIONS) for number in range(4096))
     state = PushPull(False, nodes, bytes(2 << 20))
     codec = StreamCodec(ring)

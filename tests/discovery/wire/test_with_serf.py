@@ -48,7 +48,7 @@ def pushed(name: str, port: int, meta: bytes = b"") -> PushedNode:
 
 
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
-def test_a_serf_agent_understands_and_is_understood(encrypted: bool, tmp_path: Path) -> None:
+def test_codecs_interoperate_with_real_serf_agent(encrypted: bool, tmp_path: Path) -> None:
     ring = Keyring([generate_key()]) if encrypted else None
     packets, streams = PacketCodec(ring), StreamCodec(ring)
     with (
@@ -83,7 +83,7 @@ def test_a_serf_agent_understands_and_is_understood(encrypted: bool, tmp_path: P
         assert not streams.left_out
 
 
-def test_a_serf_agent_with_another_key(tmp_path: Path) -> None:
+def test_push_pull_with_serf_agent_fails_on_wrong_or_missing_key(tmp_path: Path) -> None:
     with SerfAgent("a", tmp_path, key=key_to_text(generate_key())) as serf:
         for ring, cause in ((Keyring([generate_key()]), Cause.UNDECRYPTABLE), (None, Cause.ENCRYPTED)):
             with pytest.raises(WireError) as caught:
