@@ -37,7 +37,8 @@ from kvmesh.engines.vllm.scheduler.handover.params import log_unusable_handover
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.reports import Serving
 from kvmesh.engines.vllm.scheduler.request_tracker import REQUEST_FIELDS, take_tag
-from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler, SchedulerSettings
+from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler
+from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.scheduler.sharing_rules import is_shareable, isolate_if_unshareable
 from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats

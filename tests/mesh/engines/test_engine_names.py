@@ -44,7 +44,7 @@ def scopes_of(node, tree):
 
 def read_with_default(engine):
     found = set()
-    for path in (ROOT / "mesh/engines" / engine).glob("*.py"):
+    for path in (ROOT / "mesh/engines" / engine).rglob("*.py"):
         tree = ast.parse(path.read_text())
         for call in (one for one in ast.walk(tree) if isinstance(one, ast.Call)):
             if len(call.args) >= READERS.get(ast.unparse(call.func), 99):

@@ -31,7 +31,7 @@ from kvmesh.engines.vllm.encoder.outputs import (
     OutputLookups,
     medium_of,
 )
-from kvmesh.engines.vllm.hints import hint_of
+from kvmesh.engines.vllm.scheduler.request_tracker import hint_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
 from kvmesh.transport.errors import KVMeshError

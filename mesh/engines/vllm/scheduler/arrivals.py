@@ -11,7 +11,7 @@ import threading
 from collections import OrderedDict
 from typing import Any, Final
 
-from kvmesh.engines.vllm.scheduler.lookups import FindSpaces, PrefixLookup
+from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 
 ARRIVALS_MAX: Final = 256
 """Beyond this the oldest are dropped, since vLLM may have rejected their requests. A dropped lookup is made again."""

@@ -14,7 +14,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvmesh import limits_reached
@@ -23,11 +22,11 @@ from kvmesh.engines.link import AgentLink
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import CacheId, HeadSlice, WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.chains import Media, tail_of
 from kvmesh.engines.vllm.scheduler.handover.params import chains_of, expected_chain, warn_of_recompute
 from kvmesh.engines.vllm.scheduler.handover.wait import HandoverWait
 from kvmesh.engines.vllm.scheduler.handover.waiter import HandoverWaiter
-from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, Segment, segments_of
+from kvmesh.engines.vllm.scheduler.key_cache import KeyCache, segments_of
+from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup, tail_slice
 from kvmesh.engines.vllm.sharding import head_slice, source_shards
 from kvmesh.fetch.price import PrefillCost, chunks_worth_loading, prefix_costs_s
 from kvmesh.keys.namespace import Namespace
@@ -41,8 +40,6 @@ from kvmesh.transport.supervisor import supervised_thread
 
 ENGINE_LOOKUP_THREADS: Final = 4
 """Prompts that are looked up at the same time."""
-FRESH_S_PER_KEY: Final = 250e-6
-"""A long lookup counts as current for longer, so that repeating it takes about a hundredth of a core."""
 PREFETCH_SHARE: Final = 1 / 2
 """The prefetches of all waiting requests take at most this share of the agent's memory: loads need the rest."""
 QUEUE_HEAD_REQUESTS: Final = 8
@@ -54,76 +51,6 @@ log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handle
 
 Source = tuple[WorkerCacheSpec, HeadSlice, str]
 """A slice that a load needs: for which cache, and on which node."""
-FindSpaces = Callable[[], dict[CacheId, Namespace]]
-"""Finds the namespaces of the workers' caches for a request. May be slow, and raise `KVMeshError` or `OSError`."""
-
-
-@dataclass(eq=False)
-class PrefixLookup:
-    """One lookup at the agent, and its result: which chunks of a prompt can be loaded."""
-
-    tokens: Sequence[int]
-    """The tokens that may be loaded. The model must compute at least the last one of the prompt."""
-    media: Media
-    spaces: FindSpaces
-    rate: PrefillRate
-    wants_load: bool
-    """If this is false, only the keys are needed."""
-    asked_at: float
-    prefetches: bool = False
-    """Whether the agent should also prefetch the loadable chunks."""
-    wait: HandoverWait | None = None
-    """Set if another engine prefills the prompt: the lookup completes only after this wait."""
-    tail_tokens: int = 0
-    """The length of the short chunks of a tail (`chains`). 0: no tail is looked for."""
-    on_keys: Callable[[PrefixLookup], None] | None = None
-    """Called once, when `by_cache` and its `chains` are known."""
-    done: threading.Event = field(default_factory=threading.Event)
-    # The result, complete once `done` is set:
-    by_cache: dict[CacheId, Namespace] = field(default_factory=dict)
-    """The namespace of each worker's cache."""
-    chains: dict[bytes, list[bytes]] = field(default_factory=dict)
-    """The keys of whole chunks, by the digest of their namespace."""
-    segments: Sequence[Segment] | None = None
-    """The prompt as `KeyCache` takes it. All namespaces of an engine have one chunk size."""
-    loadable_chunks: int = 0
-    """How many leading chunks can be loaded for every worker."""
-    local_chunks: int = 0
-    """How many of the loadable chunks this node holds."""
-    attention_chunks: int = 0
-    """How many leading chunks the mesh has of full attention. A hybrid model may lack the window or state there."""
-    tail_chunks: int = 0
-    """How many short chunks can be loaded after the loadable chunks."""
-    is_tail_local: bool = False
-    writer_tp_size: int | None = None
-    """The tensor-parallel size of the engine that stored the chunks; None: our own."""
-    reason: str = ""
-    """Why no more can be loaded, if that is due to other shards or kinds of layers than the first."""
-
-    def fresh_s(self, least_s: float) -> float:
-        """How long the result counts as current. Call it only when the lookup is done."""
-        return max(least_s, FRESH_S_PER_KEY * sum(map(len, [*self.chains.values()])))
-
-    def set_hit(self, found: tuple[int, int, int | None, str]) -> None:
-        """Record the whole chunks that were found for one tensor-parallel size."""
-        self.loadable_chunks, self.local_chunks, self.writer_tp_size, self.reason = found
-
-    def again(self, now: float, *, prefetches: bool) -> PrefixLookup:
-        """A repeat of this lookup, which reuses its namespaces and chunk keys."""
-        return PrefixLookup(
-            tokens=self.tokens,
-            media=self.media,
-            spaces=self.spaces,
-            rate=self.rate,
-            wants_load=self.wants_load,
-            asked_at=now,
-            prefetches=prefetches,
-            tail_tokens=self.tail_tokens,
-            by_cache=self.by_cache,
-            chains=dict(self.chains),
-            segments=self.segments,
-            writer_tp_size=self.writer_tp_size,
-        )
 
 
 class LookupClient:
@@ -384,13 +311,6 @@ class LookupClient:
                 valid = {fields: one for fields, one in self._tp_sizes.items() if one[0] > now}
                 self._tp_sizes = valid | {own: (now + ENGINE_SHARDINGS_S, sizes)}
         return sorted(sizes - {space.shard[1]})
-
-
-def tail_slice(lookup: PrefixLookup, cache: WorkerCacheSpec, whole: HeadSlice, chunks: int) -> HeadSlice:
-    """The tail of a lookup's tokens behind the first `chunks` chunks of `whole`."""
-    space = whole.space
-    tokens = lookup.tokens[chunks * space.chunk_tokens : (chunks + 1) * space.chunk_tokens + space.lookahead_tokens]
-    return tail_of(whole, cache, tokens, lookup.media, chunks=chunks, tail_tokens=lookup.tail_tokens)
 
 
 def _prices(rate: PrefillRate, tokens: int) -> tuple[PrefillCost | None, float | None]:

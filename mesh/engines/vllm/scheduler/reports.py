@@ -21,11 +21,11 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.hints import hint_of, is_warm_up
 from kvmesh.engines.vllm.messages import HeadSlice
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of
-from kvmesh.engines.vllm.scheduler.lookups import LookupClient, PrefixLookup
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of, is_warm_up
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.engine_report import EngineReport

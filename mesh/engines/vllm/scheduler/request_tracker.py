@@ -1,13 +1,15 @@
-"""The scheduler side's state of each request."""
+"""The scheduler side's state of each request, and the tag and retention hint that a request carries."""
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvmesh.engines.hints import Hint, hint_in, marks_warm_up
 from kvmesh.engines.vllm.messages import CacheId
 from kvmesh.engines.vllm.scheduler.chains import Media
-from kvmesh.engines.vllm.scheduler.lookups import FindSpaces, PrefixLookup
+from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup
 from kvmesh.protocol.prompt_tags import PromptTag, split_tag
 
 REQUEST_FIELDS: Final = (
@@ -16,6 +18,8 @@ REQUEST_FIELDS: Final = (
 )  # fmt: skip
 """The fields of vLLM's requests that we read. The connector checks that this release has them."""
 
+log = logging.getLogger("vllm.kvmesh")
+
 
 def take_tag(request: Any) -> PromptTag | None:
     """A router's tag in a new request. The request gets its client's session id back, which KV events carry."""
@@ -23,6 +27,16 @@ def take_tag(request: Any) -> PromptTag | None:
         return None
     request.session_id, tag = split_tag(request.session_id)
     return tag
+
+
+def hint_of(request: Any) -> Hint | None:
+    """The retention hint of one of vLLM's requests. None if it is absent or invalid."""
+    return hint_in(getattr(request, "kv_transfer_params", None), "kv_transfer_params", log)
+
+
+def is_warm_up(request: Any) -> bool:
+    """Whether ``kvmesh warm`` has sent this request."""
+    return marks_warm_up(getattr(request, "kv_transfer_params", None))
 
 
 @dataclass(eq=False)

@@ -30,13 +30,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.messages import BESIDE_CHUNKS, NULL_BLOCK_ID, BlockIds, HeadSlice, SaveJob, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.active_saves import ActiveSave, ActiveSaves, BlockPool
 from kvmesh.engines.vllm.scheduler.chains import TAIL_TTL_S, chain_of, tail_of
 from kvmesh.engines.vllm.scheduler.checkpoints import Checkpoints, chunks_of
 from kvmesh.engines.vllm.scheduler.refresher import LOOKUP_FRESH_S
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of
 from kvmesh.keys.namespace import ROOT_KEY
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 

@@ -28,7 +28,6 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
@@ -36,7 +35,6 @@ import msgspec
 from kvmesh import limits_reached
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.hints import hint_of
 from kvmesh.engines.vllm.messages import BlockIds, HeadSlice, LoadJob, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
 from kvmesh.engines.vllm.scheduler.arrivals import Arrivals
@@ -47,17 +45,13 @@ from kvmesh.engines.vllm.scheduler.handover.wait import HandoverWait
 from kvmesh.engines.vllm.scheduler.handover_sender import HandoverSender
 from kvmesh.engines.vllm.scheduler.loads import add_slices, count_blocks, load_parts
 from kvmesh.engines.vllm.scheduler.lookup_wait import LookupWait
-from kvmesh.engines.vllm.scheduler.lookups import (
-    QUEUE_HEAD_REQUESTS,
-    FindSpaces,
-    LookupClient,
-    PrefixLookup,
-    tail_slice,
-)
+from kvmesh.engines.vllm.scheduler.lookups import QUEUE_HEAD_REQUESTS, LookupClient
+from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces, PrefixLookup, tail_slice
 from kvmesh.engines.vllm.scheduler.refresher import LookupRefresher
 from kvmesh.engines.vllm.scheduler.reports import Reporter, Serving, keeping_report, scheduled_report, tagged_report
-from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker
+from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of
 from kvmesh.engines.vllm.scheduler.saves import BoundaryStates, SavePlanner, savers_of
+from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.scheduler.step_timer import StepTimer
 from kvmesh.protocol.prompt_tags import PromptTag
 from kvmesh.protocol.reasons import Reason
@@ -78,31 +72,6 @@ TAIL_ALONE_S: Final = 0.02
 _NO_STATES: Final[Mapping[str, BoundaryStates]] = {}
 
 log = logging.getLogger("vllm.kvmesh")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SchedulerSettings:
-    """What the scheduler side needs of the engine's configuration."""
-
-    chunk_tokens: int
-    num_blocks: int
-    tail_tokens: int = 0
-    """The length of a tail's short chunks (`chains`)."""
-    tails: bool = True
-    """Without, only handovers have a tail."""
-    step_tokens: int = 0
-    """The most tokens that a step computes."""
-    checkpoint_tokens: int | None = None
-    """The interval between checkpoints (`checkpoints`); by default it follows from their size."""
-    has_one_group: bool = True
-    """vLLM has no other KV cache group, not even one that is not shared."""
-    lookahead_tokens: int = 0
-    loads: bool = True
-    saves: bool = True
-    handovers: bool = True
-    pauses: bool = True
-    """See `LookupWait.pause`."""
-    deadline_s: float | None = None
 
 
 class MeshConnectorScheduler:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from kvmesh.discovery.limits import SPACES_MAX
 from kvmesh.engines.vllm.messages import CacheId, WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.lookups import FindSpaces
+from kvmesh.engines.vllm.scheduler.prefix_lookup import FindSpaces
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.weights import RevisionReader, adapter_fingerprint, files_version, local_model_path
 from kvmesh.keys.namespace import Namespace, salted

@@ -20,7 +20,8 @@ from kvmesh.discovery import Run
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.messages import HeadSlice, SaveJob, WorkerCacheSpec
-from kvmesh.engines.vllm.scheduler.lookups import LookupClient, PrefixLookup
+from kvmesh.engines.vllm.scheduler.lookups import LookupClient
+from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
 from kvmesh.engines.vllm.scheduler.step_timer import StepTimer
 from kvmesh.engines.vllm.sharding import space_of

@@ -6,7 +6,7 @@ import pytest
 
 from kvmesh.engines.rate import PrefillRate
 from kvmesh.engines.vllm.scheduler import lookup_wait
-from kvmesh.engines.vllm.scheduler.lookups import PrefixLookup
+from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.saves import SavePlanner
 from tests.mesh.engines.vllm.fixtures import shelf, start, text
 from tests.mesh.engines.vllm.pool import MODELS

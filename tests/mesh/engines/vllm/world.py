@@ -27,7 +27,8 @@ import torch
 from kvmesh.engines.link import AgentLink
 from kvmesh.engines.vllm.messages import NULL_BLOCK_ID, CacheId, StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
-from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler, SchedulerSettings
+from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler
+from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.sharding import space_of
 from kvmesh.engines.vllm.worker.paged_cache import PagedCache
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
