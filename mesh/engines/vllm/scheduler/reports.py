@@ -12,7 +12,7 @@ import itertools
 import logging
 import queue
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -21,11 +21,13 @@ from kvmesh.client.mesh import Mesh
 from kvmesh.engines.hints import Hint
 from kvmesh.engines.outage import Outage
 from kvmesh.engines.rate import PrefillRate
-from kvmesh.engines.vllm.messages import HeadSlice
+from kvmesh.engines.vllm.messages import HeadSlice, WorkerCacheSpec
+from kvmesh.engines.vllm.scheduler.active_saves import BlockPool
 from kvmesh.engines.vllm.scheduler.handover.params import handover_of
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
 from kvmesh.engines.vllm.scheduler.prefix_lookup import PrefixLookup
 from kvmesh.engines.vllm.scheduler.request_tracker import RequestTracker, hint_of, is_warm_up
+from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.keys.namespace import Namespace
 from kvmesh.keys.namespace_set import NamespaceSet
 from kvmesh.protocol.engine_report import EngineReport
@@ -35,12 +37,14 @@ from kvmesh.transport.errors import AgentUnavailableError, KVMeshError
 from kvmesh.transport.limits import CHAIN_CHUNKS_MAX
 from kvmesh.transport.supervisor import supervised_thread
 
+ENGINE_LOAD_INTERVAL_S: Final = 0.5
+"""The interval between a busy engine's reports of its queue."""
 ENGINE_TELL_S: Final = 3.0
 """How often an idle engine reports its models. Its agent forgets engines that report nothing."""
 PEERS_RATE_INTERVAL_S: Final = 1.0
 """How often an engine that has measured no prefill throughput queries that of its peers."""
 PEERS_SLOWDOWN_INTERVAL_S: Final = 30.0
-"""The same for an engine that lacks only the slowdown, since it has prefilled no long prompt."""
+"""How often an engine queries its peers if it lacks only the slowdown, since it has prefilled no long prompt."""
 
 log = logging.getLogger("vllm.kvmesh")
 
@@ -54,7 +58,7 @@ class Serving(NamedTuple):
     role: Role = "both"
     limits: EngineReport = EngineReport()
     """The fields that never change."""
-    is_leaving: Callable[[], bool] = bool
+    is_leaving: Callable[[], bool] = lambda: False
 
 
 class Keeping(NamedTuple):
@@ -102,15 +106,25 @@ Report = EngineReport | Keeping | ScheduledRequest | TaggedRequest | EndedPrefil
 
 def scheduled_report(tracker: RequestTracker, lookups: LookupClient, *, handovers: bool) -> ScheduledRequest:
     """Where the tokens of a request's prompt come from. `handovers`: whether this engine accepts handovers."""
-    request, lookup, cached = tracker.request, tracker.lookup, tracker.cached_tokens
-    own = cached if tracker.loaded_from is None else min(cached, tracker.loaded_from)
+    request = tracker.request
+    lookup = tracker.lookup
+    engine_tokens = tracker.cached_tokens
+    if tracker.loaded_from is not None:
+        engine_tokens = min(engine_tokens, tracker.loaded_from)
+
+    slices: Callable[[], Sequence[HeadSlice]] = list
+    reason = tracker.load_reason
+    if lookup is not None:
+        slices = functools.partial(lookups.all_slices, lookup)
+        reason = reason or lookup.reason
+
     return ScheduledRequest(
-        slices=functools.partial(lookups.all_slices, lookup) if lookup is not None else list,
+        slices=slices,
         prompt_tokens=request.num_tokens,
-        engine_tokens=own,
-        loaded_tokens=cached - own,
+        engine_tokens=engine_tokens,
+        loaded_tokens=tracker.cached_tokens - engine_tokens,
         load_s=tracker.load_s,
-        reason=tracker.load_reason or (lookup.reason if lookup is not None else ""),
+        reason=reason,
         is_warm_up=is_warm_up(request),
         is_handover=handovers and handover_of(request) is not None,
         label=tracker.label,
@@ -129,10 +143,13 @@ def tagged_report(tag: PromptTag, tracker: RequestTracker, lookup: PrefixLookup)
 
 def keeping_report(tracker: RequestTracker) -> Keeping | None:
     """The retention hint of a finished request. None if it has no hint, or if its chunk keys are not known."""
-    hint, lookup = hint_of(tracker.request), tracker.lookup
+    hint = hint_of(tracker.request)
+    lookup = tracker.lookup
     if hint is None or lookup is None or not lookup.done.is_set() or not lookup.by_cache:
         return None
-    if tracker.hands_over and hint.keep_s == 0:  # the decode engine has yet to read them; then they go first anyway
+
+    if tracker.hands_over and hint.keep_s == 0:
+        # The decode engine has yet to read the chunks. After that they are evicted first anyway.
         hint = Hint(label=hint.label)
     chains = {
         space.digest: tracker.keys.get(cache_id) or lookup.chains[space.digest]
@@ -141,29 +158,54 @@ def keeping_report(tracker: RequestTracker) -> Keeping | None:
     return Keeping([chain for chain in (*chains.values(), *tracker.tail_keys) if chain], hint)
 
 
+def mean_position(prefills: Sequence[tuple[int, int]]) -> float:
+    """The mean position of tokens in their prompts. `prefills`: the first position and the tokens of each request."""
+    tokens = sum(count for _, count in prefills)
+    return sum(count * (first + count / 2) for first, count in prefills) / max(tokens, 1)
+
+
 class Reporter:
-    """Sends the reports of one engine."""
+    """Sends the reports of one engine. `requests`: all unfinished ones, which the scheduler keeps up to date."""
 
     def __init__(
         self,
         lookups: LookupClient,
-        rate: PrefillRate,
+        caches: Sequence[WorkerCacheSpec],
+        settings: SchedulerSettings,
         serving: Serving,
-        since_step_s: Callable[[], float],
         *,
-        serves_all: bool,
+        requests: Mapping[str, RequestTracker],
+        pool: BlockPool,
+        rate: PrefillRate,
+        clock: Callable[[], float],
     ) -> None:
-        """`since_step_s`: see `EngineReport`. This thread calls it, since a frozen scheduler reports nothing."""
-        self._link, self._nodes, self._namespaces = lookups.link, lookups.nodes, serving.namespaces
-        self._outage = Outage(log, "kvmesh cannot report to its agent", "kvmesh reports to its agent again")
+        self._lookups = lookups
+        self._settings = settings
+        self._serving = serving
+        self._requests = requests
+        self._pool = pool
         self._rate = rate
-        self._serving, self._since_step_s = serving, since_step_s
-        self._about: dict[str, Any] = {"url": serving.url, "role": serving.role, "serves_all": serves_all}
+        self._clock = clock
         self._queue: queue.SimpleQueue[Report | None] = queue.SimpleQueue()
+
+        # Written by the scheduler's thread:
+        self.stepped_at = clock()
+        """When the scheduler last planned a step, or took a new request."""
+        self._report_load_at = 0.0
+        self._unreported: set[str] = set()
+        """The requests whose tokens the last report left out: their lookups had yet to show what needs prefill."""
+
+        # Written by the reporter's thread:
+        self._outage = Outage(log, "kvmesh cannot report to its agent", "kvmesh reports to its agent again")
+        has_one_chain_per_shard = all(
+            cache.reach is None and cache.stage[1] <= 1 and not cache.kind for cache in caches
+        )
+        self._about: dict[str, Any] = {"url": serving.url, "role": serving.role, "serves_all": has_one_chain_per_shard}
         self._load = serving.limits
         self._ask_peers_at = 0.0
         supervised_thread("kvmesh-reports", self._run).start()
 
+    # --- the scheduler's thread --------------------------------------------------------------------------------------
     def send(self, report: Report) -> None:
         """Queue a report for the thread. Never blocks."""
         self._queue.put(report)
@@ -172,11 +214,61 @@ class Reporter:
         """End the thread. This does not wait for it, since the agent may hang."""
         self._queue.put(None)
 
+    def step_planned(self) -> None:
+        """Report the engine's queue if that is due."""
+        if self._clock() >= self._report_load_at:
+            self.report_load()
+        self.stepped_at = self._clock()
+
+    def request_runs(self, tracker: RequestTracker) -> None:
+        """A request begins to run. If the last report lacks its tokens, the next one is due with this step."""
+        if tracker.request.request_id in self._unreported:
+            self._report_load_at = 0.0  # no report is made during a step, and this one may be a long prefill
+
+    def report_load(self) -> None:
+        """Report the engine's queue to the agent, for routers."""
+        now = self._clock()
+        queued = [tracker for tracker in self._requests.values() if not tracker.awaits_handover]
+        arrivals = (tracker.arrived_at for tracker in queued if tracker.preemptions_at_start < 0)
+
+        self._unreported = set()
+        prefills = []
+        for tracker in queued:
+            tokens = self._tokens_to_prefill(tracker)
+            if tokens is None:
+                self._unreported.add(tracker.request.request_id)
+            elif tokens:
+                prefills.append((tracker.request.num_tokens - tokens, tokens))
+
+        report = msgspec.structs.replace(
+            self._serving.limits,
+            queue_tokens=sum(count for _, count in prefills),
+            queue_position=round(mean_position(prefills)),
+            open_requests=len(self._requests),
+            free_blocks=self._pool.free,
+            oldest_wait_s=now - next(arrivals, now),
+        )
+        self.send(report)
+        self._report_load_at = now + ENGINE_LOAD_INTERVAL_S
+
+    def _tokens_to_prefill(self, tracker: RequestTracker) -> int | None:
+        """How many tokens of a request are neither computed nor loadable. None while it waits for its lookup."""
+        request = tracker.request
+        lookup = tracker.lookup
+        loadable = 0
+        if not request.num_computed_tokens and lookup is not None and self._settings.loads and not tracker.bypass:
+            if not lookup.done.is_set():
+                return None
+            loadable = lookup.loadable_chunks * self._settings.chunk_tokens + lookup.tail_chunks * lookup.tail_tokens
+
+        return max(int(request.num_tokens - request.num_computed_tokens) - loadable, 0)
+
+    # --- the reporter's thread ---------------------------------------------------------------------------------------
     def _run(self) -> None:
         self._connect()
         while (report := self._next()) is not None:
             try:
-                with self._link.use() as mesh:
+                with self._lookups.link.use() as mesh:
                     self._send(mesh, report)
                 self._outage.succeeded()
             except AgentUnavailableError:
@@ -197,36 +289,45 @@ class Reporter:
 
     def _send(self, mesh: Mesh, report: Report) -> None:
         if isinstance(report, Keeping):
-            hint, chains = report.hint, report.chains
-            if hint.keep_s == 0:  # in one call: else the request's own tail would look like another prompt's suffix
-                keys = list(dict.fromkeys(itertools.chain(*chains)))
-                if len(keys) <= CHAIN_CHUNKS_MAX:
-                    mesh.keep(keys, 0)
-                    hint, chains = Hint(label=hint.label), chains if hint.label else ()
-            for chain in chains:
-                mesh.keep(chain, hint.keep_s, until_used=hint.until_used, label=hint.label)
+            _send_keeping(mesh, report)
         elif isinstance(report, TaggedRequest):
             mesh._report_prompt(report.tag, report.tokens, report.chains, is_prefill=report.is_prefill)  # noqa: SLF001
         elif isinstance(report, EndedPrefill):
             for node in report.nodes:
                 mesh._end_handover(node, report.id, report.end)  # noqa: SLF001 - no public API
         elif isinstance(report, EngineReport):
-            served = self._serving.models()
-            self._ask_peers(mesh, next(iter(served.values()), None))
-            rate = self._rate.measured_tokens_per_s  # if None, routers assume the current mean of other engines
-            if self._namespaces is not None:
-                is_local = set(self._nodes.values()) <= {mesh.node}
-                self._about["namespaces"] = NamespaceSet(self._namespaces.groups, is_local)
-            health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
-            self._about["report"] = msgspec.structs.replace(self._rate.add_to(report), **health)
-            mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
+            self._send_load(mesh, report)
         else:
-            fields = report._asdict()
-            slices = fields.pop("slices")()
-            space, part = (slices[0].space, slices[0].part) if slices else (None, None)
-            self._ask_peers(mesh, space)
-            chains = [one.keys for one in slices]
-            mesh.report_request(space, chains, part=part, prefill_tokens_per_s=self._rate.tokens_per_s, **fields)
+            self._send_request(mesh, report)
+
+    def _send_load(self, mesh: Mesh, report: EngineReport) -> None:
+        served = self._serving.models()
+        self._ask_peers(mesh, next(iter(served.values()), None))
+        rate = self._rate.measured_tokens_per_s  # if None, routers assume the current mean of other engines
+
+        if self._serving.namespaces is not None:
+            is_local = set(self._lookups.nodes.values()) <= {mesh.node}
+            self._about["namespaces"] = NamespaceSet(self._serving.namespaces.groups, is_local)
+
+        health = {"since_step_s": self._since_step_s(), "is_leaving": self._serving.is_leaving()}
+        self._about["report"] = msgspec.structs.replace(self._rate.add_to(report), **health)
+        mesh.tell_load(report.queue_tokens, rate, serves=served, open_requests=report.open_requests, **self._about)
+
+    def _since_step_s(self) -> float:
+        """See `EngineReport`. The reporter's thread measures it, since a frozen scheduler reports nothing."""
+        return max(self._clock() - self.stepped_at, 0.0) if self._requests else 0.0
+
+    def _send_request(self, mesh: Mesh, report: ScheduledRequest) -> None:
+        fields = report._asdict()
+        slices = fields.pop("slices")()
+        space = part = None
+        if slices:
+            space = slices[0].space
+            part = slices[0].part
+
+        self._ask_peers(mesh, space)
+        chains = [source.keys for source in slices]
+        mesh.report_request(space, chains, part=part, prefill_tokens_per_s=self._rate.tokens_per_s, **fields)
 
     def _ask_peers(self, mesh: Mesh, space: Namespace | None) -> None:
         """Adopt the peers' prefill cost: an engine that has only loaded so far has measured none."""
@@ -235,9 +336,24 @@ class Reporter:
             return
 
         self._rate.assume(*mesh._peers_prefill_cost(space))  # noqa: SLF001 - no public API
-        self._ask_peers_at = time.monotonic() + (PEERS_SLOWDOWN_INTERVAL_S if has_rate else PEERS_RATE_INTERVAL_S)
+        interval_s = PEERS_SLOWDOWN_INTERVAL_S if has_rate else PEERS_RATE_INTERVAL_S
+        self._ask_peers_at = time.monotonic() + interval_s
 
     def _connect(self) -> None:
         """Connect early, so that the first request does not wait for the connection, and log the result."""
-        with contextlib.suppress(KVMeshError), self._link.use() as mesh:
+        with contextlib.suppress(KVMeshError), self._lookups.link.use() as mesh:
             log.info("kvmesh shares this engine's KV cache through agent %s at %s", mesh.node, mesh.socket)
+
+
+def _send_keeping(mesh: Mesh, report: Keeping) -> None:
+    hint = report.hint
+    if hint.keep_s == 0:  # in one call: else the request's own tail would look like another prompt's suffix
+        keys = list(dict.fromkeys(itertools.chain(*report.chains)))
+        if len(keys) <= CHAIN_CHUNKS_MAX:
+            mesh.keep(keys, 0)
+            if not hint.label:
+                return
+            hint = Hint(label=hint.label)
+
+    for chain in report.chains:
+        mesh.keep(chain, hint.keep_s, until_used=hint.until_used, label=hint.label)

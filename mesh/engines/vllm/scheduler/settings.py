@@ -14,7 +14,7 @@ class SchedulerSettings:
     tail_tokens: int = 0
     """The length of a tail's short chunks (`chains`)."""
     tails: bool = True
-    """Without, only handovers have a tail."""
+    """If false, only handovers have a tail."""
     step_tokens: int = 0
     """The most tokens that a step computes."""
     checkpoint_tokens: int | None = None

@@ -463,5 +463,5 @@ def test_routers_learn_how_prefills_share_a_step(start, is_adaptive, slice_token
     engine.config.scheduler_config.long_prefill_token_threshold_adaptive = is_adaptive
     engine.step({})
 
-    limits = engine.scheduler._connector_scheduler._serving.limits
+    limits = engine.scheduler._connector_scheduler._reporter._serving.limits
     assert (limits.step_tokens, limits.prefill_slice_tokens) == (2048, slice_tokens)

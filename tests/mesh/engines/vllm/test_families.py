@@ -306,7 +306,7 @@ TAILS = {"tails": True, "chunk_tokens": 3 * CHUNK}
 
 def block_of(engine):
     """The tokens that a tail is made of."""
-    return engine.scheduler.connector._connector_scheduler._tail_tokens or TAILS["chunk_tokens"]
+    return engine.scheduler.connector._connector_scheduler._request_lookups._tail_tokens or TAILS["chunk_tokens"]
 
 
 @every_family
@@ -314,7 +314,7 @@ def block_of(engine):
 def test_no_wrong_byte_with_tails(start, shelf, family, ahead, asynchronous):
     engines = traffic(start, shelf, family, ahead, ahead=ahead, asynchronous=asynchronous, tails=True, chunk_tokens=64)
     if family is not FAMILIES["DeepSeek V4"]:  # its windows are shorter than a block, and gone when a request ends
-        has_tails = bool(engines[0].scheduler.connector._connector_scheduler._tail_tokens)
+        has_tails = bool(engines[0].scheduler.connector._connector_scheduler._request_lookups._tail_tokens)
         assert any(shelf.ttls.get(keys[0]) for keys in shelf.gets if keys) == has_tails
 
 

@@ -101,7 +101,7 @@ def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
 ) -> None:
     """It does not ask the mesh after a preemption."""
     a = start(kinds=kinds, blocks=200, shares=False)
-    a.planner._settings = dataclasses.replace(a.planner._settings, loads=False)
+    a.set_in_planner("_settings", dataclasses.replace(a.planner._settings, loads=False))
     keys = preempt_when_saved(a, shelf)
     del shelf.chunks[keys[2]]
     a.run()
@@ -111,8 +111,8 @@ def test_an_engine_that_loads_nothing_saves_again_what_was_lost(
 @pytest.mark.parametrize("kinds", [PLAIN, WINDOWS])
 def test_chunks_still_in_mesh_are_not_saved_again(start: Start, shelf: Shelf, kinds: tuple[Kind, ...]) -> None:
     a = start(kinds=kinds, blocks=200, shares=False)
-    a.planner._clock = lambda: 0.0  # no lookup gets stale, however slow the machine is
-    a.planner._wait_for = lambda lookup: lookup.done.wait(10)  # and none is given up as late
+    a.set_in_planner("_clock", lambda: 0.0)  # no lookup gets stale, however slow the machine is
+    a.planner._request_lookups._wait_for = lambda lookup: lookup.done.wait(10)  # and none is given up as late
     preempt_when_saved(a, shelf)
     a.run()
     assert a.planner.take_counts()["computed_chunks"] == len(shelf.puts) == 79 // CHUNK * len(kinds)

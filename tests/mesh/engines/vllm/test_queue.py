@@ -23,7 +23,7 @@ __all__ = ["pair", "patient", "shelf", "start"]
 def later(engine, seconds=1.0):
     """So much time has passed for this engine."""
     before = engine.planner._clock
-    engine.planner._clock = lambda: before() + seconds
+    engine.set_in_planner("_clock", lambda: before() + seconds)
 
 
 def refreshed(engine):
@@ -63,7 +63,7 @@ def test_a_repeated_lookup_that_hangs_costs_no_request_its_turn(start, shelf, mo
 def test_repeated_lookups_are_bounded_a_second(start, shelf, tp):
     engine = start(tp=tp)
     now = 1000.0
-    engine.planner._clock = lambda: now
+    engine.set_in_planner("_clock", lambda: now)
     requests = [engine.ask(text(20, seed)) for seed in range(100)]
     engine.wait_lookups()
     shelf.lookups = 0

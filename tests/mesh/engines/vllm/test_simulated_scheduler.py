@@ -206,7 +206,7 @@ def test_an_error_in_what_is_told_ends_no_thread(start: Start, caplog: pytest.Lo
     def fail() -> dict[str, Any]:
         raise ValueError("an adapter's configuration is being written")
 
-    engine.planner._reporter._serving = engine.planner._serving._replace(models=fail)
+    engine.planner._reporter._serving = engine.planner._reporter._serving._replace(models=fail)
     for _ in range(8):
         engine.planner._reporter.send(EngineReport(0))
     wait_until(lambda: caplog.text.count("internal error in kvmesh") == 8, 10, "all were taken")
@@ -484,10 +484,10 @@ def test_the_agent_is_told_how_busy_the_engine_is(start, shelf, is_lookup_late):
 def test_an_engine_that_only_saves_reports_cached_tokens_as_work(start, monkeypatch):
     start().answer(text(50))
     engine, reports = start(), []
-    engine.planner._settings = dataclasses.replace(engine.planner._settings, loads=False)
+    engine.set_in_planner("_settings", dataclasses.replace(engine.planner._settings, loads=False))
     monkeypatch.setattr(engine.planner._reporter, "send", reports.append)
     engine.ask(text(50))
-    engine.planner._report_load()
+    engine.planner._reporter.report_load()
     assert reports[0].queue_tokens == 50
 
 
@@ -497,10 +497,10 @@ def test_the_report_leaves_out_cached_tokens_and_shows_a_stall(start, monkeypatc
     b.ask(text(50))
     b.wait_lookups()
     monkeypatch.setattr(b.planner._reporter, "send", reports.append)
-    monkeypatch.setattr(b.planner, "_clock", lambda: time.monotonic() + 40)
-    b.planner._report_load()
+    b.set_in_planner("_clock", lambda: time.monotonic() + 40)
+    b.planner._reporter.report_load()
     assert (reports[0].queue_tokens, reports[0].open_requests, reports[0].free_blocks) == (2, 1, 128)
-    assert min(reports[0].oldest_wait_s, b.planner._since_step_s()) >= 40
+    assert min(reports[0].oldest_wait_s, b.planner._reporter._since_step_s()) >= 40
 
 
 @pytest.mark.parametrize(

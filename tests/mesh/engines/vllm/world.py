@@ -205,6 +205,12 @@ class Engine:
         assert self.pool.free == len(self.pool.used) - 1, "blocks are held for ever"
         assert not self.pool.protected, "blocks are protected for ever"
 
+    def set_in_planner(self, name: str, value: object) -> None:
+        """Replace an attribute, such as the clock, in the scheduler side and in each of its parts that has it."""
+        for part in (self.planner, self.planner._loads, self.planner._request_lookups, self.planner._reporter):
+            if hasattr(part, name):
+                setattr(part, name, value)
+
     def close(self) -> None:
         """End its threads."""
         self.planner.close()
