@@ -5,30 +5,26 @@ Users enable the KV connector with a flag, and need no code:
     vllm serve MODEL --kv-transfer-config '{"kv_connector": "MeshConnector",
         "kv_connector_module_path": "kvmesh.engines.vllm", "kv_role": "kv_both"}'
 
-vLLM makes one connector in its scheduler and one in each worker (`connector.py`). The work is done in modules that do
-not import vLLM, and are tested without it:
+vLLM makes one connector in its scheduler and one in each worker. Each subpackage lists its own modules.
 
-    scheduler   scheduler.py    which requests wait for which blocks, step by step
-                saves.py        which blocks are saved, and when the workers may read them
-                active_saves.py the saves that have not ended, and their blocks
-                checkpoints.py  where sliding windows and recurrent states are saved
-                lookups.py      looks up prefixes at the agent, in background threads
-                refresher.py    repeats the lookups of waiting requests
-                reports.py      reports the queue, each request and its retention hint to the agent
-                sharing_rules.py    which requests bypass the mesh
-                spaces.py       the namespaces, by tenant and LoRA adapter
-                identity.py     what a cache's bytes depend on
-                kinds.py        the kinds of layers, and which tokens a prefix hit needs of each
-                weight_updates.py   names weights that were updated while the engine runs
-    server      media.py        makes multimodal hashes independent of the model's path
-    worker      worker.py       loads and saves, in threads of its own
-                forms.py        sorts the layers by the shape of their blocks
-                paged_cache.py  copies blocks between the engine's cache and chunks
-                staging.py      the GPU buffers that all its copies go through
-    both        messages.py     what the two sides exchange
-                internals.py    everything that patches vLLM, or reads its private state
+    connector.py        `MeshConnector`: vLLM's hooks, which pass their calls on to one of the two sides
+    scheduler/          the scheduler side: looks prompts up, and plans loads and saves
+    worker/             the worker side: copies chunks between the agent and vLLM's blocks
+    encoder/            `MeshEncoderConnector`, for the encoder outputs of images, audio and video
 
-Images, audio and video have a connector of their own (`encoder.py`), whose work is done in `outputs.py`.
+    messages.py         what the two sides exchange
+    metadata.py         wraps these messages in vLLM's types
+    stats.py            counters for vLLM's log and ``/metrics``
+    guard.py            keeps internal errors in hooks from reaching vLLM
+    internals.py        everything that patches vLLM, or reads its private state
+
+    identity.py         what a cache's bytes depend on, and the connector's settings
+    kinds.py            the kinds of layers, and which tokens a prefix hit needs of each
+    sharding.py         a worker's namespace, and its heads in the chunks of other tensor-parallel sizes
+    weight_updates.py   names weights that were updated while the engine runs
+
+Only the two connectors, metadata.py, stats.py and scheduler/kv_events.py import vLLM at their top. The other modules
+are tested without it.
 
 docs/vllm.md describes usage and supported features.
 """
@@ -66,7 +62,8 @@ def __getattr__(name: str) -> Any:
 
     try:
         connector = getattr(import_module(_MODULES[name]), name)
-        if missing := sorted(connector.__abstractmethods__):
+        missing = sorted(connector.__abstractmethods__)
+        if missing:
             raise ImportError(f"it has no {', '.join(missing)}")
     except (ImportError, AttributeError) as error:
         if isinstance(error, ImportError) and not (error.name or "vllm").startswith("vllm"):

@@ -18,7 +18,7 @@ import functools
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 import vllm
@@ -29,53 +29,30 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.vllm import identity, internals, kinds
+from kvmesh.engines.vllm.guard import safe
 from kvmesh.engines.vllm.messages import StepPlan, StepReport, WorkerCacheSpec
 from kvmesh.engines.vllm.metadata import MeshConnectorMetadata, MeshWorkerMetadata
-from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
 from kvmesh.engines.vllm.scheduler.events import BlockEvents
 from kvmesh.engines.vllm.scheduler.handover.params import log_unusable_handover
 from kvmesh.engines.vllm.scheduler.lookups import LookupClient
-from kvmesh.engines.vllm.scheduler.reports import Serving
 from kvmesh.engines.vllm.scheduler.request_tracker import REQUEST_FIELDS, take_tag
 from kvmesh.engines.vllm.scheduler.scheduler import MeshConnectorScheduler
-from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
 from kvmesh.engines.vllm.scheduler.sharing_rules import is_shareable, isolate_if_unshareable
-from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
+from kvmesh.engines.vllm.scheduler.startup import cache_spaces, scheduler_settings, serving_of
 from kvmesh.engines.vllm.stats import MeshPromMetrics, MeshStats
 from kvmesh.engines.vllm.weight_updates import WeightUpdates, watch_engine
-from kvmesh.engines.vllm.worker import forms
+from kvmesh.engines.vllm.worker.side import WorkerSide
 from kvmesh.engines.vllm.worker.worker import MeshConnectorWorker
-from kvmesh.protocol.engine_report import EngineReport
-from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX
-from kvmesh.protocol.prompt_tags import VLLM_HEADER, PromptTag
-from kvmesh.transport.errors import KVMeshError
+from kvmesh.protocol.prompt_tags import PromptTag
 
 log = logging.getLogger("vllm.kvmesh")  # a child of vLLM's logger, whose handler shows it
-
-HookT = TypeVar("HookT", bound=Callable[..., Any])
 
 ENGINE_ASKS_MAX: Final = 100
 """How many steps the workers have to report their KV cache layouts. Normally the first step does."""
 
 _ONLY_WORKERS: Final[weakref.WeakValueDictionary[int, MeshConnectorWorker]] = weakref.WeakValueDictionary()
-"""By the identity of its configuration: an engine's only worker, which a scheduler in this process can ask directly."""
-
-
-def safe(otherwise: Callable[[], Any]) -> Callable[[HookT], HookT]:
-    """Make a hook return `otherwise()` if it raises."""
-
-    def around(hook: HookT) -> HookT:
-        @functools.wraps(hook)
-        def guarded(*args: Any, **kwargs: Any) -> Any:
-            try:
-                return hook(*args, **kwargs)
-            except Exception:
-                log.exception("internal error in kvmesh: %s failed; vLLM continues without it", hook.__name__)
-                return otherwise()
-
-        return guarded  # type: ignore[return-value]
-
-    return around
+"""By the identity of its configuration: an engine's only worker, which a scheduler in this process can poll
+directly."""
 
 
 class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[misc]
@@ -99,12 +76,8 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         transfer = vllm_config.kv_transfer_config
         self._settings = identity.settings(transfer.kv_connector_extra_config)
         self._link = AgentLink(connect_to(self._settings.get("socket")), log=log)
-        # The worker side:
-        self._connector_worker: MeshConnectorWorker | None = None
-        self._cache_specs: Sequence[WorkerCacheSpec] | str = "it has no KV cache"
-        self._must_report_caches = False
-        self._failed: set[str] = set()
-        self._released: set[str] = set()
+        self._worker_side = WorkerSide(self._link, vllm_config, kv_cache_config, vllm.__version__)
+
         # The scheduler side:
         self._connector_scheduler: MeshConnectorScheduler | None = None
         self._events: BlockEvents | None = None
@@ -117,13 +90,15 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._steps_left = ENGINE_ASKS_MAX
         self._is_leaving = internals.shutdown_watch()
         self._lingers = internals.linger_watch(vllm_config, self._is_leaving)
-        self._are_blocks_idle: Callable[[], bool] = bool
+        self._are_blocks_idle: Callable[[], bool] = lambda: False
         self._early: dict[str, Any] = {}
         """Requests that came before there was a `_connector_scheduler`."""
+
         if role is base.KVConnectorRole.SCHEDULER:
             warn_if_untested("vLLM", vllm.__version__, log)
             self._is_alone = internals.recompute_failed_loads(transfer).kv_connector == transfer.kv_connector
-            if reason := identity.unsupported_reason(vllm_config, kv_cache_config, vllm.__version__):
+            reason = identity.unsupported_reason(vllm_config, kv_cache_config, vllm.__version__)
+            if reason:
                 self._refuse(reason)
             else:
                 self._configure_hybrid_cache()
@@ -159,40 +134,29 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     # --- the worker side -------------------------------------------------------------------------------------------
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """The worker's cache: a view ``[blocks, heads, tokens, content]`` for each layer."""
-        config, cache_config = self._vllm_config, self._kv_cache_config
-        try:
-            if reason := identity.unsupported_reason(config, cache_config, vllm.__version__):
-                raise KVMeshError(reason)
-            found = forms.worker_caches(
-                config, cache_config, kv_caches, vllm.__version__, chunk_tokens=self._chunk_tokens()
-            )
-            caches = {spec.kind: cache for spec, cache in found}
-            self._connector_worker = MeshConnectorWorker(self._link, caches, config.parallel_config.rank)
-            MeshConnectorMetadata.workers.add(self._connector_worker)
-            if config.parallel_config.world_size == 1:
-                _ONLY_WORKERS[id(config)] = self._connector_worker
-            self._cache_specs = [spec for spec, _ in found]
-        except KVMeshError as error:
-            self._cache_specs = str(error)
-        except Exception as error:
-            log.exception("kvmesh cannot use this worker's KV cache")
-            self._cache_specs = identity.unknown_release(vllm.__version__, error)
+        self._worker_side.register(kv_caches, self._chunk_tokens, self._publish_worker)
+
+    def _publish_worker(self, worker: MeshConnectorWorker) -> None:
+        """Let step metadata, and a scheduler in this process, reach the worker."""
+        MeshConnectorMetadata.workers.add(worker)
+        if self._vllm_config.parallel_config.world_size == 1:
+            _ONLY_WORKERS[id(self._vllm_config)] = worker
 
     def unregister_kv_caches(self) -> None:
         """The engine is about to sleep, and to release the cache's memory."""
-        if self._connector_worker is not None:
-            self._connector_worker.sleep()
+        if self._worker_side.worker is not None:
+            self._worker_side.worker.sleep()
 
     def restore_kv_caches(self) -> None:
         """The engine is awake again."""
-        if self._connector_worker is not None:
-            self._connector_worker.wake()
+        if self._worker_side.worker is not None:
+            self._worker_side.worker.wake()
 
     @safe(lambda: None)
     def handle_preemptions(self, kv_connector_metadata: Any) -> None:
         """Called before each step: some blocks are about to be overwritten. See also `MeshConnectorMetadata`."""
-        if self._connector_worker is not None and isinstance(kv_connector_metadata, MeshConnectorMetadata):
-            self._connector_worker.cancel_saves(kv_connector_metadata.plan.cancelled_saves)
+        if self._worker_side.worker is not None and isinstance(kv_connector_metadata, MeshConnectorMetadata):
+            self._worker_side.worker.cancel_saves(kv_connector_metadata.plan.cancelled_saves)
 
     @safe(lambda: None)
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
@@ -203,11 +167,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         """
         super().bind_connector_metadata(connector_metadata)
         if isinstance(connector_metadata, MeshConnectorMetadata):
-            self._must_report_caches |= connector_metadata.plan.wants_cache_specs
-            self._released.update(connector_metadata.plan.released)
-            if self._connector_worker is not None:
-                self._connector_worker.note_model_work()
-                self._connector_worker.start_kv_transfers(connector_metadata.plan)
+            self._worker_side.start_step(connector_metadata.plan)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         """Does nothing: see `bind_connector_metadata`."""
@@ -224,34 +184,25 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         """The finished requests whose blocks are released, and the requests whose loads have ended."""
-        if self._connector_worker is None:
-            return None, None
-        self._connector_worker.cancel_loads(finished_req_ids)
-        loaded, failed = self._connector_worker.take_finished_loads()
-        self._failed |= failed
-        released, self._released = self._released, set()
-        return released or None, loaded or None
+        return self._worker_side.take_finished(finished_req_ids)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         """As `get_finished`, with the requests whose whole load has failed."""
         results = super().get_transfer_results(finished_req_ids)
-        results.failed_recving.update(self._failed)
-        self._failed.clear()
+        results.failed_recving.update(self._worker_side.failed)
+        self._worker_side.failed.clear()
         return results
 
     @safe(set)
     def get_block_ids_with_load_errors(self) -> set[int]:
         """The blocks that failed to load, and that vLLM has to recompute."""
-        return self._connector_worker.take_invalid_block_ids() if self._connector_worker is not None else set()
+        worker = self._worker_side.worker
+        return set() if worker is None else worker.take_invalid_block_ids()
 
     @safe(lambda: None)
     def build_connector_worker_meta(self) -> MeshWorkerMetadata | None:
         """This worker's report for the scheduler side."""
-        report = self._connector_worker.take_report() if self._connector_worker is not None else None
-        if self._must_report_caches:
-            self._must_report_caches = False
-            report = report or StepReport()
-            report.cache_specs[self._vllm_config.parallel_config.rank] = self._cache_specs
+        report = self._worker_side.take_report()
         return None if report is None else MeshWorkerMetadata(report)
 
     # --- the scheduler side ----------------------------------------------------------------------------------------
@@ -273,9 +224,11 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
 
     def _start(self, reported: dict[int, Sequence[WorkerCacheSpec] | str]) -> None:
         """Start the scheduler side with the caches that the workers have reported."""
-        if reasons := {reason for reason in reported.values() if isinstance(reason, str)}:
+        reasons = {reason for reason in reported.values() if isinstance(reason, str)}
+        if reasons:
             self._refuse("; ".join(sorted(reasons)))
             return
+
         try:
             self._make_scheduler([spec for specs in reported.values() for spec in specs if not isinstance(spec, str)])
             for request in list(self._early.values()):
@@ -286,65 +239,32 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
             self._refuse(identity.unknown_release(vllm.__version__, error))
 
     def _make_scheduler(self, specs: Iterable[WorkerCacheSpec]) -> None:
-        config, settings = self._vllm_config, self._settings
-        is_sparse = self._kv_cache_config.prefix_cache_retention_interval == 0
+        config = self._vllm_config
+        cache_config = self._kv_cache_config
+        is_sparse = cache_config.prefix_cache_retention_interval == 0
         pool = internals.BlockPoolAdapter(self._kv_cache_manager.block_pool, may_evict=is_sparse)
         self._block_ids_of = self._kv_cache_manager.get_block_ids
 
-        caches = {spec.id: spec for spec in sorted(specs, key=lambda spec: spec.id)}
+        by_id = {spec.id: spec for spec in sorted(specs, key=lambda spec: spec.id)}
+        caches = list(by_id.values())
         chunk_tokens = self._chunk_tokens()
-        revision = settings.get("revision")
-        read = functools.partial(identity.model_revision, config, revision)
-        self._spaces = CacheSpaces(
-            caches,
-            model=settings.get("model") or identity.model_name(config),
-            revision=read if revision is None else read(),
-            tenant=settings.get("tenant", ""),
-            chunk_tokens=chunk_tokens,
-            lookahead_tokens=identity.lookahead_tokens(config),
-        )
+        self._spaces = cache_spaces(config, self._settings, by_id, chunk_tokens)
         self._spaces.change_revision(self._weights.name)
-        self._connector_scheduler = MeshConnectorScheduler(
-            LookupClient(self._link, caches),
-            pool,
-            list(caches.values()),
-            SchedulerSettings(
-                chunk_tokens=chunk_tokens,
-                num_blocks=self._kv_cache_config.num_blocks,
-                tail_tokens=kinds.alignment(config, self._kv_cache_config),
-                tails=settings.get("tails", True),
-                step_tokens=config.scheduler_config.max_num_batched_tokens,
-                checkpoint_tokens=settings.get("checkpoint_tokens"),
-                has_one_group=len(self._kv_cache_config.kv_cache_groups) == 1,
-                lookahead_tokens=identity.lookahead_tokens(config),
-                loads=self._kv_transfer_config.is_kv_consumer,
-                saves=self._kv_transfer_config.is_kv_producer,
-                handovers=self._is_alone,
-                pauses=config.parallel_config.data_parallel_size == 1,  # ranks may step in lockstep
-                deadline_s=settings.get("deadline_s"),
-            ),
-            add_candidate=self._start_events(chunk_tokens, next(iter(caches.values())).block_tokens),
-            serving=self._serving(list(caches.values())),
-        )
 
-    def _serving(self, caches: Sequence[WorkerCacheSpec]) -> Serving:
-        config, settings, blocks = self._vllm_config, self._settings, self._kv_cache_config.num_blocks
-        url, rank = endpoint_of(config.parallel_config, settings.get("engine_url", ""), settings.get("engine_ports", 1))
-        is_uniform = len(self._kv_cache_config.kv_cache_groups) == 1 and caches[0].reach is None
-        limits = EngineReport(
-            handover_wait_s_max=PREFILL_WAIT_S_MAX,
-            slots=config.scheduler_config.max_num_seqs,
-            step_tokens=config.scheduler_config.max_num_batched_tokens,
-            prefill_slice_tokens=_prefill_slice_tokens(config.scheduler_config),
-            blocks=blocks,
-            free_blocks=blocks,
-            block_tokens=caches[0].block_tokens if is_uniform else 0,
-            rank=rank,
-            tag_header=VLLM_HEADER,
-        )
-        models = functools.partial(self._spaces.served, identity.served_names(config))
-        return Serving(
-            models, self._spaces.namespace_set(), url, settings.get("role", "both"), limits, self._is_leaving
+        self._connector_scheduler = MeshConnectorScheduler(
+            LookupClient(self._link, by_id),
+            pool,
+            caches,
+            scheduler_settings(
+                config,
+                cache_config,
+                self._kv_transfer_config,
+                self._settings,
+                chunk_tokens=chunk_tokens,
+                handovers=self._is_alone,
+            ),
+            add_candidate=self._start_events(chunk_tokens, caches[0].block_tokens),
+            serving=serving_of(config, cache_config, self._settings, caches[0], self._spaces, self._is_leaving),
         )
 
     @safe(lambda: None)
@@ -353,21 +273,17 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         wanted = getattr(self._vllm_config, "kv_events_config", None)
         if wanted is None or not wanted.enable_kv_cache_events or len(self._kv_cache_config.kv_cache_groups) > 1:
             return None
+
         from kvmesh.engines.vllm.scheduler import kv_events
 
-        events = self._events = kv_events.block_events(self._link)
+        self._events = kv_events.block_events(self._link)
         self._was_emptied = functools.partial(kv_events.was_emptied, self._kv_cache_manager.block_pool)
-        blocks = chunk_tokens // block_tokens
-
-        def add_candidate(request: Any, index: int, key: bytes) -> None:
-            first = index * blocks
-            events.add_candidate(key, lambda: kv_events.stored(request, first, first + blocks, block_tokens))
-
-        return add_candidate
+        return kv_events.candidate_adder(self._events, chunk_tokens, block_tokens)
 
     @safe(lambda: None)
     def _on_arrival(self, arrived: Sequence[Any]) -> None:
-        request, scheduler = arrived[0], self._connector_scheduler
+        request = arrived[0]
+        scheduler = self._connector_scheduler
         if scheduler is not None and is_shareable(request) and not (request.mm_features or request.lora_request):
             scheduler.on_arrival(request, self._spaces.of(request.cache_salt, None))
 
@@ -384,14 +300,18 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         self._weights.check_cache()
         if self._is_refused:
             return
-        if missing := [name for name in REQUEST_FIELDS if not hasattr(request, name)]:
+
+        missing = [name for name in REQUEST_FIELDS if not hasattr(request, name)]
+        if missing:
             error = AttributeError(f"a request has no {', '.join(missing)}")
             self._refuse(identity.unknown_release(vllm.__version__, error))
             return
+
         if self._is_alone:
             log_unusable_handover(request)
         if isolate_if_unshareable(request):
             return
+
         if self._waits_for_caches:
             self._early[request.request_id] = request
         else:
@@ -400,6 +320,7 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     def _track(self, request: Any, tag: PromptTag | None = None) -> None:
         if self._connector_scheduler is None:
             return
+
         # vLLM may still cache encoder outputs of older weights, so a request with media uses a private revision.
         change = self._weights.own_name if request.mm_features else None
         spaces = self._spaces.of(request.cache_salt, request.lora_request, change)
@@ -408,8 +329,11 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: (0, False))
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         """How many tokens can be loaded after those that vLLM has, and whether that is done in the background."""
+        if self._waits_for_caches:
+            return None, False
         if self._connector_scheduler is None:
-            return (None if self._waits_for_caches else 0), False
+            return 0, False
+
         tokens = self._connector_scheduler.get_num_new_matched_tokens(request, num_computed_tokens)
         return tokens, bool(tokens)
 
@@ -424,44 +348,47 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         """How many of the loaded tokens came from this node's agent, and how many from others, for vLLM's metrics."""
         scheduler = self._connector_scheduler
         local = scheduler.local_tokens(request, num_external_tokens) if scheduler is not None else 0
-        found = {CacheHitSource.HOST: local, CacheHitSource.P2P: num_external_tokens - local}
-        return {source: tokens for source, tokens in found.items() if tokens}
+        by_source = {CacheHitSource.HOST: local, CacheHitSource.P2P: num_external_tokens - local}
+        return {source: tokens for source, tokens in by_source.items() if tokens}
 
     @safe(lambda: MeshConnectorMetadata(StepPlan()))
     def build_connector_meta(self, scheduler_output: Any) -> MeshConnectorMetadata:
         """This step's plan for the workers."""
         if scheduler_output.num_scheduled_tokens:
             self._weights.forward_pass()
+
+        if self._waits_for_caches:
+            self._steps_left -= 1
+            return MeshConnectorMetadata(StepPlan(wants_cache_specs=True))
         if self._connector_scheduler is None:
-            waits = self._waits_for_caches
-            self._steps_left -= waits
-            return MeshConnectorMetadata(StepPlan(wants_cache_specs=waits))
+            return MeshConnectorMetadata(StepPlan())
+
         if self._events is not None and self._was_emptied():
             self._events.announce_again()
+
         block_state = getattr(scheduler_output, "kv_connector_block_state", None)
         states = block_state.boundary_state_offloads if block_state is not None else {}
-        scheduled = scheduler_output.num_scheduled_tokens
-        return MeshConnectorMetadata(
-            self._connector_scheduler.build_connector_meta(
-                scheduled, self._block_ids_of, states, are_blocks_idle=self._are_blocks_idle()
-            )
+        plan = self._connector_scheduler.build_connector_meta(
+            scheduler_output.num_scheduled_tokens, self._block_ids_of, states, are_blocks_idle=self._are_blocks_idle()
         )
+        return MeshConnectorMetadata(plan)
 
     @safe(lambda: None)
     def update_connector_output(self, connector_output: Any) -> None:
-        """The results of the workers."""
+        """Process the workers' results of a step."""
         metadata: MeshWorkerMetadata | None = connector_output.kv_connector_worker_meta
         report = metadata.report if metadata else None
         if self._waits_for_caches and report is not None and report.cache_specs:
             self._start(report.cache_specs)
+
         worker = _ONLY_WORKERS.get(id(self._vllm_config)) if self._is_alone else None
-        if (
-            worker is not None
-            and not getattr(self._kv_transfer_config, "enable_kv_checksum", None)
-            and (whole := worker.take_whole_loads())
-        ):
-            internals.add_finished_loads(connector_output, whole)
-            (report := report or StepReport()).load_s.update(whole)
+        if worker is not None and not getattr(self._kv_transfer_config, "enable_kv_checksum", None):
+            load_s = worker.take_whole_loads()
+            if load_s:
+                internals.add_finished_loads(connector_output, load_s)
+                report = report or StepReport()
+                report.load_s.update(load_s)
+
         if self._connector_scheduler is not None:
             self._connector_scheduler.update_connector_output(report, connector_output.finished_recving or ())
 
@@ -485,11 +412,9 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
         """Whether vLLM has to take steps without requests: to count saves, to publish events, to start and to stop."""
         if self._lingers() or (self._events is not None and self._events.busy):
             return True
-        return (
-            self._connector_scheduler.has_active_saves
-            if self._connector_scheduler is not None
-            else self._waits_for_caches
-        )
+        if self._connector_scheduler is None:
+            return self._waits_for_caches
+        return self._connector_scheduler.has_active_saves
 
     @safe(tuple)
     def take_events(self) -> Iterable[Any]:
@@ -524,37 +449,30 @@ class MeshConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignore[
     @safe(lambda: None)
     def get_kv_connector_stats(self) -> MeshStats | None:
         """The counts of all workers since the last call."""
-        counts = self._connector_scheduler.take_counts() if self._connector_scheduler is not None else None
+        if self._connector_scheduler is None:
+            return None
+        counts = self._connector_scheduler.take_counts()
         return MeshStats(data=dict(counts)) if counts else None
 
     # --- both sides ------------------------------------------------------------------------------------------------
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> MeshStats:
-        """For vLLM's log."""
+        """Wrap counts for vLLM's log."""
         return MeshStats(data=data or {})
 
     @classmethod
     def build_prom_metrics(
         cls, vllm_config: Any, metric_types: Any, labelnames: list[str], per_engine_labelvalues: Any
     ) -> MeshPromMetrics:
-        """For vLLM's ``/metrics``."""
+        """Create the counters for vLLM's ``/metrics``."""
         return MeshPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     @safe(lambda: None)
     def shutdown(self) -> None:
         """Stop all threads, and disconnect from the agent."""
-        for part in (self._events, self._connector_scheduler, self._connector_worker, self._link):
+        for part in (self._events, self._connector_scheduler, self._worker_side.worker, self._link):
             if part is not None:
                 part.close()
-
-
-def _prefill_slice_tokens(scheduler_config: Any) -> int:
-    """See `EngineReport`. An adaptive threshold changes with the load, so routers do not count on it."""
-    return (
-        0
-        if scheduler_config.long_prefill_token_threshold_adaptive
-        else int(scheduler_config.long_prefill_token_threshold)
-    )
 
 
 # MultiConnector finds the classes of its connectors' statistics by their names.

@@ -23,7 +23,6 @@ from kvmesh.engines.link import AgentLink, connect_to
 from kvmesh.engines.releases import warn_if_untested
 from kvmesh.engines.settings import COMMON, check_settings
 from kvmesh.engines.vllm import identity
-from kvmesh.engines.vllm.connector import safe
 from kvmesh.engines.vllm.encoder.outputs import (
     LOOKUP_REPEATS_MAX,
     OUTPUT_DEADLINE_S,
@@ -31,6 +30,7 @@ from kvmesh.engines.vllm.encoder.outputs import (
     OutputLookups,
     medium_of,
 )
+from kvmesh.engines.vllm.guard import safe
 from kvmesh.engines.vllm.scheduler.request_tracker import hint_of
 from kvmesh.engines.vllm.stats import Counts, PromCounts
 from kvmesh.engines.weights import RevisionReader
@@ -209,14 +209,14 @@ class MeshEncoderConnector(base.ECConnectorBase):  # type: ignore[misc]
 
     @classmethod
     def build_ec_connector_stats(cls, data: dict[str, Any] | None = None) -> EncoderStats:
-        """For vLLM's log."""
+        """Wrap counts for vLLM's log."""
         return EncoderStats(data=data or {})
 
     @classmethod
     def build_prom_metrics(
         cls, vllm_config: Any, metric_types: Any, labelnames: list[str], per_engine_labelvalues: Any
     ) -> EncoderPromMetrics:
-        """For vLLM's ``/metrics``."""
+        """Create the counters for vLLM's ``/metrics``."""
         return EncoderPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     # --- the worker side -------------------------------------------------------------------------------------------

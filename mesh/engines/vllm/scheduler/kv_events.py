@@ -5,6 +5,7 @@ Imported only if vLLM publishes events. So a release that renames these types br
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from vllm.distributed.kv_events import MEDIUM_CPU, AllBlocksCleared, BlockRemoved, BlockStored
@@ -24,7 +25,9 @@ def stored(request: Any, first: int, end: int, block_tokens: int) -> list[BlockS
     hashes = request.block_hashes
     if len(hashes) != request.num_tokens // block_tokens:
         return []  # vLLM hashes blocks of another size
-    adapter, events = request.lora_request, []
+
+    adapter = request.lora_request
+    events = []
     for block in range(first, end):
         start = block * block_tokens
         extra, _ = generate_block_hash_extra_keys(request, start, start + block_tokens, 0)
@@ -57,3 +60,14 @@ def was_emptied(pool: Any) -> bool:
 def block_events(link: AgentLink) -> BlockEvents:
     """The events of one engine."""
     return BlockEvents(link, BlockStored, removed)
+
+
+def candidate_adder(events: BlockEvents, chunk_tokens: int, block_tokens: int) -> Callable[[Any, int, bytes], None]:
+    """A function that makes a chunk a candidate of `events`. It takes the request, and the chunk's index and key."""
+    blocks = chunk_tokens // block_tokens
+
+    def add_candidate(request: Any, index: int, key: bytes) -> None:
+        first = index * blocks
+        events.add_candidate(key, lambda: stored(request, first, first + blocks, block_tokens))
+
+    return add_candidate

@@ -106,7 +106,7 @@ class Engine(real_world.Engine):
             settings = {"chunk_tokens": 256, "budget": 2048, "blocks": blocks} | settings
             super().__init__(folder, shelf, MODELS[model], random.Random(0), **settings)
 
-        worker = self.workers[0]._connector_worker
+        worker = self.workers[0]._worker_side.worker
         for cache in worker._caches.values() if worker else ():
             cache.write = lambda *_: bool
 
@@ -121,7 +121,7 @@ class Engine(real_world.Engine):
         size = self.scheduler.connector._chunk_tokens()
         return sum(
             space_of(cache, "m", "r", "", size).chunk_bytes * len(cache.window.needed_chunks(tokens // size, size))
-            for cache in self.workers[0]._cache_specs
+            for cache in self.workers[0]._worker_side._cache_specs
         )
 
     def chat(self, prompt, answer_tokens=1):
@@ -133,7 +133,7 @@ class Engine(real_world.Engine):
     def step(self):
         """A real step takes longer than the saves of the one before."""
         super().step()
-        worker, until = self.workers[0]._connector_worker, time.monotonic() + 10
+        worker, until = self.workers[0]._worker_side.worker, time.monotonic() + 10
         while worker and worker._cancelled_saves and time.monotonic() < until:
             time.sleep(0.0002)
 

@@ -308,14 +308,14 @@ def test_a_lookup_from_the_arrival_is_used_only_for_the_same_request_and_weights
 def test_no_error_of_ours_reaches_vllm(start: Callable[[], Engine], caplog: pytest.LogCaptureFixture) -> None:
     engine = start()
     engine.step({})
-    planner, mover = engine.scheduler._connector_scheduler, engine.worker._connector_worker
-    engine.scheduler._connector_scheduler = engine.worker._connector_worker = (
+    planner, mover = engine.scheduler._connector_scheduler, engine.worker._worker_side.worker
+    engine.scheduler._connector_scheduler = engine.worker._worker_side.worker = (
         Fields()
     )  # whatever is asked of these is an AttributeError
     try:
         _call_hooks(engine, caplog)
     finally:
-        engine.scheduler._connector_scheduler, engine.worker._connector_worker = planner, mover
+        engine.scheduler._connector_scheduler, engine.worker._worker_side.worker = planner, mover
 
 
 def _call_hooks(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
@@ -437,9 +437,9 @@ def test_a_sleeping_engines_cache_is_not_touched(start: Callable[[], Engine]) ->
     engine = start()
     engine.worker.unregister_kv_caches()
     with pytest.raises(KVMeshError, match="sleep mode"):
-        engine.worker._connector_worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
+        engine.worker._worker_side.worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
     engine.worker.restore_kv_caches()
-    engine.worker._connector_worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
+    engine.worker._worker_side.worker._caches[0].read([[0]], [torch.zeros(4, 2, 1, 1024, dtype=torch.uint8)])
 
 
 @pytest.mark.parametrize("own", ["", "ses_1"])

@@ -111,7 +111,7 @@ def test_the_third_use_of_a_shared_prefix_hits_all_of_it(start, model):
 def test_a_response_stores_only_its_last_checkpoint(start, shelf, model):
     engine = start(model, SMALL_CACHES[model], checkpoint_tokens=1 << 20)
     size = engine.scheduler.connector._chunk_tokens()
-    reach = max(cache.reach or 0 for cache in engine.workers[0]._cache_specs)
+    reach = max(cache.reach or 0 for cache in engine.workers[0]._worker_side._cache_specs)
     checkpoint_bytes = 2 * engine.hit_bytes(8 * size) - engine.hit_bytes(16 * size)
 
     _, conversation = engine.chat(text(5 * size + 100, 0), 2 * size + reach)

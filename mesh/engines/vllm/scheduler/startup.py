@@ -1,0 +1,98 @@
+"""Derives what the scheduler side starts with: its namespaces, its settings, and what routers learn of the engine.
+
+`config` and `cache_config` are vLLM's `VllmConfig` and `KVCacheConfig`; `settings` are the user's
+(`identity.settings`). This module reads vLLM's objects and never imports them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from kvmesh.engines.vllm import identity, kinds
+from kvmesh.engines.vllm.messages import CacheId, WorkerCacheSpec
+from kvmesh.engines.vllm.scheduler.endpoint import endpoint_of
+from kvmesh.engines.vllm.scheduler.reports import Serving
+from kvmesh.engines.vllm.scheduler.settings import SchedulerSettings
+from kvmesh.engines.vllm.scheduler.spaces import CacheSpaces
+from kvmesh.protocol.engine_report import EngineReport
+from kvmesh.protocol.handover import PREFILL_WAIT_S_MAX
+from kvmesh.protocol.prompt_tags import VLLM_HEADER
+
+
+def cache_spaces(
+    config: Any, settings: Mapping[str, Any], caches: dict[CacheId, WorkerCacheSpec], chunk_tokens: int
+) -> CacheSpaces:
+    """The namespaces of the workers' `caches`. Without the setting `revision`, a thread reads the weights."""
+    revision = settings.get("revision")
+    read_revision = functools.partial(identity.model_revision, config, revision)
+    return CacheSpaces(
+        caches,
+        model=settings.get("model") or identity.model_name(config),
+        revision=read_revision if revision is None else read_revision(),
+        tenant=settings.get("tenant", ""),
+        chunk_tokens=chunk_tokens,
+        lookahead_tokens=identity.lookahead_tokens(config),
+    )
+
+
+def scheduler_settings(
+    config: Any,
+    cache_config: Any,
+    transfer_config: Any,
+    settings: Mapping[str, Any],
+    *,
+    chunk_tokens: int,
+    handovers: bool,
+) -> SchedulerSettings:
+    """The settings of the scheduler side. `transfer_config`: this connector's `KVTransferConfig`."""
+    return SchedulerSettings(
+        chunk_tokens=chunk_tokens,
+        num_blocks=cache_config.num_blocks,
+        tail_tokens=kinds.alignment(config, cache_config),
+        tails=settings.get("tails", True),
+        step_tokens=config.scheduler_config.max_num_batched_tokens,
+        checkpoint_tokens=settings.get("checkpoint_tokens"),
+        has_one_group=len(cache_config.kv_cache_groups) == 1,
+        lookahead_tokens=identity.lookahead_tokens(config),
+        loads=transfer_config.is_kv_consumer,
+        saves=transfer_config.is_kv_producer,
+        handovers=handovers,
+        pauses=config.parallel_config.data_parallel_size == 1,  # ranks may step in lockstep
+        deadline_s=settings.get("deadline_s"),
+    )
+
+
+def serving_of(
+    config: Any,
+    cache_config: Any,
+    settings: Mapping[str, Any],
+    first_cache: WorkerCacheSpec,
+    spaces: CacheSpaces,
+    is_leaving: Callable[[], bool],
+) -> Serving:
+    """What routers learn of the engine besides its load."""
+    url, rank = endpoint_of(config.parallel_config, settings.get("engine_url", ""), settings.get("engine_ports", 1))
+    is_uniform = len(cache_config.kv_cache_groups) == 1 and first_cache.reach is None
+    limits = EngineReport(
+        handover_wait_s_max=PREFILL_WAIT_S_MAX,
+        slots=config.scheduler_config.max_num_seqs,
+        step_tokens=config.scheduler_config.max_num_batched_tokens,
+        prefill_slice_tokens=_prefill_slice_tokens(config.scheduler_config),
+        blocks=cache_config.num_blocks,
+        free_blocks=cache_config.num_blocks,
+        block_tokens=first_cache.block_tokens if is_uniform else 0,
+        rank=rank,
+        tag_header=VLLM_HEADER,
+    )
+
+    models = functools.partial(spaces.served, identity.served_names(config))
+    return Serving(models, spaces.namespace_set(), url, settings.get("role", "both"), limits, is_leaving)
+
+
+def _prefill_slice_tokens(scheduler_config: Any) -> int:
+    """See `EngineReport`. An adaptive threshold changes with the load, so routers do not count on it."""
+    if scheduler_config.long_prefill_token_threshold_adaptive:
+        return 0
+    return int(scheduler_config.long_prefill_token_threshold)
